@@ -44,6 +44,12 @@ rpcs! {
     /// Reports if authentication is enabled, and the revision of users and roles.
     auth_status() -> AuthStatusResponse
         = auth_status, Repeatable, AuthStatusRequest {};
+    /// Returns a token of a user, for [`Client::with_token`]. A client gets that of its own user by itself.
+    authenticate(name: &str, password: &str) -> AuthenticateResponse
+        = authenticate, Repeatable, AuthenticateRequest {
+            name: name.to_owned(),
+            password: password.to_owned(),
+        };
     /// Adds a user with a password.
     user_add(name: &str, password: &str) -> AuthUserAddResponse
         = user_add, AtMostOnce, AuthUserAddRequest {

@@ -21,7 +21,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::dial;
+use crate::dial::{Connector, Route};
 use crate::duplex::H2;
 use crate::endpoint::{Endpoint, Security};
 use crate::error::{Attempt, Error, Result, root_cause};
@@ -47,6 +47,8 @@ pub(crate) struct DialOptions {
     pub(crate) refused_max: Option<Duration>,
     /// Options for endpoints with TLS and for those without a scheme.
     pub(crate) tls: Option<TlsOptions>,
+    /// Replaces TCP and socket files.
+    pub(crate) connector: Option<Connector>,
 }
 
 impl DialOptions {
@@ -70,9 +72,8 @@ pub(crate) struct Balancer {
 
 #[derive(Debug)]
 struct Slot {
-    endpoint: Endpoint,
+    route: Route,
     dialer: tonic::transport::Endpoint,
-    tls: Option<TlsOptions>,
     dial_timeout: Duration,
     /// Changed by dials and failed requests. Never held across an await.
     state: Mutex<SlotState>,
@@ -102,7 +103,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Returns the endpoint as it was given.
     pub(crate) fn endpoint(&self) -> &str {
-        self.slot.endpoint.as_str()
+        self.slot.route.endpoint.as_str()
     }
 
     /// Takes this connection out of the rotation.
@@ -128,9 +129,12 @@ impl Balancer {
                     tls.check()?;
                 }
                 Ok(Arc::new(Slot {
-                    endpoint,
+                    route: Route {
+                        endpoint,
+                        tls,
+                        connector: options.connector.clone(),
+                    },
                     dialer,
-                    tls,
                     dial_timeout: options.dial_timeout,
                     state: Mutex::default(),
                     dialling: tokio::sync::Mutex::default(),
@@ -145,17 +149,12 @@ impl Balancer {
     }
 
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.slots.iter().map(|slot| &slot.endpoint)
+        self.slots.iter().map(|slot| &slot.route.endpoint)
     }
 
-    /// Returns the first endpoint. There is always one.
-    pub(crate) fn first(&self) -> &Endpoint {
-        &self.slots[0].endpoint
-    }
-
-    /// Returns the TLS options of the first endpoint.
-    pub(crate) fn first_tls(&self) -> Option<&TlsOptions> {
-        self.slots[0].tls.as_ref()
+    /// Returns the route to the first endpoint. There is always one.
+    pub(crate) fn first(&self) -> &Route {
+        &self.slots[0].route
     }
 
     /// Returns the number of endpoints that make a majority. After as many failures in a row a
@@ -238,7 +237,7 @@ impl Balancer {
                 },
                 () = sleep_until(deadline) => {
                     for slot in &self.slots {
-                        let endpoint = slot.endpoint.as_str();
+                        let endpoint = slot.route.endpoint.as_str();
                         if !failed.iter().any(|at| at.endpoint == endpoint) {
                             failed.push(Attempt {
                                 endpoint: endpoint.to_owned(),
@@ -299,7 +298,10 @@ impl Slot {
     fn failed(&self, generation: u64) {
         let mut state = self.state();
         if state.generation == generation {
-            tracing::debug!(endpoint = self.endpoint.as_str(), "connection given up");
+            tracing::debug!(
+                endpoint = self.route.endpoint.as_str(),
+                "connection given up"
+            );
             state.channel = None;
             state.count_failure();
         }
@@ -333,7 +335,7 @@ impl Slot {
                 state.failures = 0;
                 state.redial_at = None;
                 state.channel = Some(channel.clone());
-                tracing::debug!(endpoint = self.endpoint.as_str(), "connected");
+                tracing::debug!(endpoint = self.route.endpoint.as_str(), "connected");
                 let generation = state.generation;
                 drop(state);
                 Ok(Connection {
@@ -343,13 +345,17 @@ impl Slot {
                 })
             }
             Err(Unreachable { reason, refused }) => {
-                tracing::debug!(endpoint = self.endpoint.as_str(), reason, "no connection");
+                tracing::debug!(
+                    endpoint = self.route.endpoint.as_str(),
+                    reason,
+                    "no connection"
+                );
                 let mut state = self.state();
                 state.refused = refused;
                 state.count_failure();
                 drop(state);
                 Err(Attempt {
-                    endpoint: self.endpoint.as_str().to_owned(),
+                    endpoint: self.route.endpoint.as_str().to_owned(),
                     reason,
                 })
             }
@@ -357,16 +363,13 @@ impl Slot {
     }
 
     async fn connect(&self) -> std::result::Result<Channel, tonic::transport::Error> {
-        let Some(tls) = &self.tls else {
+        if self.route.tls.is_none() && self.route.connector.is_none() {
             return self.dialer.connect().await;
-        };
-        let (endpoint, tls) = (self.endpoint.clone(), tls.clone());
+        }
+        let route = self.route.clone();
         let connector = tower::service_fn(move |_: Uri| {
-            let (endpoint, tls) = (endpoint.clone(), tls.clone());
-            async move {
-                let stream = dial::open(&endpoint, Some(&tls), H2).await?;
-                Ok::<_, std::io::Error>(TokioIo::new(stream))
-            }
+            let route = route.clone();
+            async move { route.open(H2).await.map(TokioIo::new) }
         });
         self.dialer.connect_with_connector(connector).await
     }
@@ -382,7 +385,7 @@ impl Slot {
         })?;
         let reason = match timeout(self.dial_timeout, greet(channel.clone())).await {
             Ok(Ok(())) => return Ok(channel),
-            Ok(Err(status)) if self.tls.is_none() => {
+            Ok(Err(status)) if self.route.tls.is_none() => {
                 let cause = root_cause(&status);
                 format!("{cause}; if it speaks TLS, write https://")
             }

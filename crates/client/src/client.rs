@@ -1,5 +1,6 @@
 //! The [`Client`], its options, and the one path that every request takes.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::wire::WatchResponse;
 use prost::Message;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::MetadataValue;
@@ -22,13 +24,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::call::{Call, Repeat};
 use crate::channel::{Balancer, Connection, DialOptions};
+use crate::dial::Connector;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result, root_cause};
-use crate::login::{Credentials, Token};
+use crate::login::{Authenticator, Credentials, Token};
 use crate::namespace::Namespace;
 use crate::observed::{Observer, RequestReport};
 use crate::retry::{self, Rule};
-use crate::shared::{Current, Shared};
+use crate::shared::Shared;
 #[cfg(feature = "tls")]
 use crate::tls::TlsOptions;
 
@@ -98,6 +101,19 @@ impl Builder {
         self
     }
 
+    /// Makes connections with `connect`, for example through a tunnel. The client adds TLS.
+    pub fn connector<F, S>(
+        mut self,
+        connect: impl Fn(&Endpoint) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        self.dial.connector = Some(Connector::new(connect));
+        self
+    }
+
     /// Authenticates as this user and sends the token with every request.
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
         self.credentials = Some(Credentials::Password {
@@ -158,6 +174,7 @@ impl Builder {
             require_leader: self.require_leader,
             options: Arc::new(self),
             request_timeout: None,
+            authenticator: None,
             send_bytes_max,
             receive_bytes_max,
         })
@@ -171,6 +188,8 @@ pub struct Client {
     namespace: Namespace,
     options: Arc<Builder>,
     request_timeout: Option<Duration>,
+    /// Replaces the user that the clones share.
+    authenticator: Option<Arc<Authenticator>>,
     require_leader: bool,
     send_bytes_max: usize,
     receive_bytes_max: usize,
@@ -190,6 +209,7 @@ impl Client {
                 keep_alive: Some(KEEP_ALIVE),
                 refused_max: None,
                 tls: None,
+                connector: None,
             },
             credentials: None,
             request_timeout: Duration::from_secs(5),
@@ -220,6 +240,23 @@ impl Client {
         }
     }
 
+    /// Returns this client with `token` instead of its user, or with no token for `None`. It uses the same
+    /// connections, so a program can act for many users.
+    #[must_use = "this client stays as it is"]
+    pub fn with_token(&self, token: Option<&str>) -> Self {
+        let credentials = token.map(|token| Credentials::Token(token.to_owned()));
+        Client {
+            authenticator: Some(Arc::new(Authenticator::new(credentials))),
+            ..self.clone()
+        }
+    }
+
+    fn authenticator(&self) -> Arc<Authenticator> {
+        self.authenticator
+            .clone()
+            .unwrap_or_else(|| self.shared.current().authenticator)
+    }
+
     /// Returns the endpoints as they were given.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
         self.shared.endpoints().iter().map(String::as_str)
@@ -229,15 +266,10 @@ impl Client {
     ///
     /// Errors: as [`Builder::build`].
     pub fn only(&self, endpoint: &str) -> Result<Self> {
-        let Current {
-            dial,
-            authenticator,
-            ..
-        } = self.shared.current();
         let options = Builder {
             endpoints: vec![endpoint.to_owned()],
-            dial: (*dial).clone(),
-            credentials: authenticator.credentials().cloned(),
+            dial: (*self.shared.current().dial).clone(),
+            credentials: self.authenticator().credentials().cloned(),
             namespace: self.namespace.clone(),
             request_timeout: self.request_timeout(),
             require_leader: self.require_leader,
@@ -357,7 +389,7 @@ impl Client {
     /// Returns the token of the client's user. Logs in if there is none.
     pub(crate) async fn who(&self) -> Result<Option<Token>> {
         // Boxed, because authenticating is a request itself.
-        let authenticator = self.shared.current().authenticator;
+        let authenticator = self.authenticator();
         Box::pin(async move {
             let authenticate = |request| async {
                 let call = Call::new(request, |channel, request| async move {
@@ -374,8 +406,7 @@ impl Client {
     /// Returns true if a request failed because its token is outdated. The next request gets
     /// another.
     pub(crate) async fn is_outdated(&self, error: &Error, token: Option<&Token>) -> bool {
-        let authenticator = self.shared.current().authenticator;
-        authenticator.outdated(error, token).await
+        self.authenticator().outdated(error, token).await
     }
 
     /// Sends one message that is answered by a stream. Only connecting has a time limit, because a

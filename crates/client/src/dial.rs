@@ -1,8 +1,9 @@
 //! Connections to an endpoint by TCP or a socket file, with or without TLS.
 
-use std::io;
+use std::sync::Arc;
+use std::{fmt, io};
 
-#[cfg(feature = "tls")]
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
@@ -14,24 +15,56 @@ use crate::endpoint::Security;
 use crate::endpoint::{Address, Endpoint};
 use crate::tls::TlsOptions;
 
-/// Connects to the endpoint, with a TLS handshake if there are options for it.
-pub(crate) async fn open(
-    endpoint: &Endpoint,
-    tls: Option<&TlsOptions>,
-    protocol: &'static [u8],
-) -> io::Result<Box<dyn Duplex>> {
-    let plain: Box<dyn Duplex> = match endpoint.address() {
-        Address::Tcp { host, port } => {
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            let stream = TcpStream::connect((host, *port)).await?;
-            stream.set_nodelay(true)?;
-            Box::new(stream)
+type Connecting = BoxFuture<'static, io::Result<Box<dyn Duplex>>>;
+
+/// A program's own way to its endpoints.
+#[derive(Clone)]
+pub(crate) struct Connector(Arc<dyn Fn(&Endpoint) -> Connecting + Send + Sync>);
+
+impl Connector {
+    pub(crate) fn new<F, S>(connect: impl Fn(&Endpoint) -> F + Send + Sync + 'static) -> Connector
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
+        Connector(Arc::new(move |endpoint| {
+            let connecting = connect(endpoint);
+            Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Duplex>) })
+        }))
+    }
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("Connector")
+    }
+}
+
+/// An endpoint, and the means to reach it.
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) tls: Option<TlsOptions>,
+    pub(crate) connector: Option<Connector>,
+}
+
+impl Route {
+    /// Connects to the endpoint, with a TLS handshake if there are options for it.
+    pub(crate) async fn open(&self, protocol: &'static [u8]) -> io::Result<Box<dyn Duplex>> {
+        let plain: Box<dyn Duplex> = match (&self.connector, self.endpoint.address()) {
+            (Some(Connector(connect)), _) => connect(&self.endpoint).await?,
+            (None, Address::Tcp { host, port }) => {
+                let host = host.trim_start_matches('[').trim_end_matches(']');
+                let stream = TcpStream::connect((host, *port)).await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+            (None, Address::Unix { path }) => Box::new(UnixStream::connect(path).await?),
+        };
+        match &self.tls {
+            None => Ok(plain),
+            Some(tls) => tls.secure(plain, self.endpoint.host(), protocol).await,
         }
-        Address::Unix { path } => Box::new(UnixStream::connect(path).await?),
-    };
-    match tls {
-        None => Ok(plain),
-        Some(tls) => tls.secure(plain, endpoint.host(), protocol).await,
     }
 }
 
@@ -44,6 +77,10 @@ pub async fn connect_http1(
     endpoint: &Endpoint,
     tls: &TlsOptions,
 ) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static> {
-    let tls = Some(tls).filter(|_| endpoint.security() == Security::Always);
-    open(endpoint, tls, HTTP1).await
+    let route = Route {
+        endpoint: endpoint.clone(),
+        tls: (endpoint.security() == Security::Always).then(|| tls.clone()),
+        connector: None,
+    };
+    route.open(HTTP1).await
 }

@@ -11,12 +11,10 @@ use tonic::codegen::http::{Method, Request, StatusCode};
 use tower::{Service, ServiceExt};
 
 use crate::client::Client;
-use crate::dial;
+use crate::dial::Route;
 use crate::duplex::HTTP1;
-use crate::endpoint::Endpoint;
 use crate::error::{Error, Result, root_cause};
 use crate::login::Token;
-use crate::tls::TlsOptions;
 
 /// Limit of an answer in bytes.
 const BYTES_MAX: usize = 16 << 20;
@@ -93,12 +91,12 @@ impl Client {
     /// Fetches a page from the first endpoint over HTTP/1.
     pub(crate) async fn fetch(&self, path: &str) -> Result<String> {
         let balancer = self.balancer();
-        let endpoint = balancer.first();
+        let route = balancer.first();
         let lost = |reason: String| Error::ConnectionLost {
-            endpoint: endpoint.as_str().to_owned(),
+            endpoint: route.endpoint.as_str().to_owned(),
             reason,
         };
-        let asking = ask(endpoint, balancer.first_tls(), path, self.dial_timeout());
+        let asking = ask(route, path, self.dial_timeout());
         let answer = timeout(self.request_timeout(), asking)
             .await
             .map_err(|_| Error::DeadlineExceeded)?
@@ -114,15 +112,10 @@ impl Client {
     }
 }
 
-async fn ask(
-    endpoint: &Endpoint,
-    tls: Option<&TlsOptions>,
-    path: &str,
-    dial_timeout: Duration,
-) -> io::Result<String> {
-    let opened = timeout(dial_timeout, dial::open(endpoint, tls, HTTP1)).await;
+async fn ask(route: &Route, path: &str, dial_timeout: Duration) -> io::Result<String> {
+    let opened = timeout(dial_timeout, route.open(HTTP1)).await;
     let mut stream = opened.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let host = endpoint.authority();
+    let host = route.endpoint.authority();
     // An answer in HTTP/1.0 is not chunked and ends with the connection.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
