@@ -43,7 +43,7 @@ hide! {
     etcdserverpb::AuthUserChangePasswordRequest { name; password, hashed_password }
     v3electionpb::CampaignRequest { name, lease; value }
     v3electionpb::ProclaimRequest { leader; value }
-    kvdcommandpb::Authenticate { name, auth_revision; token_digest }
+    kvdcommandpb::Authenticate { name, auth_revision, is_adopted; token_digest }
     kvdcommandpb::CopiedRecord { key; pair }
     kvdcommandpb::V2Request {
         method, path, dir, recursive, prev_index, prev_exist, refresh, now, ttl, lease;

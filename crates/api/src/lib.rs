@@ -19,6 +19,7 @@ pub mod go;
 pub mod near;
 pub mod pb;
 pub mod standing;
+pub mod text_file;
 pub mod urls;
 pub mod wire;
 

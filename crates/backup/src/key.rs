@@ -1,7 +1,6 @@
 //! The user's key, with which pieces are encrypted: AES-256-GCM with a random nonce for each piece.
 
 use std::fmt;
-use std::fs;
 use std::path::Path;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -30,7 +29,7 @@ impl Key {
             path: path.display().to_string(),
             problem,
         };
-        let text = fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        let text = kvd_api::text_file::read(path).map_err(|error| wrong(error.to_string()))?;
         let malformed = || {
             wrong("it needs 64 hexadecimal digits; make one with: openssl rand -hex 32".to_owned())
         };

@@ -1,7 +1,7 @@
 //! The credentials file of the AWS tools, `~/.aws/credentials`, which the client library does not read.
 
+use std::env;
 use std::path::PathBuf;
-use std::{env, fs};
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 
@@ -18,11 +18,11 @@ pub(crate) fn apply(builder: AmazonS3Builder) -> AmazonS3Builder {
     if OTHERS.iter().any(|name| env::var_os(name).is_some()) {
         return builder;
     }
-    let own = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
+    let named_file = env::var_os("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
     let usual = || Some(PathBuf::from(env::var_os("HOME")?).join(".aws/credentials"));
-    let Some(text) = own
+    let Some(text) = named_file
         .or_else(usual)
-        .and_then(|path| fs::read_to_string(path).ok())
+        .and_then(|path| kvd_api::text_file::read(&path).ok())
     else {
         return builder;
     };
@@ -36,10 +36,10 @@ pub(crate) fn apply(builder: AmazonS3Builder) -> AmazonS3Builder {
 fn keys<'a>(text: &'a str, name: &'a str) -> impl Iterator<Item = (AmazonS3ConfigKey, &'a str)> {
     let is_other = move |line: &&str| line.trim() != format!("[{name}]");
     let lines = text.lines().skip_while(is_other).skip(1);
-    let own = lines.take_while(|line| !line.trim_start().starts_with('['));
-    own.filter_map(|line| {
+    let section = lines.take_while(|line| !line.trim_start().starts_with('['));
+    section.filter_map(|line| {
         let (key, value) = line.split_once('=')?;
-        let key = match key.trim() {
+        let key = match key.trim().to_ascii_lowercase().as_str() {
             "aws_access_key_id" => AmazonS3ConfigKey::AccessKeyId,
             "aws_secret_access_key" => AmazonS3ConfigKey::SecretAccessKey,
             "aws_session_token" => AmazonS3ConfigKey::Token,
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn the_keys_are_those_of_the_profile() {
-        let file = "[default]\naws_access_key_id = a\n\n[other]\naws_access_key_id=b\n\
+        let file = "[default]\naws_access_key_id = a\n\n[other]\nAWS_ACCESS_KEY_ID=b\n\
                     aws_secret_access_key = c=\nregion = x\n[last]\naws_session_token = d\n";
         let read = |name| keys(file, name).map(|(_, value)| value).collect::<Vec<_>>();
         assert_eq!(read("default"), ["a"]);

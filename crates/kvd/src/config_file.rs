@@ -96,21 +96,11 @@ fn check_depth(text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Decodes a file in UTF-8 or, from Windows, UTF-16. It may begin with a byte order mark.
+/// Decodes a file, and refuses one that is nested too deeply.
 fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks::<2>();
-        let units: Vec<u16> = pairs[1..].iter().copied().map(unit).collect();
-        let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
-        text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-16"))
-    };
-    match bytes.as_slice() {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).map_err(io::Error::other),
-        _ => String::from_utf8(bytes).map_err(io::Error::other),
-    }
-    .and_then(|text| check_depth(&text).map(|()| text))
+    let text = kvd_api::text_file::decode(bytes)?;
+    check_depth(&text)?;
+    Ok(text)
 }
 
 /// Reports whether a map in `value` has a merge key.

@@ -4,7 +4,7 @@ use kvd_client::Client;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::Session;
+use super::{Session, progress};
 use crate::args::{FollowCommand, Globals, TakeOverArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -50,7 +50,9 @@ pub(super) async fn run(
     let client = session.unhurried(globals);
     match command {
         FollowCommand::Status(_) => {
+            let sign = progress::busy("counting the writes of both clusters".to_owned());
             let answer = client.user_page("/v1/follow").await?;
+            drop(sign);
             if globals.write_out == "json" {
                 read::<Status>(&answer)?;
                 to.out.write_all(&answer.1)?;
@@ -77,7 +79,9 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
         ..
     } = args;
     let path = format!("/v1/follow/take-over?force={force}&old-cluster-lost={old_cluster_lost}");
+    let sign = progress::busy("checking both clusters, then taking over".to_owned());
     let TakenOver { revision } = read(&client.user_post(&path).await?)?;
+    drop(sign);
     writeln!(
         to.out,
         "This cluster has taken over at revision {revision}."

@@ -1,16 +1,11 @@
 //! The flags for following another cluster.
 
-use std::time::Duration;
-
 use kvd_client::{Builder, Client, TlsOptions};
 use kvd_server::member::follow::OldCluster;
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};
 use crate::flags::value;
-
-/// Time limit of a request that is passed on. It is etcd's for a request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the flags. Returns `None` without `--follow`.
 ///
@@ -30,19 +25,10 @@ pub(super) fn old_cluster(read: &Reader<'_>) -> Result<Option<OldCluster>> {
             false => Ok(None),
         };
     }
-    let builder = Client::builder(endpoints)
-        .request_timeout(REQUEST_TIMEOUT)
-        .send_bytes_max(usize::MAX);
-    let builder = with_user(read, with_tls(read, builder)?)?;
-    let build = || {
-        let built = builder.clone().build();
-        built.map_err(|error| unusable(format!("--follow: {error}")))
-    };
-    Ok(Some(OldCluster {
-        client: build()?,
-        copying: build()?,
-        is_read_only,
-    }))
+    let builder = with_user(read, with_tls(read, Client::builder(endpoints))?)?;
+    OldCluster::new(builder, is_read_only)
+        .map(Some)
+        .map_err(|error| unusable(format!("--follow: {error}")))
 }
 
 fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
@@ -86,7 +72,7 @@ fn with_user(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
         read.path("follow-password-file"),
     ) {
         (Some(user), Some(file)) => {
-            let password = std::fs::read_to_string(&file).map_err(|error| {
+            let password = kvd_api::text_file::read(&file).map_err(|error| {
                 unusable(format!(
                     "--follow-password-file {}: {error}",
                     file.display()

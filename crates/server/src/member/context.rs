@@ -130,6 +130,11 @@ impl MemberContext {
             return Ok(None);
         }
         let index = match self.auth.identify(credentials, self.applied_index()) {
+            // The tokens of another cluster name no index of this log.
+            Err(_) if self.following.is_involved() => {
+                Box::pin(self.read_barrier()).await?;
+                self.applied_index()
+            }
             Err(Unidentified::NotApplied(index)) => index,
             identified => return Ok(identified?),
         };
@@ -150,6 +155,7 @@ impl MemberContext {
             return Ok(());
         }
         self.read_barrier().await?;
+        follow::wait_for_users(self).await;
         Ok(check(&self.auth.view())?)
     }
 
@@ -449,6 +455,8 @@ impl MemberContext {
         metrics.leases.set(gauge(self.leases.len() as u64));
         metrics.set_alarms(&self.active_alarms());
         backup::collect(self);
+        let has_trouble = !self.passed_on.trouble().is_empty();
+        metrics.follow_trouble.set(has_trouble.into());
         if let Some(version) = apply::cluster_version(&self.store) {
             metrics.set_cluster_version(&version);
         }

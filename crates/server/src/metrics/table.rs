@@ -307,6 +307,10 @@ metrics! {
     backup_failures: IntCounter = "kvd_backup_failures_total";
     /// The number of bytes that this member has uploaded to the backup.
     backup_uploaded: IntCounter = "kvd_backup_uploaded_bytes_total";
+    /// 1 if this member cannot copy the cluster in --follow, or has found that the two differ; 0 otherwise.
+    follow_trouble: IntGauge = "kvd_follow_trouble";
+    /// The number of revisions that the copy of the cluster in --follow lacks. 0 on members that do not lead.
+    follow_behind: IntGauge = "kvd_follow_behind_revisions";
     /// The number of leases.
     leases: IntGauge = "kvd_leases";
     /// 1 if this member leads and all members are healthy, 0 otherwise.

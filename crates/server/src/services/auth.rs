@@ -18,6 +18,7 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 use super::call::Call;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
+use crate::member::follow;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 
@@ -130,6 +131,7 @@ pub(crate) async fn authenticate(
 async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result<(String, i64)> {
     core.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
+    let mut adopted = follow::log_in(core, &name, &password).await?;
     let auth = &core.auth;
     let give_up = Instant::now() + core.request_timeout();
     // The hash that the password matched.
@@ -139,7 +141,7 @@ async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result
         if !view.is_enabled() {
             return Err(WireError::AuthenticationIsNotEnabled.into());
         }
-        let replicated = auth.tokens_are_replicated()?;
+        let replicated = adopted.is_some() || auth.tokens_are_replicated()?;
         let user = view.user(&name).filter(|user| !user.has_no_password());
         let hash = user.map(|user| user.record().password.clone());
         let revision = view.revision();
@@ -163,14 +165,18 @@ async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result
             }
             continue;
         }
-        let secret = simple::new_secret()?;
+        let secret = adopted.clone().map_or_else(simple::new_secret, Ok)?;
         let digest = simple::digest_of(&secret).ok_or(WireError::AuthFailed)?;
         let request = command::Request::Authenticate(Authenticate {
             name: name.clone(),
             token_digest: Bytes::copy_from_slice(&digest),
             auth_revision: revision,
+            is_adopted: adopted.is_some(),
         });
         match core.propose(request).await {
+            // After the take-over, members wait only for tokens of their own.
+            Ok(_) if adopted.is_some() && !core.following.is_active() => adopted = None,
+            Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply {
                 revision,
                 applied: Applied::TokenAssigned { index },

@@ -51,6 +51,9 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeRes
         core, caller, peer, ..
     } = call;
     settle(&core, !request.serializable).await?;
+    if core.following.is_active() && !request.serializable {
+        follow::check_range(&core, caller.as_ref(), &request).await?;
+    }
     let reading = core.auth.reading(caller, |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
@@ -139,6 +142,9 @@ pub(crate) async fn range_stream(
     validate::range_stream(&request)?;
     let Call { core, caller, .. } = call;
     settle(&core, !request.serializable).await?;
+    if core.following.is_active() && !request.serializable {
+        follow::check_range(&core, caller.as_ref(), &request).await?;
+    }
     // Each chunk is checked; this is for the status of the call itself.
     let reading = core.auth.reading(caller.clone(), |view, caller| {
         view.read(caller, &request.key, &request.range_end)
@@ -227,7 +233,11 @@ async fn read_only_txn(
     caller: Option<Caller>,
     request: TxnRequest,
 ) -> Result<TxnResponse> {
-    settle(core, !apply::is_serializable(&request)).await?;
+    let is_linearizable = !apply::is_serializable(&request);
+    settle(core, is_linearizable).await?;
+    if core.following.is_active() && is_linearizable {
+        follow::check_reads(core, caller.as_ref(), request.clone()).await?;
+    }
     let reading = core.auth.reading(caller, |view, caller| {
         view.txn(caller, &request, &*core.leases)
     })?;

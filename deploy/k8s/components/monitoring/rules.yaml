@@ -210,3 +210,12 @@ spec:
             summary: The last proof of the continuous backup failed.
             description: >-
               What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status tells more.
+        - alert: kvdFollowTrouble
+          expr: kvd_follow_trouble{job=~".*etcd.*"} == 1
+          for: 1m
+          labels:
+            severity: critical
+          annotations:
+            summary: The copy of another cluster is wrong or does not go on.
+            description: >-
+              {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.

@@ -85,6 +85,7 @@ pub(in super::super) async fn doctor(globals: &Globals, to: &mut Streams<'_>) ->
             of_member(one, status, &mut findings);
         }
         of_certificates(one, &mut findings);
+        of_following(one, &mut findings);
     }
     of_clocks(&answers, &mut findings);
     of_backup(&answers, &mut findings);
@@ -330,6 +331,16 @@ fn of_backup(answers: &[Examined], findings: &mut Vec<Finding>) {
     let proved = one.metrics.sum("kvd_backup_last_proof_timestamp_seconds");
     if proved > 0.0 && one.metrics.sum("kvd_backup_last_proof_ok") == 0.0 {
         find("the last proof of the backup failed: some moments may not come back".to_owned());
+    }
+}
+
+fn of_following(one: &Examined, findings: &mut Vec<Finding>) {
+    if one.metrics.sum("kvd_follow_trouble") > 0.0 {
+        let name = &one.name;
+        findings.push(Finding {
+            problem: format!("{name} cannot copy the cluster in --follow, or the two differ"),
+            remedy: "`kvctl follow status` tells the reason.".into(),
+        });
     }
 }
 

@@ -5,12 +5,15 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 use kvd_mvcc::HashKv;
 use tokio::time::sleep;
 
-use super::copy::follow_compaction;
-use super::steps::{failed, unanswered};
+use super::compaction::follow_compaction;
+use super::old_cluster::{OldCluster, revision_of};
+use super::steps::failed;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
 use crate::member::off_thread::off_thread;
@@ -25,43 +28,51 @@ const INTERVAL_MIN: Duration = Duration::from_secs(600);
 /// Part of the time that comparisons may take.
 const SHARE: u32 = 100;
 
-/// Compares again and again, and reports a difference. Returns only with an error.
-pub(super) async fn regularly(core: &MemberContext, client: &Client) -> Result<()> {
+/// Compares again and again while this cluster follows. Never returns.
+pub(super) async fn regularly(core: &MemberContext, old: &OldCluster) {
     let mut pause = FIRST;
     loop {
         sleep(pause).await;
+        if core.following.state().phase() != Phase::Following {
+            continue;
+        }
         let started = Instant::now();
-        match compare(core, client).await {
-            Err(Error::Follow(reason)) => {
-                tracing::error!(reason, "the copy of the other cluster was compared");
-                core.passed_on.set_trouble(reason);
-            }
-            Err(error) => tracing::debug!(%error, "the copy was not compared"),
+        match compare(core, old).await {
+            Err(error) => tracing::warn!(%error, "the copy of the other cluster is not confirmed"),
             Ok(()) => tracing::debug!("the copy equals the other cluster"),
         }
         pause = INTERVAL_MIN.max(started.elapsed() * SHARE);
     }
 }
 
-/// Compares the whole history with that of the old cluster.
+/// Compares the whole history with that of the old cluster. A difference stays in the notes of this member.
 ///
 /// Errors: [`Error::Follow`] names the first revision that differs, or the reason why nothing can be
 /// compared.
-pub(super) async fn compare(core: &MemberContext, client: &Client) -> Result<()> {
-    let member = follower(client).await?;
-    let client = client.with_timeout(HASH_WAIT);
+pub(super) async fn compare(core: &MemberContext, old: &OldCluster) -> Result<()> {
+    let (client, member) = follower(old).await?;
     for _ in 0..TRIES {
-        follow_compaction(core, &client).await?;
-        let revision = core.store.current_revision();
-        match is_equal(core, &client, &member, revision).await? {
+        follow_compaction(core, client).await?;
+        // The question also makes the member apply what the copy has.
+        let revision = core
+            .store
+            .current_revision()
+            .min(revision_of(client).await?);
+        match is_equal(core, client, member, revision).await? {
             None => {}
-            Some(true) => return Ok(()),
+            Some(true) => {
+                core.passed_on.difference.lock().clear();
+                return Ok(());
+            }
             Some(false) => {
-                let (equal, first) = narrow(core, &client, &member, revision).await?;
-                return Err(failed(format!(
+                let (equal, first) = narrow(core, client, member, revision).await?;
+                let difference = format!(
                     "the copy differs from the old cluster between the revisions {equal} and {first}: begin \
                      again with empty data directories"
-                )));
+                );
+                tracing::error!("{difference}");
+                difference.clone_into(&mut core.passed_on.difference.lock());
+                return Err(failed(difference));
             }
         }
     }
@@ -79,9 +90,13 @@ async fn is_equal(
     member: &str,
     revision: i64,
 ) -> Result<Option<bool>> {
-    let theirs = match client.hash_kv(member, revision).await {
+    let theirs = match client
+        .with_timeout(HASH_WAIT)
+        .hash_kv(member, revision)
+        .await
+    {
         Err(error) if error.wire().is_some() => return Ok(None),
-        answer => answer.map_err(|error| unanswered(&error))?,
+        answer => answer?,
     };
     // If the last compaction was at this revision, some releases of etcd tell the hash of that.
     let hashing = off_thread(&core.store, move |store| {
@@ -116,19 +131,20 @@ async fn narrow(
     Ok((equal, first))
 }
 
-/// Returns an endpoint of the old cluster, if possible not its leader.
-async fn follower(client: &Client) -> Result<String> {
-    let mut any = None;
-    for endpoint in client.endpoints() {
-        if let Ok(status) = client.status(endpoint).await {
-            any = Some(endpoint.to_owned());
-            if status
-                .header
-                .is_some_and(|header| header.member_id != status.leader)
-            {
-                break;
-            }
-        }
-    }
-    any.ok_or_else(|| failed("no member of the old cluster answers"))
+/// Returns a member of the old cluster that answers, with its endpoint: if possible not the leader.
+async fn follower(old: &OldCluster) -> Result<(&Client, &str)> {
+    let questions = old.members.iter().map(|member| async move {
+        let endpoint = member.endpoints().next()?;
+        revision_of(member).await.ok()?;
+        let status = member.status(endpoint).await.ok()?;
+        Some((
+            status.header?.member_id == status.leader,
+            (member, endpoint),
+        ))
+    });
+    let answers = join_all(questions).await.into_iter().flatten();
+    let best = answers.min_by_key(|(is_leader, _)| *is_leader);
+    Ok(best
+        .ok_or_else(|| failed("no member of the old cluster answers"))?
+        .1)
 }

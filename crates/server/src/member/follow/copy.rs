@@ -3,24 +3,26 @@
 //! A new leader continues at the revision that this cluster's log has. Two leaders do no harm, because each
 //! step names the revision before it and is ignored if the copy has another one.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_client::{Client, EventType, GetOptions, WatchOptions, WatchResponse};
+use kvd_client::{Client, EventType, WatchOptions, WatchResponse, WatchUpdate};
 use kvd_mvcc::{RevKey, Revision};
 use kvd_raft::Role;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
+use super::compaction::follow_compaction;
+use super::old_cluster::{OldCluster, revision_of};
 use super::portions::Portions;
-use super::requests::{compact, header_of, revision_of};
-use super::steps::{become_next, failed, propose_copy, unanswered};
-use super::{compare, fence, snapshot, users};
+use super::steps::{become_next, failed, give_up, propose_copy};
+use super::{compare, download, fence, snapshot, users};
 use crate::error::Result;
 use crate::member::context::MemberContext;
 use crate::member::members;
@@ -33,8 +35,8 @@ const PORTIONS_MAX: usize = 4;
 const TEND_INTERVAL: Duration = Duration::from_secs(5);
 /// The same, if the old cluster has users and roles enabled.
 const USERS_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after which the leader gives up a take-over whose member is silent.
-const TAKE_OVER_MAX: Duration = Duration::from_secs(15);
+/// Time between two questions to the member whose changes are copied.
+const PULSE_INTERVAL: Duration = Duration::from_millis(500);
 /// Time between two looks for writes to the old cluster after the take-over.
 const GUARD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of the state in which a new cluster follows for the first time. There was no fence before.
@@ -47,7 +49,9 @@ pub(crate) async fn run(core: Arc<MemberContext>) {
     let Some(old) = core.config.follow.clone() else {
         return;
     };
-    snapshot::clean(&core);
+    if let Err(error) = download::clean(&core) {
+        tracing::warn!(%error, "a copied snapshot could not be removed");
+    }
     let mut status = core.follow_status();
     loop {
         let leads = status.wait_for(|status| status.role == Role::Leader).await;
@@ -55,57 +59,111 @@ pub(crate) async fn run(core: Arc<MemberContext>) {
             return;
         };
         tokio::select! {
-            () = lead(&core, &old.copying) => {}
+            () = lead(&core, &old) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
+        core.passed_on.obstacle.lock().clear();
+        core.metrics.follow_behind.set(0);
     }
 }
 
 /// Never returns by itself; [`run`] drops it when another member leads.
-async fn lead(core: &MemberContext, client: &Client) {
-    let mut last_reason = String::new();
-    loop {
-        if let Err(error) = go_on(core, client).await {
+async fn lead(core: &MemberContext, old: &OldCluster) {
+    let copying = async {
+        loop {
+            let Err(error) = go_on(core, old).await else {
+                continue;
+            };
             let reason = error.to_string();
-            core.passed_on.set_trouble(reason.clone());
-            if reason != last_reason {
+            let before = std::mem::replace(&mut *core.passed_on.obstacle.lock(), reason.clone());
+            if reason != before {
                 tracing::warn!(reason, "the other cluster cannot be followed; trying again");
-                last_reason = reason;
             }
+            // After the first failure, another member of the old cluster probably answers.
+            if !before.is_empty() {
+                sleep(RETRY).await;
+            }
+        }
+    };
+    let ending = async {
+        while let Err(error) = end_take_overs(core, old).await {
+            tracing::debug!(%error, "a take-over could not be ended; trying again");
             sleep(RETRY).await;
         }
+    };
+    tokio::join!(copying, ending, compare::regularly(core, old));
+}
+
+/// Gives up take-overs whose member is silent, and lifts the fences of those that were given up. Writes wait
+/// for this, so it does not depend on the copy. Returns only with an error.
+async fn end_take_overs(core: &MemberContext, old: &OldCluster) -> Result<()> {
+    let mut states = core.following.subscribe();
+    core.read_barrier().await?;
+    // A take-over that a new leader finds has already waited for an election.
+    let mut patience = Duration::ZERO;
+    loop {
+        let state = states.borrow_and_update().clone();
+        match state.phase() {
+            Phase::Fencing => {
+                if timeout(patience, states.changed()).await.is_err() {
+                    give_up(
+                        core,
+                        state,
+                        "the member that took over did not finish in time",
+                    )
+                    .await?;
+                }
+            }
+            Phase::Lifting => {
+                let (member, _) = old.nearest_member().await?;
+                fence::lift(core, member, state.number).await?;
+                become_next(core, state, Phase::Following).await?;
+            }
+            // `core` has the sender, so this cannot fail.
+            _ => drop(states.changed().await),
+        }
+        patience = fence::FENCED_MAX;
     }
 }
 
 /// Does the work of the current phase. Returns when the phase may have changed.
-async fn go_on(core: &MemberContext, client: &Client) -> Result<()> {
+async fn go_on(core: &MemberContext, old: &OldCluster) -> Result<()> {
     core.read_barrier().await?;
-    let state = core.following.state();
-    match state.phase() {
-        Phase::None => begin(core, client, state).await,
-        Phase::Copying => {
-            snapshot::copy(core, client, false).await?;
-            let revision = core.store.current_revision();
-            tracing::info!(
-                revision,
-                "the other cluster is copied, and followed from here on"
-            );
-            become_next(core, state, Phase::Following).await.map(drop)
-        }
-        Phase::Following | Phase::Fencing | Phase::Lifting => {
-            check_identity(client, &state, core.store.current_revision()).await?;
-            tokio::select! {
-                copied = copy_changes(core, client) => copied,
-                tended = tend(core, client) => tended,
-                compared = compare::regularly(core, client) => compared,
-            }
-        }
-        Phase::Open => guard(core, client, &state).await,
+    let (state, copied) = (core.following.state(), core.store.current_revision());
+    if state.phase() == Phase::Open {
+        return guard(core, old, &state).await;
+    }
+    let (member, header) = old.nearest_member().await?;
+    if state.phase() == Phase::None {
+        let cluster_id = header.cluster_id;
+        return begin(
+            core,
+            FollowState {
+                cluster_id,
+                ..state
+            },
+        )
+        .await;
+    }
+    check_identity(header, &state, copied)?;
+    if state.phase() == Phase::Copying {
+        snapshot::copy(core, member, false).await?;
+        let revision = core.store.current_revision();
+        tracing::info!(
+            revision,
+            "the other cluster is copied, and followed from here on"
+        );
+        core.passed_on.obstacle.lock().clear();
+        return become_next(core, state, Phase::Following).await.map(drop);
+    }
+    tokio::select! {
+        copied = copy_changes(core, member) => copied,
+        tended = tend(core, member) => tended,
     }
 }
 
 /// Begins to follow, once every member can apply the steps.
-async fn begin(core: &MemberContext, client: &Client, state: FollowState) -> Result<()> {
+async fn begin(core: &MemberContext, state: FollowState) -> Result<()> {
     for standing in members::standings(core).await?.iter() {
         let name = &standing.member.name;
         match &standing.answer {
@@ -119,11 +177,6 @@ async fn begin(core: &MemberContext, client: &Client, state: FollowState) -> Res
             Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
         }
     }
-    let header = header_of(client).await;
-    let state = FollowState {
-        cluster_id: header.map_err(|error| unanswered(&error))?.cluster_id,
-        ..state
-    };
     match become_next(core, state, Phase::Copying).await? {
         true => Ok(()),
         false => Err(failed(
@@ -133,10 +186,7 @@ async fn begin(core: &MemberContext, client: &Client, state: FollowState) -> Res
 }
 
 /// Refuses endpoints of another cluster, and a cluster that has lost what is copied.
-async fn check_identity(client: &Client, state: &FollowState, copied: i64) -> Result<()> {
-    let header = header_of(client)
-        .await
-        .map_err(|error| unanswered(&error))?;
+fn check_identity(header: ResponseHeader, state: &FollowState, copied: i64) -> Result<()> {
     if header.cluster_id != state.cluster_id {
         return Err(failed(
             "the endpoints of --follow belong to another cluster than before",
@@ -155,11 +205,14 @@ async fn check_identity(client: &Client, state: &FollowState, copied: i64) -> Re
 async fn copy_changes(core: &MemberContext, client: &Client) -> Result<()> {
     let copied = core.store.current_revision();
     let options = WatchOptions::new().from_key().revision(copied + 1);
-    let mut watch = match client.watch("", options).await {
-        Err(error) if error.is_compacted() => return copy_anew(core, client).await,
-        watch => watch.map_err(|error| unanswered(&error))?,
+    let mut pulse = pin!(take_pulse(core, client));
+    let mut watch = tokio::select! {
+        watch = client.watch("", options) => match watch {
+            Err(error) if error.is_compacted() => return copy_anew(core, client).await,
+            watch => watch?,
+        },
+        silent = &mut pulse => return silent,
     };
-    core.passed_on.set_trouble(String::new());
     let mut waiting = Portions::after(copied);
     let mut proposing: Option<Proposing<'_>> = None;
     loop {
@@ -169,10 +222,14 @@ async fn copy_changes(core: &MemberContext, client: &Client) -> Result<()> {
             proposing = Some(Box::pin(async move { propose_copy(core, &copy).await }));
         }
         tokio::select! {
-            response = watch.next(), if waiting.full() < PORTIONS_MAX => match response {
-                Ok(response) => add(&mut waiting, response)?,
+            silent = &mut pulse => return silent,
+            update = watch.next_update(), if waiting.full() < PORTIONS_MAX => match update {
+                Ok(WatchUpdate::Response(response)) => add(&mut waiting, response)?,
+                // The next connection could lead to another cluster, so it begins with the checks.
+                Ok(WatchUpdate::Interrupted(error)) => return Err(error.into()),
+                Ok(_) => {}
                 Err(error) if error.is_compacted() => return copy_anew(core, client).await,
-                Err(error) => return Err(unanswered(&error)),
+                Err(error) => return Err(error.into()),
             },
             Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
                 proposing = None;
@@ -181,6 +238,17 @@ async fn copy_changes(core: &MemberContext, client: &Client) -> Result<()> {
                 }
             }
         }
+    }
+}
+
+/// Asks a member for its revision again and again. Returns an error when it is silent or has lost its
+/// majority, because its watch would then be silent, too.
+async fn take_pulse(core: &MemberContext, member: &Client) -> Result<()> {
+    loop {
+        sleep(PULSE_INTERVAL).await;
+        let behind = revision_of(member).await? - core.store.current_revision();
+        core.metrics.follow_behind.set(behind.max(0));
+        core.passed_on.obstacle.lock().clear();
     }
 }
 
@@ -233,77 +301,38 @@ fn add(waiting: &mut Portions, response: WatchResponse) -> Result<()> {
     Ok(())
 }
 
-/// Follows compactions and users, and ends a take-over that nobody ends. Returns when there is nothing to
-/// follow.
-async fn tend(core: &MemberContext, client: &Client) -> Result<()> {
+/// Follows compactions and users. Returns when there is nothing to follow.
+async fn tend(core: &MemberContext, member: &Client) -> Result<()> {
     let mut states = core.following.subscribe();
     loop {
-        let state = states.borrow_and_update().clone();
-        match state.phase() {
-            Phase::Following => {
-                let interval = match core.auth.is_enabled() {
-                    true => USERS_INTERVAL,
-                    false => TEND_INTERVAL,
-                };
-                if timeout(interval, states.changed()).await.is_err() {
-                    follow_compaction(core, client).await?;
-                    users::follow(core, client).await?;
-                    if state.number > FIRST_FOLLOWING {
-                        // A member of the old cluster may have been slow to raise the alarm.
-                        fence::lift(core, client, state.number).await?;
-                    }
-                }
-            }
-            Phase::Fencing => {
-                if timeout(TAKE_OVER_MAX, states.changed()).await.is_err() {
-                    let failure = "the member that took over did not finish in time".to_owned();
-                    let state = FollowState { failure, ..state };
-                    become_next(core, state, Phase::Lifting).await?;
-                }
-            }
-            Phase::Lifting => {
-                fence::lift(core, client, state.number).await?;
-                become_next(core, state, Phase::Following).await?;
-            }
-            Phase::None | Phase::Copying | Phase::Open => return Ok(()),
+        let interval = match core.auth.is_enabled() {
+            true => USERS_INTERVAL,
+            false => TEND_INTERVAL,
+        };
+        let ended = states.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
+        if timeout(interval, ended).await.is_ok() {
+            return Ok(());
         }
-    }
-}
-
-/// Compacts the copy if the old cluster was compacted. Only a read at a revision tells if that is compacted,
-/// so this looks for the first one that is not.
-pub(super) async fn follow_compaction(core: &MemberContext, client: &Client) -> Result<()> {
-    let (mut gone, mut kept) = (
-        core.store.compacted_revision().max(1),
-        core.store.current_revision(),
-    );
-    // If the copy's revision itself is gone, the watch ends and a snapshot is copied.
-    if gone >= kept || !is_compacted(client, gone).await? || is_compacted(client, kept).await? {
-        return Ok(());
-    }
-    while gone + 1 < kept {
-        let middle = gone + (kept - gone) / 2;
-        match is_compacted(client, middle).await? {
-            true => gone = middle,
-            false => kept = middle,
+        let state = core.following.state();
+        if state.phase() != Phase::Following {
+            continue;
         }
-    }
-    compact(core, kept).await
-}
-
-/// Returns true if the old cluster was compacted after `revision`.
-async fn is_compacted(client: &Client, revision: i64) -> Result<bool> {
-    let options = GetOptions::new().keys_only().revision(revision);
-    match client.get(b"\0", options).await {
-        Err(error) if error.is_compacted() => Ok(true),
-        Err(error) => Err(unanswered(&error)),
-        Ok(_) => Ok(false),
+        follow_compaction(core, member).await?;
+        if users::are_current(core, member).await? == Some(false) {
+            users::copy(core, member).await?;
+        }
+        if state.number > FIRST_FOLLOWING {
+            // A member of the old cluster may have been slow to raise the alarm.
+            fence::lift(core, member, state.number).await?;
+        }
     }
 }
 
 /// Reports writes to the old cluster after the take-over, which are lost for this one. Returns when the
 /// cluster is given back.
-async fn guard(core: &MemberContext, client: &Client, state: &FollowState) -> Result<()> {
+async fn guard(core: &MemberContext, old: &OldCluster, state: &FollowState) -> Result<()> {
+    core.passed_on.obstacle.lock().clear();
+    core.metrics.follow_behind.set(0);
     let mut states = core.following.subscribe();
     let mut reported = state.revision;
     loop {
@@ -312,15 +341,20 @@ async fn guard(core: &MemberContext, client: &Client, state: &FollowState) -> Re
             return Ok(());
         }
         // An old cluster that does not answer was stopped, as it should be.
-        if let Ok(revision) = revision_of(client).await
+        if let Ok((
+            _,
+            ResponseHeader {
+                cluster_id,
+                revision,
+                ..
+            },
+        )) = old.nearest_member().await
+            && cluster_id == state.cluster_id
             && revision > reported
         {
-            let taken_over = state.revision;
-            tracing::error!(
-                revision,
-                taken_over,
-                "the old cluster took writes after the take-over, which are not here: stop its members"
-            );
+            let loss = "the old cluster took writes after the take-over, which are not here: stop its members";
+            tracing::error!(revision, taken_over = state.revision, "{loss}");
+            loss.clone_into(&mut core.passed_on.difference.lock());
             reported = revision;
         }
     }

@@ -9,18 +9,17 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 
-use super::steps::{failed, unanswered};
+use super::steps::failed;
 use crate::error::Result;
 use crate::member::context::MemberContext;
 
-/// Time limit for a member of the old cluster to raise the alarm.
-const RAISE_WAIT: Duration = Duration::from_secs(1);
+/// Time after which a take-over is given up. Writes wait that long, and most clients give them 5 s.
+pub(super) const FENCED_MAX: Duration = Duration::from_secs(3);
 /// Bits of the number in the ID of the alarm.
 const NUMBER: u64 = 0xffff_ffff;
 
@@ -36,40 +35,12 @@ fn is_own(core: &MemberContext, alarm: &AlarmMember) -> bool {
     alarm.alarm == AlarmType::Corrupt as i32 && (alarm.member_id ^ core.cluster_id) & !NUMBER == 0
 }
 
-/// Returns a client of each member of the old cluster that answers.
-pub(super) async fn members(client: &Client) -> Result<Vec<Client>> {
-    let asking = client.endpoints().map(|endpoint| async move {
-        let member = client.only(endpoint).ok()?.with_timeout(RAISE_WAIT);
-        let answer = member.status(endpoint).await;
-        answer.ok().map(|_| member)
-    });
-    let members: Vec<Client> = join_all(asking).await.into_iter().flatten().collect();
-    match members.is_empty() {
-        true => Err(failed("no member of the old cluster answers")),
-        false => Ok(members),
-    }
-}
-
-/// Fences the old cluster for take-over `number`. Returns the member that has confirmed it, and so has
-/// applied every write before the fence.
+/// Fences the old cluster for take-over `number`. Afterwards `member` has applied every write before the fence.
 ///
-/// Errors: no member has confirmed it. The fence may be there.
-pub(super) async fn raise(core: &MemberContext, members: &[Client], number: u64) -> Result<Client> {
-    let mut reason = failed("no member of the old cluster answers");
-    for member in members {
-        match member.alarm_raise(&alarm(core, number)).await {
-            Ok(_) => {
-                check(core, member).await?;
-                return Ok(member.clone());
-            }
-            Err(error) => reason = unanswered(&error),
-        }
-    }
-    Err(reason)
-}
-
-/// Checks that the fence holds: revoking a lease that does not exist fails with another error then.
-async fn check(core: &MemberContext, member: &Client) -> Result<()> {
+/// Errors: the member has not confirmed it. The fence may be there.
+pub(super) async fn raise(core: &MemberContext, member: &Client, number: u64) -> Result<()> {
+    member.alarm_raise(&alarm(core, number)).await?;
+    // Without a fence, revoking a lease that does not exist fails with another error.
     let refused = member.lease_revoke(core.new_lease_id()).await.err();
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
@@ -81,15 +52,11 @@ async fn check(core: &MemberContext, member: &Client) -> Result<()> {
 
 /// Lifts the fences of all take-overs before `number`.
 pub(super) async fn lift(core: &MemberContext, client: &Client, number: u64) -> Result<()> {
-    let active = client
-        .alarm_list()
-        .await
-        .map_err(|error| unanswered(&error))?;
+    let active = client.alarm_list().await?;
     let is_over =
         |alarm: &&AlarmMember| is_own(core, alarm) && alarm.member_id & NUMBER < number & NUMBER;
     for alarm in active.alarms.iter().filter(is_over) {
-        let lifted = client.alarm_disarm(alarm).await;
-        lifted.map_err(|error| unanswered(&error))?;
+        client.alarm_disarm(alarm).await?;
     }
     Ok(())
 }
@@ -102,10 +69,7 @@ pub(super) async fn lift_stale(core: &MemberContext, client: &Client) -> Result<
     if state.phase() != Phase::Following {
         return Ok(());
     }
-    let active = client
-        .alarm_list()
-        .await
-        .map_err(|error| unanswered(&error))?;
+    let active = client.alarm_list().await?;
     let is_corrupt =
         |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && !is_own(core, alarm);
     if active.alarms.iter().any(is_corrupt) {

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The leader copies ([`copy`], [`snapshot`]): each record goes through this cluster's log, as it is. Every
-//! member passes on the writes of its clients ([`requests`]) and answers reads from the copy, once that has
+//! member passes on the writes of its clients ([`writes`]) and answers [`reads`] from the copy, once that has
 //! the revision of the old cluster at the time of the call. [`take_over()`] fences the old cluster and opens
 //! this one.
 //!
@@ -16,20 +16,29 @@
 //! cannot do harm, because the fence refuses its writes, and because it asks a majority of this cluster
 //! after each answer about a read.
 
+mod compaction;
 mod compare;
 pub(crate) mod copy;
+mod download;
 mod fence;
+mod leases;
 mod old_cluster;
 mod portions;
-mod requests;
+mod reads;
 mod snapshot;
+mod status;
 mod steps;
 mod take_over;
+mod tokens;
 mod users;
+mod writes;
 
+pub(crate) use leases::{check_renewal, leases, renew, time_to_live};
 pub use old_cluster::OldCluster;
-pub(crate) use old_cluster::{PassedOn, check_start};
-pub(crate) use requests::{
-    Passed, catch_up, check_renewal, is_passed, leases, propose, renew, settle, time_to_live,
-};
-pub use take_over::{Status, Wish, give_back, status, take_over};
+pub(crate) use old_cluster::{Passed, PassedOn, check_start};
+pub(crate) use reads::{catch_up, settle};
+pub use status::{Status, status};
+pub use take_over::{Wish, give_back, take_over};
+pub(crate) use tokens::{check_range, check_reads, log_in};
+pub(crate) use users::wait_for_users;
+pub(crate) use writes::{is_passed, propose};

@@ -12,27 +12,22 @@
 //! can read all the time. The limit is [`GAP_BYTES_MAX`].
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::{FollowCopy, FollowUsers};
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_bbolt::{Reader, SnapshotFile};
+use kvd_bbolt::Reader;
 use kvd_client::Client;
 use kvd_mvcc::{RangeOptions, RevKey, Revision, Store};
 use prost::Message;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::portions::Portions;
-use super::requests::compact;
-use super::steps::{failed, propose_copy, propose_step, unanswered};
-use super::users;
+use super::steps::{compact, failed, propose_copy, propose_step};
+use super::{download, users};
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
-use crate::member::space::PassingCopy;
 use crate::state::apply::v2;
 
 /// Number of portions that are read ahead.
@@ -41,51 +36,23 @@ const PORTIONS_AHEAD: usize = 2;
 /// Most bytes of a gap. Readers and writers wait while it is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
 
-/// A snapshot file, which is removed in the end.
-struct Downloaded {
-    path: PathBuf,
-    _copying: PassingCopy,
-}
-
-impl Drop for Downloaded {
-    fn drop(&mut self) {
-        remove(&self.path);
-    }
-}
-
-/// Returns the path of the snapshot file.
-fn place(core: &MemberContext) -> PathBuf {
-    core.config.member_dir().join("followed.db")
-}
-
-/// Removes the file of a process that was killed.
-pub(super) fn clean(core: &MemberContext) {
-    remove(&place(core));
-}
-
-fn remove(path: &Path) {
-    if let Err(error) = fs::remove_file(path)
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        tracing::warn!(%error, file = %path.display(), "a copied snapshot could not be removed");
-    }
-}
-
 /// Copies everything that a snapshot has and the copy has not. Returns false if the copy `is_whole` and the
 /// gap is too large.
 pub(super) async fn copy(core: &MemberContext, client: &Client, is_whole: bool) -> Result<bool> {
-    let file = download(core, client).await?;
     let (sender, mut portions) = mpsc::channel(PORTIONS_AHEAD);
     let store = core.store.clone();
-    let reading = tokio::task::spawn_blocking(move || read(&file.path, &store, is_whole, &sender));
-    while let Some(portion) = portions.recv().await {
-        if !propose_copy(core, &portion).await? {
-            return Err(failed("another member copies, too"));
+    let reading = download::read(core, client, move |source| {
+        read(source, &store, is_whole, &sender)
+    });
+    let proposing = async move {
+        while let Some(portion) = portions.recv().await {
+            if !propose_copy(core, &portion).await? {
+                return Err(failed("another member copies, too"));
+            }
         }
-    }
-    let read = reading.await;
-    let read = read.map_err(|error| Error::Internal(error.to_string()))??;
-    let Some((compacted, users)) = read else {
+        Ok(())
+    };
+    let (Some((compacted, users)), ()) = tokio::try_join!(reading, proposing)? else {
         return Ok(false);
     };
     if compacted > 0 {
@@ -97,62 +64,15 @@ pub(super) async fn copy(core: &MemberContext, client: &Client, is_whole: bool) 
     }
 }
 
-/// Copies a snapshot for its users and roles alone.
-pub(super) async fn copy_users(core: &MemberContext, client: &Client) -> Result<FollowUsers> {
-    let file = download(core, client).await?;
-    let reading = tokio::task::spawn_blocking(move || {
-        let file = SnapshotFile::open(&file.path)?;
-        file.verify_hash()?;
-        users::read(&file.database()?)
-    });
-    reading
-        .await
-        .map_err(|error| Error::Internal(error.to_string()))?
-}
-
-async fn download(core: &MemberContext, client: &Client) -> Result<Downloaded> {
-    let path = place(core);
-    let at = |source| Error::Io {
-        path: path.clone(),
-        source,
-    };
-    let mut snapshot = client
-        .snapshot()
-        .await
-        .map_err(|error| unanswered(&error))?;
-    let bytes = snapshot.size();
-    if let Some(room) = core.space.lacks_for_copy(bytes) {
-        let (disk, free) = (room.path.display(), room.free);
-        return Err(failed(format!(
-            "the snapshot of the old cluster has {bytes} bytes, and {disk} has only {free} free"
-        )));
-    }
-    let copying = core.space.copying(bytes);
-    tracing::info!(bytes, "copying a snapshot of the other cluster");
-    let mut file = tokio::fs::File::create(&path).await.map_err(at)?;
-    let downloaded = Downloaded {
-        path: path.clone(),
-        _copying: copying,
-    };
-    while let Some(piece) = snapshot.next().await.map_err(|error| unanswered(&error))? {
-        file.write_all(&piece).await.map_err(at)?;
-    }
-    file.flush().await.map_err(at)?;
-    Ok(downloaded)
-}
-
 /// Sends the records that `store` lacks. Returns the compacted revision, or 0, and the users and roles, or
 /// `None` if the gap is too large.
 fn read(
-    path: &Path,
+    source: &Reader,
     store: &Store,
     is_whole: bool,
     to: &mpsc::Sender<FollowCopy>,
 ) -> Result<Option<(i64, FollowUsers)>> {
-    let file = SnapshotFile::open(path)?;
-    file.verify_hash()?;
-    let source = file.database()?;
-    let compacted = compacted(&source)?;
+    let compacted = compacted(source)?;
     let copied = store.current_revision();
     let mut gone = match compacted > copied {
         true => keys(store)?,
@@ -193,7 +113,7 @@ fn read(
     }
     to_log.delete(&mut gone, compacted)?;
     to_log.finish()?;
-    Ok(Some((compacted, users::read(&source)?)))
+    Ok(Some((compacted, users::read(source)?)))
 }
 
 /// Returns the revision of the last compaction, finished or not, or 0.

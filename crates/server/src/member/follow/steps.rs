@@ -22,15 +22,17 @@ pub(super) fn failed(reason: impl Into<String>) -> Error {
     Error::Follow(reason.into())
 }
 
-/// Makes the error for an answer of the old cluster.
-pub(super) fn unanswered(error: &kvd_client::Error) -> Error {
-    if error.is_permission_denied() {
-        return failed(
-            "the old cluster has users and roles enabled: give this one an account with the role root there \
-             (--follow-user and --follow-password-file, or the certificate of such a user)",
-        );
+/// A member is a client of no other cluster than the one that it follows.
+impl From<kvd_client::Error> for Error {
+    fn from(error: kvd_client::Error) -> Error {
+        if error.is_permission_denied() {
+            return failed(
+                "the old cluster has users and roles enabled: give this one an account with the role root \
+                 there (--follow-user and --follow-password-file, or the certificate of such a user)",
+            );
+        }
+        failed(format!("the old cluster: {error}"))
     }
-    failed(format!("the old cluster: {error}"))
 }
 
 /// Proposes a step. Returns false if it came too late.
@@ -88,4 +90,21 @@ pub(super) async fn become_next(
         ..state
     };
     propose_step(core, Step::State(next)).await
+}
+
+/// Compacts the copy as the old cluster was.
+pub(super) async fn compact(core: &MemberContext, compacted: i64) -> Result<()> {
+    let copy = FollowCopy {
+        compacted,
+        ..FollowCopy::default()
+    };
+    propose_step(core, Step::Copy(copy)).await.map(drop)
+}
+
+/// Gives up the take-over that `state` belongs to, unless it has ended.
+pub(super) async fn give_up(core: &MemberContext, state: FollowState, failure: &str) -> Result<()> {
+    let failure = failure.to_owned();
+    become_next(core, FollowState { failure, ..state }, Phase::Lifting)
+        .await
+        .map(drop)
 }

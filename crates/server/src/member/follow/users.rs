@@ -1,11 +1,12 @@
 //! Users and roles of the old cluster.
 //!
-//! They come with a snapshot, because nothing else has the hashes of passwords. This cluster checks them:
-//! it identifies the callers, and passes requests on with an account of its own, which has the role root.
+//! They come with a snapshot, because nothing else has the hashes of passwords. This cluster checks every
+//! request by them, before it passes it on.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvd_api::pb::authpb::{Role, User};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{LeaseRevokeRequest, RequestOp, TxnRequest};
@@ -16,8 +17,9 @@ use kvd_bbolt::Reader;
 use kvd_client::{Client, Code};
 use prost::Message;
 
-use super::snapshot;
-use super::steps::{failed, propose_step, unanswered};
+use super::download;
+use super::old_cluster::{ANSWER_WAIT, refusal};
+use super::steps::{failed, propose_step};
 use crate::error::Result;
 use crate::member::context::MemberContext;
 use crate::state::apply;
@@ -48,27 +50,49 @@ fn all<T: Message + Default>(source: &Reader, bucket: &str) -> Result<Vec<T>> {
     Ok(records)
 }
 
-/// Returns true if users and roles have not changed since they were copied. etcd 3.4 cannot tell.
-pub(super) async fn are_current(core: &MemberContext, client: &Client) -> Result<bool> {
+/// Returns true if users and roles have not changed since they were copied. Returns `None` for etcd 3.4,
+/// which cannot tell.
+pub(super) async fn are_current(core: &MemberContext, client: &Client) -> Result<Option<bool>> {
     match client.auth_status().await {
         Ok(status) => {
             let view = core.auth.view();
             let revision = status.auth_revision.max(1);
-            Ok((status.enabled, revision) == (view.is_enabled(), view.revision()))
+            Ok(Some(
+                (status.enabled, revision) == (view.is_enabled(), view.revision()),
+            ))
         }
-        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(true),
-        Err(error) => Err(unanswered(&error)),
+        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
-/// Copies users and roles again if they have changed.
-pub(super) async fn follow(core: &MemberContext, client: &Client) -> Result<()> {
-    if are_current(core, client).await? {
-        return Ok(());
-    }
-    let users = snapshot::copy_users(core, client).await?;
+/// Copies users and roles again.
+pub(super) async fn copy(core: &MemberContext, member: &Client) -> Result<()> {
+    let users = download::read(core, member, read).await?;
     tracing::info!(revision = users.revision, "copying users and roles again");
     propose_step(core, Step::Users(users)).await.map(drop)
+}
+
+/// Gives the leader a moment to copy users and roles that have just changed in the old cluster.
+pub(crate) fn wait_for_users(core: &MemberContext) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let Some(old) = core
+            .config
+            .follow
+            .as_ref()
+            .filter(|_| core.following.is_active())
+        else {
+            return;
+        };
+        let mut changes = core.auth.changes();
+        let copying = async {
+            while matches!(are_current(core, &old.client).await, Ok(Some(false)))
+                && changes.changed().await.is_ok()
+            {}
+        };
+        // After that, the older ones decide.
+        let _late = tokio::time::timeout(ANSWER_WAIT, copying).await;
+    })
 }
 
 /// Refuses a request that the caller may not make.
@@ -85,7 +109,7 @@ pub(super) async fn check(
     if core.auth.view().admin(caller).is_err() {
         for lease in leases(request) {
             let answer = client.lease_time_to_live(lease, true).await;
-            let keys = answer.map_err(|error| unanswered(&error))?.keys;
+            let keys = answer.map_err(refusal)?.keys;
             attached.0.insert(lease, keys);
         }
     }
@@ -120,23 +144,23 @@ impl LeaseKeys for Attached {
 
 /// Returns the leases whose keys decide about a permission.
 fn leases(request: &Request) -> Vec<i64> {
-    fn of_txn(txn: &TxnRequest, found: &mut Vec<i64>) {
+    fn of_txn(txn: &TxnRequest, ids: &mut Vec<i64>) {
         let ops = txn.success.iter().chain(&txn.failure);
         for RequestOp { request } in ops {
             match request {
-                Some(Op::RequestPut(put)) => found.push(put.lease),
-                Some(Op::RequestTxn(txn)) => of_txn(txn, found),
+                Some(Op::RequestPut(put)) => ids.push(put.lease),
+                Some(Op::RequestTxn(txn)) => of_txn(txn, ids),
                 _ => {}
             }
         }
     }
-    let mut found = Vec::new();
+    let mut ids = Vec::new();
     match request {
-        Request::Put(put) => found.push(put.lease),
-        Request::LeaseRevoke(revoke) => found.push(revoke.id),
-        Request::Txn(txn) => of_txn(txn, &mut found),
+        Request::Put(put) => ids.push(put.lease),
+        Request::LeaseRevoke(revoke) => ids.push(revoke.id),
+        Request::Txn(txn) => of_txn(txn, &mut ids),
         _ => {}
     }
-    found.retain(|id| *id != 0);
-    found
+    ids.retain(|id| *id != 0);
+    ids
 }

@@ -46,10 +46,7 @@ impl V2Keys {
     ///
     /// Errors: those of [`MemberContext::propose_for`] and [`MemberContext::check_quota`].
     pub async fn write(&self, mut request: V2Request, as_root: bool) -> Result<V2Reply> {
-        let caller = as_root.then(|| Caller {
-            user: ROOT.into(),
-            revision: self.core.auth.view().revision(),
-        });
+        let caller = as_root.then(|| Caller::new(ROOT.into(), self.core.auth.view().revision()));
         request.path = v2::clean(&request.path);
         if v2::depth(&request.path) > v2::DEPTH_MAX {
             return Ok(self.too_deep());

@@ -55,10 +55,9 @@ pub(super) async fn start(
     mut wish: Wish,
 ) -> Result<(Result<Watch, V2Error>, u64)> {
     wish.path = v2::clean(&wish.path);
-    let caller = wish.as_root.then(|| Caller {
-        user: ROOT_USER.into(),
-        revision: core.auth.view().revision(),
-    });
+    let caller = wish
+        .as_root
+        .then(|| Caller::new(ROOT_USER.into(), core.auth.view().revision()));
     let held = Held::new(&core.auth, caller);
     let since = i64::try_from(wish.since).unwrap_or(i64::MAX);
     let mut live = core.store.watch_stream();

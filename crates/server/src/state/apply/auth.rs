@@ -41,10 +41,7 @@ pub(super) fn admit(
     if !auth.is_enabled() {
         return Ok(());
     }
-    let caller = caller.map(|caller| Caller {
-        user: caller.user.into(),
-        revision: caller.auth_revision,
-    });
+    let caller = caller.map(|caller| Caller::new(caller.user.into(), caller.auth_revision));
     permit(&auth.view(), leases, request, caller.as_ref())
 }
 
@@ -250,7 +247,10 @@ pub(super) fn authenticate(auth: &Auth, request: &Authenticate, index: u64) -> O
     }
     let digest =
         simple::Digest::try_from(&request.token_digest[..]).map_err(|_| WireError::AuthFailed)?;
-    auth.assign_token(digest, &request.name);
+    match request.is_adopted {
+        true => auth.adopt_token(digest, &request.name),
+        false => auth.assign_token(digest, &request.name),
+    }
     Ok(Applied::TokenAssigned { index })
 }
 

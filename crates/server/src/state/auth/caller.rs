@@ -14,12 +14,32 @@ const TOKEN: &str = "token";
 const AUTHORIZATION: &str = "authorization";
 
 /// A user that was identified at an auth revision.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Caller {
     /// The user's name. The user may have been deleted since.
     pub user: Arc<str>,
     /// The auth revision. Any later change of users or roles makes the caller outdated.
     pub revision: u64,
+    /// The caller's token, if the cluster that this one follows has made it.
+    pub adopted_token: Option<Arc<str>>,
+}
+
+impl Caller {
+    /// Makes a caller that this cluster has identified by itself.
+    pub fn new(user: Arc<str>, revision: u64) -> Caller {
+        Caller {
+            user,
+            revision,
+            adopted_token: None,
+        }
+    }
+}
+
+/// Leaves the token out, because it is a secret.
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at auth revision {}", self.user, self.revision)
+    }
 }
 
 /// The credentials of a request.

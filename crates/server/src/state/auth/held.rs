@@ -106,10 +106,7 @@ impl Held {
         if password.is_none() || password != held.password.as_ref() {
             return Err(WireError::InvalidAuthToken);
         }
-        let caller = Caller {
-            user: std::sync::Arc::clone(&held.name),
-            revision: view.revision(),
-        };
+        let caller = Caller::new(std::sync::Arc::clone(&held.name), view.revision());
         view.read(Some(&caller), key, range_end)
     }
 }
@@ -141,10 +138,7 @@ mod tests {
         };
         let (store, _writer) = kvd_mvcc::open(folder.path(), options).expect("a store");
         let auth = Auth::restore(&store, &Settings::default()).expect("no users");
-        let alice = Caller {
-            user: "alice".into(),
-            revision: 5,
-        };
+        let alice = Caller::new("alice".into(), 5);
         auth.publish(view(5, "old"));
         let before = Held::new(&auth, Some(alice.clone()));
         assert_eq!(before.check(&auth, b"key", b""), Ok(()));

@@ -106,10 +106,7 @@ impl Jwt {
             }
         };
         let has_ended = claims.ends.is_some_and(|ends| seconds_since_1970() >= ends);
-        (!has_ended).then_some(Caller {
-            user: claims.user,
-            revision: claims.revision,
-        })
+        (!has_ended).then_some(Caller::new(claims.user, claims.revision))
     }
 
     fn verified(&self, token: &str) -> Option<Claims> {
@@ -139,6 +136,13 @@ impl Jwt {
             ends: time("exp")?,
         })
     }
+}
+
+/// Returns true if `token` is a web token whose time is over. Does not verify it.
+pub(super) fn has_expired(token: &str) -> bool {
+    let claims = token.split('.').nth(1).and_then(decode);
+    let ends = claims.and_then(|claims| claims.get("exp")?.as_f64());
+    ends.is_some_and(|ends| seconds_since_1970() >= ends)
 }
 
 fn read(path: &Path) -> Result<KeyFile> {

@@ -45,7 +45,8 @@ pub struct SimpleTokens {
 pub struct SentToken {
     /// The log index from which members know it.
     pub index: u64,
-    digest: Digest,
+    /// The hash of its secret.
+    pub digest: Digest,
 }
 
 impl SimpleTokens {
@@ -68,11 +69,11 @@ impl SimpleTokens {
 
     /// Returns the user of a token and extends its life. Returns `None` if it is unknown or
     /// expired.
-    pub fn user(&self, token: &SentToken, now: Instant) -> Option<Arc<str>> {
-        let mut shard = self.shard(&token.digest).lock();
-        let token_state = shard.get_mut(&token.digest)?;
+    pub fn user(&self, digest: &Digest, now: Instant) -> Option<Arc<str>> {
+        let mut shard = self.shard(digest).lock();
+        let token_state = shard.get_mut(digest)?;
         if token_state.ends < now {
-            shard.remove(&token.digest);
+            shard.remove(digest);
             return None;
         }
         token_state.ends = now + self.lifetime;
@@ -155,8 +156,10 @@ pub fn digest_of(secret: &str) -> Option<Digest> {
 mod tests {
     use super::*;
 
-    fn shown(secret: &str) -> SentToken {
-        SentToken::parse(&format!("{secret}.7")).expect("a token")
+    fn hashed(secret: &str) -> Digest {
+        SentToken::parse(&format!("{secret}.7"))
+            .expect("a token")
+            .digest
     }
 
     #[test]
@@ -173,9 +176,12 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         tokens.assign(digest_of("abc").expect("a digest"), "alice", start);
-        assert_eq!(tokens.user(&shown("abc"), at(9)).as_deref(), Some("alice"));
-        assert_eq!(tokens.user(&shown("abc"), at(18)).as_deref(), Some("alice"));
-        assert_eq!(tokens.user(&shown("abc"), at(29)), None);
+        assert_eq!(tokens.user(&hashed("abc"), at(9)).as_deref(), Some("alice"));
+        assert_eq!(
+            tokens.user(&hashed("abc"), at(18)).as_deref(),
+            Some("alice")
+        );
+        assert_eq!(tokens.user(&hashed("abc"), at(29)), None);
         assert!(tokens.is_empty());
     }
 
@@ -188,7 +194,7 @@ mod tests {
         }
         tokens.forget_user("alice");
         assert_eq!(tokens.len(), 1);
-        assert_eq!(tokens.user(&shown("b"), now).as_deref(), Some("bob"));
+        assert_eq!(tokens.user(&hashed("b"), now).as_deref(), Some("bob"));
         tokens.sweep(now + Duration::from_secs(11));
         assert!(tokens.is_empty());
     }

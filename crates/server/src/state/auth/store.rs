@@ -1,7 +1,7 @@
 //! The current users, roles and tokens of a member, and the identification of callers.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
@@ -12,9 +12,9 @@ use prost::Message;
 use tokio::sync::watch;
 
 use super::caller::{Caller, Credentials};
-use super::jwt::{Jwt, JwtSettings};
+use super::jwt::{self, Jwt, JwtSettings};
 use super::password::{self, Passwords};
-use super::simple::{Digest, SentToken, SimpleTokens};
+use super::simple::{Digest, SentToken, SimpleTokens, digest_of};
 use super::view::View;
 use crate::error::{Error, Result};
 
@@ -81,6 +81,9 @@ pub struct Auth {
     /// Number of the current view. Subscribers see each change.
     changes: watch::Sender<u64>,
     tokens: Tokens,
+    /// Tokens of any kind that the cluster that this one follows has made. Unset in most clusters.
+    adopted: OnceLock<SimpleTokens>,
+    token_lifetime: Duration,
     passwords: Passwords,
     by_certificate: bool,
 }
@@ -101,6 +104,8 @@ impl Auth {
             view: ArcSwap::default(),
             changes: watch::Sender::new(0),
             tokens,
+            adopted: OnceLock::new(),
+            token_lifetime: settings.token_lifetime,
             passwords: Passwords::new(settings.bcrypt_cost),
             by_certificate: settings.by_certificate,
         };
@@ -177,11 +182,14 @@ impl Auth {
     ) -> Result<Option<Caller>, Unidentified> {
         let revision = || self.view().revision();
         let Some(token) = &credentials.token else {
-            return Ok(credentials.common_name.as_ref().map(|name| Caller {
-                user: Arc::clone(name),
-                revision: revision(),
-            }));
+            return Ok(credentials
+                .common_name
+                .as_ref()
+                .map(|name| Caller::new(Arc::clone(name), revision())));
         };
+        if let Some(caller) = self.identify_adopted(token) {
+            return Ok(Some(caller));
+        }
         match &self.tokens {
             Tokens::None => Err(Unidentified::Invalid),
             Tokens::Jwt(jwt) => jwt.caller(token).map(Some).ok_or(Unidentified::Invalid),
@@ -189,13 +197,25 @@ impl Auth {
                 // The revision is read first, so a change in between makes the caller outdated.
                 let revision = revision();
                 let token = SentToken::parse(token).ok_or(Unidentified::Invalid)?;
-                match tokens.user(&token, Instant::now()) {
-                    Some(user) => Ok(Some(Caller { user, revision })),
+                match tokens.user(&token.digest, Instant::now()) {
+                    Some(user) => Ok(Some(Caller::new(user, revision))),
                     None if token.index > applied => Err(Unidentified::NotApplied(token.index)),
                     None => Err(Unidentified::Invalid),
                 }
             }
         }
+    }
+
+    /// Returns the caller of an adopted token, or `None` if it is none or has expired.
+    fn identify_adopted(&self, token: &Arc<str>) -> Option<Caller> {
+        let tokens = self.adopted.get()?;
+        let revision = self.view().revision();
+        let user = tokens.user(&digest_of(token)?, Instant::now())?;
+        (!jwt::has_expired(token)).then(|| Caller {
+            user,
+            revision,
+            adopted_token: Some(Arc::clone(token)),
+        })
     }
 
     /// Returns true if the common name of a certificate counts as a user.
@@ -237,23 +257,35 @@ impl Auth {
         }
     }
 
+    /// Adds a token of the cluster that this one follows. It expires like a simple one.
+    pub(crate) fn adopt_token(&self, digest: Digest, user: &str) {
+        let tokens = self
+            .adopted
+            .get_or_init(|| SimpleTokens::new(self.token_lifetime));
+        tokens.assign(digest, user, Instant::now());
+    }
+
+    fn token_tables(&self) -> impl Iterator<Item = &SimpleTokens> {
+        let simple = match &self.tokens {
+            Tokens::Simple(tokens) => Some(tokens),
+            Tokens::None | Tokens::Jwt(_) => None,
+        };
+        simple.into_iter().chain(self.adopted.get())
+    }
+
     pub(crate) fn forget_tokens_of(&self, user: &str) {
-        if let Tokens::Simple(tokens) = &self.tokens {
-            tokens.forget_user(user);
-        }
+        self.token_tables()
+            .for_each(|tokens| tokens.forget_user(user));
     }
 
     pub(crate) fn forget_tokens(&self) {
-        if let Tokens::Simple(tokens) = &self.tokens {
-            tokens.clear();
-        }
+        self.token_tables().for_each(SimpleTokens::clear);
     }
 
     /// Removes expired tokens.
     pub fn sweep(&self) {
-        if let Tokens::Simple(tokens) = &self.tokens {
-            tokens.sweep(Instant::now());
-        }
+        self.token_tables()
+            .for_each(|tokens| tokens.sweep(Instant::now()));
     }
 }
 

@@ -185,6 +185,7 @@ fn a_token_needs_the_current_password() {
     }
     let authenticate = |auth_revision| {
         Request::Authenticate(Authenticate {
+            is_adopted: false,
             name: "root".into(),
             token_digest: vec![7; 32].into(),
             auth_revision,

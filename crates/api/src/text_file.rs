@@ -1,0 +1,30 @@
+//! Text files as editors and shells save them: UTF-8 or, on Windows, UTF-16, perhaps with a byte order mark.
+
+use std::io;
+use std::path::Path;
+
+/// Reads a text file.
+///
+/// Errors: those of the file system and of [`decode`].
+pub fn read(path: &Path) -> io::Result<String> {
+    decode(std::fs::read(path)?)
+}
+
+/// Decodes the content of a text file.
+///
+/// Errors: it is neither UTF-8 nor UTF-16.
+pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
+    match bytes.as_slice() {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).map_err(io::Error::other),
+        _ => String::from_utf8(bytes).map_err(io::Error::other),
+    }
+}
+
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+    let (pairs, rest) = bytes.as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    let text = String::from_utf16(&units).ok().filter(|_| rest.is_empty());
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is not UTF-16"))
+}
