@@ -7,8 +7,8 @@ use kvd_raft::disk::{Fault as DiskFault, FaultPoint};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::member::{Machine, World};
-use crate::net::{Link, Place};
+use crate::cluster::Cluster;
+use crate::net::Link;
 
 /// A fault. Members are given by their index.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -89,14 +89,9 @@ impl Fault {
     /// Begins the fault. The caller ends those that last.
     ///
     /// Errors: a machine cannot be switched off.
-    pub fn begin(
-        self,
-        machines: &mut [Machine],
-        world: &World,
-        random: &mut StdRng,
-        time: Duration,
-    ) -> Result<()> {
-        let places: Vec<Place> = machines.iter().map(|machine| machine.number).collect();
+    pub fn begin(self, cluster: &mut Cluster, random: &mut StdRng, time: Duration) -> Result<()> {
+        let places = cluster.places();
+        let Cluster { machines, world } = cluster;
         let cut = Link {
             cut: Some(Instant::now()),
             ..Link::default()

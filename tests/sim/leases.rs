@@ -6,7 +6,7 @@
 //!
 //! Some leases are revoked. The answer contains the revision at which the key was deleted.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -22,12 +22,33 @@ use rand::{Rng, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use crate::run::Calm;
+use crate::net::lock;
 use crate::watchers::{Changes, Goal};
 
 const ANSWER: Duration = Duration::from_secs(3);
 /// One lease in this many is revoked.
 const REVOKED: u32 = 3;
+
+/// The time since which machines and network have had no fault.
+#[derive(Default)]
+pub struct Calm(Mutex<Option<Instant>>);
+
+impl Calm {
+    /// Reports whether there is no fault.
+    pub fn is_calm(&self) -> bool {
+        lock(&self.0).is_some()
+    }
+
+    /// Returns the time since which there has been no fault, or the current time during a fault.
+    pub fn since(&self) -> Instant {
+        lock(&self.0).unwrap_or_else(Instant::now)
+    }
+
+    /// Notes the beginning or the end of a fault.
+    pub fn set(&self, is_calm: bool) {
+        *lock(&self.0) = is_calm.then(Instant::now);
+    }
+}
 
 /// A client that holds one lease after another.
 pub struct Holder {

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //!  seeds    starts a process for each seed
-//!   └ run       members, clients and faults; checks what they saw
+//!   └ run, take_over   one cluster, or one that follows another; clients and faults
+//!      ├ cluster    the machines; `checks` that they serve and agree; the `operator` of a take-over
 //!      ├ member     log on a SimDisk, store, apply, leases, watches; threads that can be killed
 //!      ├ net        streams with latency, loss and cuts
 //!      ├ faults     what goes wrong
@@ -36,30 +37,44 @@
 #![allow(missing_docs)]
 #![cfg(target_os = "linux")]
 
+mod checks;
+mod clients;
+mod cluster;
 mod control;
 mod faults;
 mod leases;
 mod logs;
 mod member;
 mod net;
+mod operator;
 mod paused;
 mod readers;
 mod run;
 mod seeds;
+mod take_over;
 mod watchers;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 /// Runs the seeds of CI, or those that `KVD_SIM_SEEDS` and `KVD_SEED` give.
 #[test]
 fn clusters_survive_their_faults() -> Result<()> {
-    seeds::all()
+    seeds::all("one_cluster", 8)
 }
 
-/// Runs one seed, in a process that [`clusters_survive_their_faults`] starts.
+#[test]
+fn a_take_over_loses_nothing() -> Result<()> {
+    seeds::all("two_clusters", 4)
+}
+
 #[test]
 #[ignore = "runs under the simulated clock: see clusters_survive_their_faults"]
-fn one_seed() -> Result<()> {
-    let seed = std::env::var("KVD_SEED").context("KVD_SEED names the run")?;
-    run::run(seed.parse().context("KVD_SEED is not a number")?)
+fn one_cluster() -> Result<()> {
+    seeds::play(run::play)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_take_over_loses_nothing"]
+fn two_clusters() -> Result<()> {
+    seeds::play(take_over::play)
 }

@@ -9,10 +9,12 @@ use anyhow::{Context, Result};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Connection, Dialer, Dialing, Role};
 use kvd_server::member::config::{AutoCompaction, Config};
 use kvd_server::member::corruption::IntegrityService;
+use kvd_server::member::follow::OldCluster;
 use kvd_server::member::lease::LessorService;
 use kvd_server::member::members::{MembersService, StandingService};
 use kvd_server::metrics::{Level, Metrics};
@@ -21,12 +23,14 @@ use kvd_server::{Server, limits};
 use kvd_tests::member::copy_dir;
 use tonic::service::Routes;
 
-use crate::control;
 use crate::logs::{Committed, Ids};
-use crate::net::{Card, Listener, Net, Place, lock};
+use crate::net::{Card, Listener, Net, Place, Socket, lock};
+use crate::{control, operator};
 
 /// Offset of the client ports: the place of each is this plus the member's number.
 pub const CLIENT_PORTS: Place = 1_000;
+/// Offset of the ports for the [`operator`].
+pub const OPERATOR_PORTS: Place = 3_000;
 /// Interval of pings to peers, and the longest time for an answer, as in `kvd`.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
 
@@ -38,6 +42,8 @@ pub struct Settings {
     pub snapshot_count: u64,
     pub catchup_entries: u64,
     pub progress_interval: Duration,
+    /// The members of the cluster that this one follows. Empty if there is none.
+    pub followed: Vec<Place>,
 }
 
 /// Leaders and committed entries of all members, and the violations of Raft among them.
@@ -83,12 +89,12 @@ pub struct Machine {
 
 struct Process {
     member: u32,
-    told: Arc<Told>,
+    report: Arc<Report>,
 }
 
 /// The IDs that a process reports, and the reason for which it ended.
 #[derive(Default)]
-struct Told {
+struct Report {
     ids: Mutex<Option<Ids>>,
     ended: Mutex<Option<String>>,
 }
@@ -100,7 +106,7 @@ struct Start {
     net: Arc<Net>,
     card: Arc<Card>,
     ledger: Arc<Ledger>,
-    told: Arc<Told>,
+    report: Arc<Report>,
 }
 
 impl Machine {
@@ -131,37 +137,42 @@ impl Machine {
         control::enter(0)?;
         self.process = Some(Process {
             member,
-            told: started?,
+            report: started?,
         });
         Ok(())
     }
 
-    fn spawn(&self, world: &World, first: &[Place]) -> Result<Arc<Told>> {
+    fn spawn(&self, world: &World, first: &[Place]) -> Result<Arc<Report>> {
         let card = Card::start()?;
-        let told = Arc::new(Told::default());
+        let report = Arc::new(Report::default());
         let start = Start {
             number: self.number,
-            config: self.config(world, first, &card),
+            config: self.config(world, first, &card)?,
             net: Arc::clone(&world.net),
             card,
             ledger: Arc::clone(&world.ledger),
-            told: Arc::clone(&told),
+            report: Arc::clone(&report),
         };
         std::thread::Builder::new()
             .name(format!("m{}.{}", self.number, self.lives))
             .spawn(move || {
-                let told = Arc::clone(&start.told);
+                let report = Arc::clone(&start.report);
                 let reason = run(start).unwrap_or_else(|error| format!("{error:#}"));
-                *lock(&told.ended) = Some(reason);
+                *lock(&report.ended) = Some(reason);
             })?;
-        Ok(told)
+        Ok(report)
     }
 
-    fn config(&self, world: &World, first: &[Place], card: &Arc<Card>) -> Config {
+    fn config(&self, world: &World, first: &[Place], card: &Arc<Card>) -> Result<Config> {
         let name = |place: &Place| format!("m{place}");
         let urls = |place: &Place| vec![format!("http://m{place}:2380")];
         let settings = &world.settings;
-        Config {
+        let dialer = SimDialer {
+            from: self.number,
+            net: Arc::clone(&world.net),
+            card: Arc::clone(card),
+        };
+        Ok(Config {
             name: name(&self.number),
             data_dir: self.data_dir(),
             wal_dir: Some(self.folder.join(format!("m{}.wal", self.number))),
@@ -173,7 +184,7 @@ impl Machine {
             strict_reconfig_check: true,
             learners_max: limits::LEARNERS_MAX,
             join: None,
-            follow: None,
+            follow: dialer.old_cluster(&settings.followed)?,
             autopilot: Default::default(),
             force_new_cluster: false,
             heartbeat_interval: settings.heartbeat,
@@ -199,23 +210,19 @@ impl Machine {
             wal_disk: Arc::new(self.disk.clone()),
             wal_segment_bytes: 1 << 18,
             backup: None,
-            dialer: Arc::new(SimDialer {
-                from: self.number,
-                net: Arc::clone(&world.net),
-                card: Arc::clone(card),
-            }),
+            dialer: Arc::new(dialer),
             store: kvd_mvcc::Options {
                 engine_cache_bytes: 1 << 20,
                 ..kvd_mvcc::Options::default()
             },
             version: "simulated",
-        }
+        })
     }
 
     /// Returns the member's ID, once it has one.
     pub fn id(&self) -> Option<u64> {
-        let told = |process: &Process| *lock(&process.told.ids);
-        let ids = self.process.as_ref().and_then(told).or(self.ids);
+        let report = |process: &Process| *lock(&process.report.ids);
+        let ids = self.process.as_ref().and_then(report).or(self.ids);
         ids.map(|(_, member)| member)
     }
 
@@ -226,7 +233,7 @@ impl Machine {
 
     /// Returns the reason for which the process ended by itself.
     pub fn ended(&self) -> Option<String> {
-        lock(&self.process.as_ref()?.told.ended).clone()
+        lock(&self.process.as_ref()?.report.ended).clone()
     }
 
     /// Stops all threads of the process for a while.
@@ -260,9 +267,10 @@ impl Machine {
     fn end(&mut self, net: &Net, is_off: bool) -> Result<()> {
         let process = self.process.take().context("it does not run")?;
         control::kill(process.member)?;
-        self.ids = self.ids.or(*lock(&process.told.ids));
-        net.gone(self.number, is_off);
-        net.gone(CLIENT_PORTS + self.number, is_off);
+        self.ids = self.ids.or(*lock(&process.report.ids));
+        for ports in [0, CLIENT_PORTS, OPERATOR_PORTS] {
+            net.gone(ports + self.number, is_off);
+        }
         let old = self.data_dir();
         self.lives += 1;
         // The killed process never runs again but still holds locks on its files, so they are
@@ -299,7 +307,7 @@ fn run(start: Start) -> Result<String> {
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
         let server = Server::start(start.config, metrics).await?;
         let core = server.core();
-        *lock(&start.told.ids) = Some((core.cluster_id, core.member_id));
+        *lock(&start.report.ids) = Some((core.cluster_id, core.member_id));
         let peers = Routes::new(server.node().peer_service())
             .add_service(MembersService::server(Arc::clone(core)))
             .add_service(LessorService::server(Arc::clone(core)))
@@ -308,6 +316,10 @@ fn run(start: Start) -> Result<String> {
             .prepare();
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));
         tokio::spawn(serve(peer_port, peers, Some(PEER_KEEPALIVE)));
+        let operator_port = start
+            .net
+            .listen(OPERATOR_PORTS + start.number, Arc::clone(&start.card));
+        tokio::spawn(operator::serve(operator_port, Arc::clone(core)));
         let mut status = server.node().status();
         let (ledger, id) = (start.ledger, core.member_id);
         tokio::spawn(async move {
@@ -364,21 +376,37 @@ where
     }
 }
 
+#[derive(Clone)]
 struct SimDialer {
     from: Place,
     net: Arc<Net>,
     card: Arc<Card>,
 }
 
+impl SimDialer {
+    /// Connects to one of the `ports` of the member that `url` names.
+    async fn connect(self, url: String, ports: Place) -> std::io::Result<Socket> {
+        let host = url.strip_prefix("http://m");
+        let place: Option<Place> = host.and_then(|host| host.split(':').next()?.parse().ok());
+        let port = ports + place.ok_or(std::io::ErrorKind::InvalidInput)?;
+        self.net.connect((self.from, port), self.card).await
+    }
+
+    /// Returns the cluster of the members at `places`, or `None` if there are none.
+    fn old_cluster(&self, places: &[Place]) -> Result<Option<OldCluster>> {
+        if places.is_empty() {
+            return Ok(None);
+        }
+        let dialer = self.clone();
+        let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
+            .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
+        Ok(Some(OldCluster::new(builder, false)?))
+    }
+}
+
 impl Dialer for SimDialer {
-    fn dial(&self, _: u64, urls: Vec<String>) -> Dialing {
-        let (from, net, card) = (self.from, Arc::clone(&self.net), Arc::clone(&self.card));
-        Box::pin(async move {
-            let host = urls.first().and_then(|url| url.strip_prefix("http://m"));
-            let place = host.and_then(|host| host.split(':').next()?.parse().ok());
-            let place = place.ok_or(std::io::ErrorKind::InvalidInput)?;
-            let socket = net.connect((from, place), card).await?;
-            Ok(Box::new(socket) as Box<dyn Connection>)
-        })
+    fn dial(&self, _: u64, mut urls: Vec<String>) -> Dialing {
+        let connecting = self.clone().connect(urls.pop().unwrap_or_default(), 0);
+        Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Connection>) })
     }
 }

@@ -369,10 +369,15 @@ impl Net {
     }
 
     fn reset(&self, place: Place) {
+        self.reset_where(|(from, _)| from == place);
+    }
+
+    /// Resets the open streams for whose pair of places `is_meant` returns true.
+    pub fn reset_where(&self, is_meant: impl Fn((Place, Place)) -> bool) {
         let state = lock(&self.state);
         let all: Vec<Arc<Stream>> = state.streams.iter().filter_map(Weak::upgrade).collect();
         drop(state);
-        for stream in all.iter().filter(|stream| stream.pair.0 == place) {
+        for stream in all.iter().filter(|stream| is_meant(stream.pair)) {
             stream.send(self, Packet::Reset);
         }
         // This may be the last reference to a stream of a killed process, which must not be

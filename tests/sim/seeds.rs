@@ -7,10 +7,10 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
 const CLOCK: &str = include_str!("clock.c");
-/// Number of seeds that CI runs.
-const SEEDS: u64 = 8;
 /// Longest real time for a run. It takes seconds on an idle machine, so a longer one hangs.
 const DEADLINE: Duration = Duration::from_secs(600);
 
@@ -23,16 +23,41 @@ fn variable(name: &str) -> Result<Option<u64>> {
     number.transpose()
 }
 
-/// Runs the seeds, two at a time.
+/// Plays the seed of this process, and ends the process.
+///
+/// Errors: there is no seed.
+pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
+    let seed = variable("KVD_SEED")?.context("KVD_SEED names the run")?;
+    if let Ok(filter) = std::env::var("KVD_SIM_LOG") {
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_thread_names(true)
+            .with_ansi(false)
+            .with_writer(std::io::stderr)
+            .init();
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()?;
+    let result = runtime.block_on(run(StdRng::seed_from_u64(seed)));
+    match &result {
+        Ok(summary) => println!("summary: {summary}"),
+        Err(error) => eprintln!("failed: {error:#}"),
+    }
+    // The threads of the members still exist, and the process does not wait for them.
+    std::process::exit(i32::from(result.is_err()))
+}
+
+/// Runs the ignored `test` with `usual_count` seeds, or those of the environment, two at a time.
 ///
 /// Errors: every seed that failed, with the end of its output.
-pub fn all() -> Result<()> {
+pub fn all(test: &str, usual_count: u64) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let clock = compile(folder.path())?;
     let seeds: Vec<u64> = match (variable("KVD_SEED")?, variable("KVD_SIM_SEEDS")?) {
         (Some(seed), None) => vec![seed],
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
-        (None, None) => (1..=SEEDS).collect(),
+        (None, None) => (1..=usual_count).collect(),
     };
     let (left, failed) = (Mutex::new(seeds.iter()), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -40,12 +65,12 @@ pub fn all() -> Result<()> {
             scope.spawn(|| {
                 while let Some(seed) = { crate::net::lock(&left).next() } {
                     let begun = Instant::now();
-                    let result = one(&clock, *seed, &folder.path().join(seed.to_string()));
+                    let result = one(test, &clock, *seed, &folder.path().join(seed.to_string()));
                     let took = begun.elapsed().as_secs_f64();
                     match result {
-                        Ok(summary) => println!("seed {seed}: {took:.1} s, {summary}"),
+                        Ok(summary) => println!("{test}, seed {seed}: {took:.1} s, {summary}"),
                         Err(error) => {
-                            println!("seed {seed}: {took:.1} s, FAILED\n{error:#}");
+                            println!("{test}, seed {seed}: {took:.1} s, FAILED\n{error:#}");
                             crate::net::lock(&failed).push(*seed);
                         }
                     }
@@ -67,11 +92,11 @@ pub fn all() -> Result<()> {
 /// Runs one seed in a process of its own and returns the summary of the run.
 ///
 /// Errors: the output of the run, if it failed.
-fn one(clock: &Path, seed: u64, folder: &Path) -> Result<String> {
+fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
     std::fs::create_dir(folder)?;
     let mut child = Command::new(std::env::current_exe()?)
         .args([
-            "one_seed",
+            test,
             "--exact",
             "--ignored",
             "--nocapture",

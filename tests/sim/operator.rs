@@ -1,0 +1,75 @@
+//! The commands of `kvctl follow`. Simulated members have no gateway, so a port of its own takes them: a byte
+//! in, the outcome as JSON out.
+
+use std::sync::Arc;
+
+use anyhow::{Result, anyhow};
+use kvd_server::member::context::MemberContext;
+use kvd_server::member::follow::{self, Wish};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::net::{Listener, Socket};
+
+#[derive(Clone, Copy, Debug)]
+pub enum Command {
+    /// Changes nothing.
+    Look,
+    TakeOver,
+    /// Takes over without the checks.
+    Force,
+    GiveBack,
+}
+
+const COMMANDS: [Command; 4] = [
+    Command::Look,
+    Command::TakeOver,
+    Command::Force,
+    Command::GiveBack,
+];
+
+/// The phase after a command, and the revision of the last take-over.
+pub type Standing = (i32, i64);
+
+/// Sends a command and waits for its outcome.
+///
+/// Errors: the member refuses it or dies.
+pub async fn send(mut socket: Socket, command: Command) -> Result<Standing> {
+    socket.write_u8(command as u8).await?;
+    let mut answer = Vec::new();
+    socket.read_to_end(&mut answer).await?;
+    serde_json::from_slice::<Result<Standing, String>>(&answer)?.map_err(|reason| anyhow!(reason))
+}
+
+/// Answers commands forever.
+pub async fn serve(listener: Arc<Listener>, core: Arc<MemberContext>) {
+    loop {
+        let (mut socket, core) = (listener.accept().await, Arc::clone(&core));
+        tokio::spawn(async move {
+            let command = COMMANDS[usize::from(socket.read_u8().await?)];
+            let outcome = carry_out(&core, command)
+                .await
+                .map_err(|error| error.to_string());
+            socket.write_all(&serde_json::to_vec(&outcome)?).await
+        });
+    }
+}
+
+async fn carry_out(core: &Arc<MemberContext>, command: Command) -> Result<Standing> {
+    match command {
+        Command::Look => core.read_barrier().await?,
+        Command::GiveBack => follow::give_back(core).await?,
+        Command::TakeOver | Command::Force => {
+            let force = matches!(command, Command::Force);
+            follow::take_over(
+                core,
+                Wish {
+                    force,
+                    ..Wish::default()
+                },
+            )
+            .await?;
+        }
+    }
+    let state = core.following.state();
+    Ok((state.phase, state.revision))
+}

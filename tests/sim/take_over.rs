@@ -1,0 +1,293 @@
+//! A run in which a new cluster follows an old one and takes over from it.
+//!
+//! 1. A forgotten client writes to the old cluster. Take-overs are interrupted at random moments. Afterwards
+//!    exactly one cluster takes writes and has all of them. An open one is given back.
+//! 2. The clients of [`crate::clients`] move one after the other, with faults on both sides and between them. An
+//!    isolated leader still reaches the old cluster, so two leaders copy.
+//! 3. The new cluster takes over for good, while one member is cut off and misses it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::PutRequest;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_tests::wait;
+use kvd_tests::workload::Way;
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::checks::{AGREEMENT, same_hashes, serves, writes_succeed};
+use crate::clients::{self, CLIENTS, Clients};
+use crate::cluster::Cluster;
+use crate::faults::Fault;
+use crate::leases::Calm;
+use crate::member::{CLIENT_PORTS, OPERATOR_PORTS};
+use crate::net::{Card, Link, Net};
+use crate::operator::{self, Command, Standing};
+
+/// Members of each cluster.
+const MEMBERS: usize = 3;
+/// Number of take-overs that are interrupted before the clients come.
+const INTERRUPTIONS: usize = 5;
+/// Time from one cluster to the other. It stretches a take-over, so that faults hit each of its steps.
+const DISTANCE: Duration = Duration::from_millis(10);
+/// Time from the command to the end of a forced take-over at that distance, with a margin.
+const TAKE_OVER: Duration = Duration::from_millis(260);
+/// Longest time of a fault.
+const FAULT: Duration = Duration::from_secs(9);
+
+struct Run {
+    random: StdRng,
+    net: Arc<Net>,
+    card: Arc<Card>,
+    old: Cluster,
+    new: Cluster,
+    old_ways: Vec<Way>,
+    new_ways: Vec<Way>,
+    calm: Arc<Calm>,
+}
+
+/// Plays a run to its end, and returns its summary.
+///
+/// Errors: the first violation.
+pub async fn play(mut random: StdRng) -> Result<String> {
+    let (net, card) = (Net::new(random.random()), Card::start()?);
+    let old = Cluster::start(&net, 11..=13, Vec::new())?;
+    let old_ways = clients::ways(&net, &card, &old.places());
+    writes_succeed(&old_ways, "at the start").await?;
+    let new = Cluster::start(&net, 1..=3, old.places())?;
+    let new_ways = clients::ways(&net, &card, &new.places());
+    let calm = Arc::default();
+    let mut run = Run {
+        random,
+        net,
+        card,
+        old,
+        new,
+        old_ways,
+        new_ways,
+        calm,
+    };
+    run.heal()?;
+    run.outcome().await?;
+    let given_back = run.interrupt_take_overs().await?;
+    let clients = run.move_clients().await?;
+    let revision = run.take_over_for_good(&clients).await?;
+    let of_clients = clients.check(&run.new_ways).await?;
+    run.old.check_logs()?;
+    let of_logs = run.new.check_logs()?;
+    Ok(format!(
+        "{given_back} times given back, taken over at {revision}, {of_logs}, {of_clients}"
+    ))
+}
+
+impl Run {
+    /// Plays the first part. Returns the number of take-overs that succeeded nevertheless.
+    async fn interrupt_take_overs(&mut self) -> Result<usize> {
+        let acknowledged = Arc::new(AtomicI64::new(0));
+        let forgotten = tokio::spawn(write_on(self.old_ways.clone(), Arc::clone(&acknowledged)));
+        let mut given_back = 0;
+        for _ in 0..INTERRUPTIONS {
+            if let Some(revision) = self.interrupt().await? {
+                let last = acknowledged.load(Ordering::Acquire);
+                ensure!(
+                    last <= revision,
+                    "taken over at {revision}, but the old cluster has acknowledged {last}"
+                );
+                // Without an answer in time, the old cluster continues a little later.
+                let answer = self.command(0, Command::GiveBack).await?;
+                ensure!(
+                    self.outcome().await?.is_none(),
+                    "not given back: {answer:?}"
+                );
+                given_back += 1;
+            }
+        }
+        forgotten.abort();
+        same_hashes(&[self.old_ways.clone(), self.new_ways.clone()].concat()).await?;
+        Ok(given_back)
+    }
+
+    /// Plays the second part.
+    async fn move_clients(&mut self) -> Result<Clients> {
+        let moved = Arc::new(AtomicUsize::new(0));
+        let pairs = self.old.places().into_iter().zip(self.new.places());
+        let ways = pairs.enumerate().map(|(index, (old, new))| {
+            let moved = Arc::clone(&moved);
+            clients::way(&self.net, &self.card, move || {
+                match index < moved.load(Ordering::Acquire) {
+                    true => new,
+                    false => old,
+                }
+            })
+        });
+        let clients = Clients::start(&ways.collect::<Vec<_>>(), &mut self.random, &self.calm);
+        for place in self.old.places() {
+            moved.fetch_add(1, Ordering::AcqRel);
+            // A connection may be on its way.
+            sleep(DISTANCE).await;
+            self.net
+                .reset_where(|pair| pair == (CLIENT_PORTS + place, CLIENTS));
+            let leader = self.new.leader().context("the new cluster had a leader")?;
+            self.disturb(leader).await?;
+            self.outcome().await?;
+        }
+        Ok(clients)
+    }
+
+    /// Plays the third part. Returns the revision of the take-over.
+    async fn take_over_for_good(&mut self, clients: &Clients) -> Result<i64> {
+        if self.random.random_ratio(1, 3)
+            && let Some(revision) = self.interrupt().await?
+        {
+            return Ok(revision);
+        }
+        sleep(FAULT).await;
+        self.calm.set(false);
+        let failed = clients.workload.failed();
+        if self.random.random_ratio(1, 3) {
+            self.command(0, Command::TakeOver).await??;
+            sleep(FAULT).await;
+            ensure!(
+                clients.workload.failed() == failed,
+                "a request failed in a take-over without faults"
+            );
+        } else {
+            let absent = self.random.random_range(1..MEMBERS);
+            Fault::Isolated(absent).begin(&mut self.new, &mut self.random, FAULT)?;
+            wait::until("a take-over by two members", AGREEMENT, || async {
+                self.command(0, Command::Force).await?
+            })
+            .await?;
+            sleep(FAULT).await;
+        }
+        self.heal()?;
+        self.outcome().await?.context("the take-over is gone")
+    }
+
+    /// Begins a take-over, and a fault in its middle. Returns its [outcome](Run::outcome).
+    async fn interrupt(&mut self) -> Result<Option<i64>> {
+        let member = self.random.random_range(0..MEMBERS);
+        self.calm.set(false);
+        let taking = self.command(member, Command::Force);
+        sleep(TAKE_OVER.mul_f64(self.random.random_range(0.5..1.0))).await;
+        self.disturb(member).await?;
+        eprintln!("the take-over by m{}: {:?}", member + 1, taking.await?);
+        self.outcome().await
+    }
+
+    /// Causes a fault for a while: mostly one of `member` of the new cluster.
+    async fn disturb(&mut self, member: usize) -> Result<()> {
+        self.calm.set(false);
+        let time = FAULT.mul_f64(self.random.random());
+        let (cluster, fault) = match self.random.random_range(0..6) {
+            0 => {
+                eprintln!("the clusters are cut apart for {time:?}");
+                self.set_links(Some(Instant::now()));
+                sleep(time).await;
+                return self.heal();
+            }
+            1 => {
+                let fault = Fault::draw(&mut self.random, MEMBERS, self.old.leader());
+                (&mut self.old, fault)
+            }
+            2 | 3 => (&mut self.new, Fault::Isolated(member)),
+            _ => (
+                &mut self.new,
+                Fault::draw(&mut self.random, MEMBERS, Some(member)),
+            ),
+        };
+        eprintln!("{fault:?} of {:?} for {time:?}", cluster.places());
+        fault.begin(cluster, &mut self.random, time)?;
+        sleep(time).await;
+        self.heal()
+    }
+
+    fn heal(&mut self) -> Result<()> {
+        self.set_links(None);
+        self.old.heal(&mut self.random)?;
+        self.new.heal(&mut self.random)
+    }
+
+    /// Sets the links between the two clusters.
+    fn set_links(&self, cut: Option<Instant>) {
+        let link = Link {
+            latency: DISTANCE,
+            cut,
+            ..Link::default()
+        };
+        for new in self.new.places() {
+            for old in self.old.places() {
+                self.net.set((new, CLIENT_PORTS + old), link);
+                self.net.set((CLIENT_PORTS + old, new), link);
+            }
+        }
+    }
+
+    fn command(&self, member: usize, command: Command) -> JoinHandle<Result<Standing>> {
+        let (net, card) = (Arc::clone(&self.net), Arc::clone(&self.card));
+        let port = OPERATOR_PORTS + self.new.machines[member].number;
+        tokio::spawn(async move {
+            let socket = net.connect((CLIENTS, port), card).await?;
+            timeout(AGREEMENT, operator::send(socket, command)).await?
+        })
+    }
+
+    /// Waits until exactly one cluster takes writes. Returns the revision of the take-over, or `None` if the
+    /// old cluster continues.
+    async fn outcome(&self) -> Result<Option<i64>> {
+        let outcome = wait::until("one cluster takes the writes", AGREEMENT, || async {
+            let (phase, revision) = self.command(0, Command::Look).await??;
+            if phase == Phase::Open as i32 {
+                let written = write(&self.old_ways[0]).await;
+                let refusal = written
+                    .as_ref()
+                    .err()
+                    .and_then(|error| WireError::of(error.downcast_ref()?));
+                ensure!(
+                    refusal == Some(WireError::CorruptCluster),
+                    "no fence: {written:?}"
+                );
+                return Ok(Some(revision));
+            }
+            ensure!(
+                phase == Phase::Following as i32,
+                "{:?}",
+                Phase::try_from(phase)
+            );
+            for way in self.old_ways.iter().chain(&self.new_ways) {
+                serves(way).await?;
+            }
+            Ok(None)
+        })
+        .await?;
+        self.calm.set(true);
+        Ok(outcome)
+    }
+}
+
+/// Puts a key, and returns the revision.
+async fn write(way: &Way) -> Result<i64> {
+    let put = PutRequest {
+        key: "forgotten".into(),
+        ..PutRequest::default()
+    };
+    let written = timeout(Duration::from_secs(1), KvClient::new(way().await?).put(put)).await??;
+    Ok(written.into_inner().header.context("a header")?.revision)
+}
+
+/// Writes forever, and notes the highest acknowledged revision.
+async fn write_on(ways: Vec<Way>, acknowledged: Arc<AtomicI64>) {
+    for way in ways.iter().cycle() {
+        if let Ok(revision) = write(way).await {
+            acknowledged.fetch_max(revision, Ordering::AcqRel);
+        }
+        sleep(5 * DISTANCE).await;
+    }
+}
