@@ -1,5 +1,6 @@
 //! Several members as one cluster, and the data that they must agree on.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -58,9 +59,28 @@ impl Cluster {
     ///
     /// Errors: when a member does not serve.
     pub async fn start(size: usize, arguments: &[&str]) -> Result<Cluster> {
+        Cluster::start_program(None, size, arguments).await
+    }
+
+    /// As [`Cluster::start`], with [another program](Member::set_program).
+    ///
+    /// Errors: when a member does not serve.
+    pub async fn start_program(
+        program: Option<&Path>,
+        size: usize,
+        arguments: &[&str],
+    ) -> Result<Cluster> {
         let mut cluster = Cluster::prepare(size, arguments)?;
+        for member in &mut cluster.members {
+            member.set_program(program);
+        }
         cluster.start_all().await?;
         Ok(cluster)
+    }
+
+    /// Returns the members' URLs for clients.
+    pub fn client_urls(&self) -> Vec<String> {
+        self.members.iter().map(Member::client_url).collect()
     }
 
     /// Returns the value of `--initial-cluster`.
@@ -69,7 +89,7 @@ impl Cluster {
     }
 
     /// Returns the folder that holds all files of the cluster.
-    pub fn folder(&self) -> &std::path::Path {
+    pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 

@@ -29,6 +29,7 @@ pub mod member;
 pub mod pki;
 pub mod ports;
 pub mod process;
+pub mod programs;
 pub mod relay;
 pub mod secure;
 pub mod shim;

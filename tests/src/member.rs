@@ -73,6 +73,8 @@ pub struct Member {
     arguments: Vec<String>,
     variables: Vec<(String, String)>,
     under: Vec<String>,
+    /// `None` for the `kvd` of this build.
+    program: Option<PathBuf>,
     client_scheme: &'static str,
     peer_scheme: &'static str,
     child: Option<Child>,
@@ -93,6 +95,7 @@ impl Member {
             arguments: Vec::new(),
             variables: Vec::new(),
             under: Vec::new(),
+            program: None,
             client_scheme: "http",
             peer_scheme: "http",
             child: None,
@@ -163,6 +166,11 @@ impl Member {
         self.under = words;
     }
 
+    /// Runs etcd or another version of `kvd` at later starts, or for `None` that of this build.
+    pub fn set_program(&mut self, program: Option<&Path>) {
+        self.program = program.map(Path::to_owned);
+    }
+
     /// Returns the arguments of `kvd` for the given `--initial-cluster`.
     pub fn command_line(&self, initial_cluster: &str) -> Vec<String> {
         let mut line: Vec<String> = [
@@ -191,7 +199,8 @@ impl Member {
         self.starts += 1;
         let log = File::create(self.log_path())?;
         let mut words = self.under.iter().map(Into::into).collect::<Vec<_>>();
-        words.push(binary("kvd")?.into_os_string());
+        let program = self.program.clone().map_or_else(|| binary("kvd"), Ok)?;
+        words.push(program.into_os_string());
         let child = Command::new(&words[0])
             .args(&words[1..])
             .args(self.command_line(initial_cluster))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::history::{Input, Operation, Output};
-use crate::linearizable;
+use crate::{linearizable, wait};
 
 /// Time after which a client stops waiting for an answer and records the outcome as unknown.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
@@ -122,6 +122,18 @@ impl Workload {
     /// Returns the number of acknowledged operations so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
+    }
+
+    /// Waits until so many more operations are acknowledged.
+    ///
+    /// Errors: after a minute.
+    pub async fn progress(&self, operations: u64) -> Result<()> {
+        let goal = self.acknowledged() + operations;
+        wait::until("progress", Duration::from_secs(60), || async {
+            ensure!(self.acknowledged() > goal, "clients are stuck");
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the number of operations so far that got an error or no answer, reads included.

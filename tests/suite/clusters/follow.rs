@@ -1,6 +1,6 @@
 //! A cluster that follows a running one, kvd or etcd, and takes over from it under load.
 //!
-//! The installed etcd, such as Debian's, is followed if there is one, and the one in `KVD_ETCD_BIN`.
+//! The etcd is the one in `KVD_ETCD_BIN`, or else the installed one, such as Debian's.
 
 use std::collections::BTreeMap;
 use std::process::Output as ProcessOutput;
@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{
-    Client, DeleteOptions, EventType, GetOptions, Op, PermissionType, PutOptions, Txn,
-    WatchOptions, WireError,
+    Client, DeleteOptions, EventType, GetOptions, Op, PutOptions, Txn, WatchOptions, WireError,
 };
 use kvd_tests::cluster::Cluster;
+use kvd_tests::programs::any_etcd;
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use serde_json::Value;
 
-use super::real_etcd::{Server, etcd_folder, installed_etcd};
+use super::real_etcd::Server;
 
 pub(super) const SOON: Duration = Duration::from_secs(60);
 
@@ -55,16 +55,8 @@ pub(super) async fn follow(old: &str, arguments: &[&str]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-pub(super) fn urls(cluster: &Cluster) -> Vec<String> {
-    cluster
-        .members
-        .iter()
-        .map(|member| member.client_url())
-        .collect()
-}
-
 pub(super) fn client(cluster: &Cluster) -> Result<Client> {
-    Ok(Client::builder(urls(cluster)).build()?)
+    Ok(Client::builder(cluster.client_urls()).build()?)
 }
 
 /// Asks the first member that runs.
@@ -165,18 +157,6 @@ async fn check_answers(running: Workload, earlier: &Histories, url: &str) -> Res
     Ok(histories)
 }
 
-pub(super) async fn progress(running: &Workload, operations: u64) -> Result<()> {
-    let before = running.acknowledged();
-    wait::until("progress", SOON, || async {
-        ensure!(
-            running.acknowledged() > before + operations,
-            "clients are stuck"
-        );
-        Ok(())
-    })
-    .await
-}
-
 /// Copies the old cluster, moves the clients, takes over, and goes on without it.
 async fn take_over(server: Server) -> Result<()> {
     let old = Client::builder([server.url()]).build()?;
@@ -189,9 +169,9 @@ async fn take_over(server: Server) -> Result<()> {
     let watching = watch_all(new.clone(), followed + 1, Arc::clone(&stop));
 
     // Clients of both clusters see one history.
-    let both = [vec![server.url()], urls(&cluster)].concat();
+    let both = [vec![server.url()], cluster.client_urls()].concat();
     let running = Workload::start(&both, &options(1))?;
-    progress(&running, 800).await?;
+    running.progress(800).await?;
     let first = check_answers(running, &Histories::new(), &server.url()).await?;
     let guarded = said(kvctl(&cluster, &["follow", "take-over", "--help"])?)?;
     ensure!(guarded.contains("--old-cluster-lost"), "{guarded}");
@@ -201,11 +181,11 @@ async fn take_over(server: Server) -> Result<()> {
     let mut renewals = new.lease_keep_alive(lease.id);
     let leased = PutOptions::new().lease(lease.id);
     new.put("alive", "1", leased).await?;
-    let running = Workload::start(&urls(&cluster), &options(2))?;
-    progress(&running, 300).await?;
+    let running = Workload::start(&cluster.client_urls(), &options(2))?;
+    running.progress(300).await?;
     println!("{}", said(kvctl(&cluster, &["follow", "take-over"])?)?);
-    progress(&running, 300).await?;
-    let second = check_answers(running, &first, &urls(&cluster)[2]).await?;
+    running.progress(300).await?;
+    let second = check_answers(running, &first, &cluster.client_urls()[2]).await?;
     drop(second);
 
     let status = wait_phase(&cluster, "open").await?;
@@ -237,21 +217,12 @@ async fn three_members_take_over_from_kvd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_members_take_over_from_the_installed_etcd() -> Result<()> {
-    let Some(etcd) = installed_etcd()? else {
-        return Ok(());
-    };
-    let folder = tempfile::tempdir()?;
-    take_over(Server::of_etcd(etcd, folder.path(), "old").await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn three_members_take_over_from_etcd() -> Result<()> {
-    let Some(etcd) = etcd_folder() else {
+    let Some(etcd) = any_etcd()? else {
         return Ok(());
     };
     let folder = tempfile::tempdir()?;
-    take_over(Server::of_etcd(&etcd.join("etcd"), folder.path(), "old").await?).await
+    take_over(Server::of_etcd(&etcd, folder.path(), "old").await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -281,7 +252,18 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
     let refused = kvctl(&cluster, &["follow", "give-back"])?;
     let reason = String::from_utf8(refused.stderr)?;
     ensure!(reason.contains("has accepted changes"), "{reason}");
-    Ok(())
+
+    // An operator lifts the fence by hand, and a forgotten client writes.
+    for alarm in old.alarm_list().await?.alarms {
+        old.alarm_disarm(&alarm).await?;
+    }
+    old.set("lost", "1").await?;
+    wait::until("an alarm", SOON, || async {
+        let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
+        ensure!(findings.contains("the two differ"), "{findings}");
+        Ok(())
+    })
+    .await
 }
 
 /// Kills the member that takes over at different moments. Afterwards exactly one cluster takes writes.
@@ -424,89 +406,6 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_keep_their_passwords_and_rights() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let server = Server::of_kvd(folder.path(), "old").await?;
-    let old = Client::builder([server.url()]).user("root", "secret");
-    let old = old.build()?;
-    old.user_add("root", "secret").await?;
-    old.user_grant_role("root", "root").await?;
-    old.user_add("alice", "first").await?;
-    old.role_add("app").await?;
-    old.role_grant_permission(
-        "app",
-        PermissionType::Readwrite,
-        "app/".into(),
-        "app0".into(),
-    )
-    .await?;
-    old.user_grant_role("alice", "app").await?;
-    old.auth_enable().await?;
-    old.lease_grant(600, 7).await?;
-    old.put("secret", "1", PutOptions::new().lease(7)).await?;
-
-    let password = folder.path().join("password");
-    std::fs::write(&password, "secret\n")?;
-    let arguments = [
-        format!("--follow={}", server.url()),
-        "--follow-user=root".to_owned(),
-        format!("--follow-password-file={}", password.display()),
-    ];
-    let cluster = Cluster::start(3, &arguments.each_ref().map(String::as_str)).await?;
-    let as_root =
-        |words: &[&str]| said(kvctl(&cluster, &[words, &["--user=root:secret"]].concat())?);
-    wait::until("the copy", SOON, || async {
-        let status = as_root(&["follow", "status"])?;
-        ensure!(status.starts_with("following"), "{status}");
-        Ok(())
-    })
-    .await?;
-
-    let alice = |password: &str| {
-        Client::builder(urls(&cluster))
-            .user("alice", password)
-            .build()
-    };
-    let first = alice("first")?;
-    first.put("app/1", "1", PutOptions::new()).await?;
-    ensure!(old.value("app/1").await?.as_deref() == Some(&b"1"[..]));
-    for refused in [
-        first.put("secret", "2", PutOptions::new()).await.err(),
-        first
-            .put("app/2", "2", PutOptions::new().lease(7))
-            .await
-            .err(),
-        first.value("secret").await.err(),
-        first.lease_revoke(7).await.err(),
-        first.lease_renew(7).await.err(),
-    ] {
-        let is_refused = refused
-            .as_ref()
-            .is_some_and(|error| error.is_permission_denied());
-        ensure!(is_refused, "{refused:?}");
-    }
-    ensure!(first.user_page("/v1/follow").await?.0 == 403);
-
-    old.user_change_password("alice", "second").await?;
-    wait::until("the new password", SOON, || async {
-        alice("second")?
-            .put("app/1", "2", PutOptions::new())
-            .await?;
-        ensure!(alice("first")?.value("app/1").await.is_err());
-        Ok(())
-    })
-    .await?;
-    let second = alice("second")?;
-    second.value("app/1").await?;
-    as_root(&["follow", "take-over"])?;
-    server.stop().await?;
-    second.put("app/1", "3", PutOptions::new()).await?;
-    let refused = second.put("secret", "2", PutOptions::new()).await.err();
-    ensure!(refused.is_some_and(|error| error.is_permission_denied()));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     client(&cluster)?.put("a", "1", PutOptions::new()).await?;
@@ -522,4 +421,26 @@ async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
         "{log}"
     );
     Ok(())
+}
+
+/// The old cluster is replaced by one with the same ID and revision, as after a restore.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
+    async fn write(old: &Cluster, values: [&str; 3]) -> Result<()> {
+        for value in values {
+            client(old)?.set("key", value).await?;
+        }
+        Ok(())
+    }
+    let mut old = Cluster::start(1, &[]).await?;
+    write(&old, ["a", "b", "c"]).await?;
+    let cluster = follow(&old.members[0].client_url(), &[]).await?;
+    old.members[0].kill()?;
+    std::fs::remove_dir_all(old.members[0].data_dir())?;
+    old.restart(0).await?;
+    write(&old, ["a", "other", "c"]).await?;
+    let reason = String::from_utf8(kvctl(&cluster, &["follow", "take-over"])?.stderr)?;
+    ensure!(reason.contains("between the revisions 2 and 3"), "{reason}");
+    ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
+    Ok(client(&old)?.set("key", "not fenced").await?)
 }

@@ -1,7 +1,7 @@
 //! A running cluster is followed and taken over from, while members die and the two clusters lose sight of
 //! each other.
 //!
-//! The old cluster is the installed etcd, or kvd if there is none.
+//! The old cluster has three members of etcd, or of kvd if there is none.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -14,60 +14,68 @@ use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_client::{Client, PutOptions, Session};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
+use kvd_tests::programs::any_etcd;
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Workload};
+use rustix::process::Signal;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use super::follow::{
-    SOON, check_watch, client, compare, fill, follow, kvctl, options, progress, revision, said,
-    urls, wait_phase, watch_all,
+    SOON, check_watch, client, compare, fill, follow, kvctl, options, revision, said, wait_phase,
+    watch_all,
 };
-use super::real_etcd::{Server, installed_etcd};
 
-/// The way to a server. While it is closed, connections break and new ones are refused.
+/// The way to the members of a cluster. While it is closed, connections break and new ones are refused.
 struct Gate {
-    port: Port,
+    ports: Vec<Port>,
     is_open: watch::Sender<bool>,
-    task: JoinHandle<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Gate {
-    async fn to(address: &str) -> Result<Gate> {
-        let (port, to): (_, SocketAddr) = (Port::reserve()?, address.parse()?);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.number())).await?;
-        let (is_open, opened) = watch::channel(true);
-        let task = tokio::spawn(async move {
-            while let Ok((mut near, _)) = listener.accept().await {
-                let mut opened = opened.clone();
-                if !*opened.borrow() {
-                    continue;
-                }
-                tokio::spawn(async move {
-                    let mut far = TcpStream::connect(to).await?;
-                    tokio::select! {
-                        carried = tokio::io::copy_bidirectional(&mut near, &mut far) => carried.map(drop),
-                        _ = opened.wait_for(|opened| !opened) => Ok(()),
-                    }
-                });
-            }
-        });
-        Ok(Gate {
-            port,
-            is_open,
-            task,
-        })
+    async fn to(cluster: &Cluster) -> Result<Gate> {
+        let mut gate = Gate {
+            ports: Vec::new(),
+            is_open: watch::Sender::new(true),
+            tasks: JoinSet::new(),
+        };
+        for member in &cluster.members {
+            let port = Port::reserve()?;
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.number())).await?;
+            let to = member.client_address().parse()?;
+            gate.tasks
+                .spawn(carry(listener, to, gate.is_open.subscribe()));
+            gate.ports.push(port);
+        }
+        Ok(gate)
     }
 
-    fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.port.number())
+    fn urls(&self) -> String {
+        let urls = self
+            .ports
+            .iter()
+            .map(|port| format!("http://127.0.0.1:{}", port.number()));
+        urls.collect::<Vec<_>>().join(",")
     }
 }
 
-impl Drop for Gate {
-    fn drop(&mut self) {
-        self.task.abort();
+async fn carry(listener: TcpListener, to: SocketAddr, is_open: watch::Receiver<bool>) {
+    while let Ok((mut near, _)) = listener.accept().await {
+        let mut is_open = is_open.clone();
+        if !*is_open.borrow() {
+            continue;
+        }
+        tokio::spawn(async move {
+            let mut far = TcpStream::connect(to).await?;
+            near.set_nodelay(true)?;
+            far.set_nodelay(true)?;
+            tokio::select! {
+                carried = tokio::io::copy_bidirectional(&mut near, &mut far) => carried.map(drop),
+                _ = is_open.wait_for(|is_open| !is_open) => Ok(()),
+            }
+        });
     }
 }
 
@@ -84,7 +92,7 @@ impl Lockers {
         let rounds = Arc::new(AtomicU64::new(0));
         let is_held = Arc::new(AtomicBool::new(false));
         let mut tasks = Vec::new();
-        for url in urls(cluster) {
+        for url in cluster.client_urls() {
             let client = Client::builder([url]).build()?;
             let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
             let is_held = Arc::clone(&is_held);
@@ -131,21 +139,30 @@ impl Lockers {
     }
 }
 
-/// Kills members and cuts the way to the old cluster, while clients write.
-async fn follow_through_faults(cluster: &mut Cluster, gate: &Gate) -> Result<Histories> {
-    let running = Workload::start(&urls(cluster), &options(3))?;
+/// Kills members of both clusters and cuts the way between them, while clients write.
+async fn follow_through_faults(
+    cluster: &mut Cluster,
+    old: &mut Cluster,
+    gate: &Gate,
+) -> Result<Histories> {
+    let running = Workload::start(&cluster.client_urls(), &options(3))?;
     for index in 0..cluster.members.len() {
-        progress(&running, 100).await?;
+        running.progress(100).await?;
         cluster.members[index].kill()?;
-        progress(&running, 100).await?;
+        running.progress(100).await?;
         cluster.restart(index).await?;
+        // A member that stands still keeps its connections, and its watch says nothing.
+        old.members[index].signal(Signal::STOP)?;
+        running.progress(100).await?;
+        old.members[index].kill()?;
+        old.restart(index).await?;
         gate.is_open.send_replace(false);
         tokio::time::sleep(Duration::from_millis(300)).await;
         gate.is_open.send_replace(true);
     }
-    progress(&running, 100).await?;
+    running.progress(100).await?;
     let mut histories = running.finish(&Histories::new()).await?;
-    workload::read_back(&mut histories, &urls(cluster)[0]).await?;
+    workload::read_back(&mut histories, &cluster.client_urls()[0]).await?;
     workload::verify(&histories)?;
     Ok(histories)
 }
@@ -154,16 +171,9 @@ async fn follow_through_faults(cluster: &mut Cluster, gate: &Gate) -> Result<His
 /// writes again, or the new one.
 async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
     let new = client(cluster)?.with_timeout(SOON);
-    // A member gives a take-over up after 5 s.
-    for (wait, cut) in [
-        (0, 200),
-        (5, 200),
-        (20, 200),
-        (3, 5_500),
-        (8, 5_500),
-        (16, 5_500),
-    ] {
-        let asking = Client::builder([urls(cluster)[1].clone()]).request_timeout(SOON);
+    // A member gives a take-over up after 3 s. The simulation interrupts it at many more moments.
+    for (wait, cut) in [(5, 200), (30, 200), (60, 3_500)] {
+        let asking = Client::builder([cluster.client_urls()[1].clone()]).request_timeout(SOON);
         let asking = asking.build()?;
         let asked =
             tokio::spawn(async move { asking.user_post("/v1/follow/take-over?force=true").await });
@@ -191,16 +201,12 @@ async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let server = match installed_etcd()? {
-        Some(etcd) => Server::of_etcd(etcd, folder.path(), "old").await?,
-        None => Server::of_kvd(folder.path(), "old").await?,
-    };
-    let old = Client::builder([server.url()]).build()?;
+    let mut old_cluster = Cluster::start_program(any_etcd()?.as_deref(), 3, &[]).await?;
+    let old = client(&old_cluster)?;
     fill(&old, 7).await?;
-    let gate = Gate::to(server.url().trim_start_matches("http://")).await?;
-    let mut cluster = follow(&gate.url(), &[]).await?;
-    let first = follow_through_faults(&mut cluster, &gate).await?;
+    let gate = Gate::to(&old_cluster).await?;
+    let mut cluster = follow(&gate.urls(), &[]).await?;
+    let first = follow_through_faults(&mut cluster, &mut old_cluster, &gate).await?;
     interrupt(&cluster, &gate, &old).await?;
     compare(&old, &cluster, revision(&old).await?).await?;
 
@@ -209,7 +215,7 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<
     let from = revision(&old).await? + 1;
     let stop = Arc::new(AtomicBool::new(false));
     let watching = watch_all(new.clone(), from, Arc::clone(&stop));
-    let running = Workload::start(&urls(&cluster), &options(4))?;
+    let running = Workload::start(&cluster.client_urls(), &options(4))?;
     let lockers = Lockers::start(&cluster)?;
     lockers.go_on().await?;
     // One waits for a lock inside of kvd, which is released after the take-over.
@@ -222,20 +228,20 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<
     let held = locks.lock(lock(holder.id)).await?.into_inner();
     let mut others = locks.clone();
     let waiting = tokio::spawn(async move { others.lock(lock(waiter.id)).await });
-    progress(&running, 200).await?;
+    running.progress(200).await?;
     println!("{}", said(kvctl(&cluster, &["follow", "take-over"])?)?);
     ensure!(!waiting.is_finished(), "two clients have the lock");
-    server.stop().await?;
+    drop(old_cluster);
     locks.unlock(UnlockRequest { key: held.key }).await?;
     waiting.await??;
-    progress(&running, 200).await?;
+    running.progress(200).await?;
     lockers.go_on().await?;
     lockers.finish().await?;
 
     let failed = running.failed();
     ensure!(failed == 0, "{failed} requests failed");
     let mut second = running.finish(&first).await?;
-    workload::read_back(&mut second, &urls(&cluster)[2]).await?;
+    workload::read_back(&mut second, &cluster.client_urls()[2]).await?;
     workload::verify(&workload::continued(&second, &first))?;
     stop.store(true, Ordering::Relaxed);
     check_watch(watching, from, revision(&new).await?).await?;

@@ -7,6 +7,7 @@ mod discovery;
 mod docker;
 mod follow;
 mod follow_faults;
+mod follow_users;
 mod hosts;
 mod maintenance;
 mod members;

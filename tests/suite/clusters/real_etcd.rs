@@ -21,7 +21,7 @@ use kvd_tests::http;
 use kvd_tests::member::{binary, copy_dir};
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::skip::skip;
+use kvd_tests::programs::installed_etcd;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -338,21 +338,6 @@ async fn a_snapshot_of_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
         return Ok(());
     };
     from_etcd(&etcd.join("etcd")).await
-}
-
-/// Returns the installed etcd. If there is none, prints the reason and returns `None`.
-pub(super) fn installed_etcd() -> Result<Option<&'static Path>> {
-    let etcd = Path::new("etcd");
-    match Command::new(etcd).arg("--version").output() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            skip("etcd is not installed (etcd-server)")?;
-            Ok(None)
-        }
-        version => {
-            println!("{}", succeed(version)?);
-            Ok(Some(etcd))
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ mod moments;
 mod outages;
 mod places;
 mod servers;
+mod update;
 
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,7 +1,9 @@
 //! Real S3 servers: SeaweedFS, and rclone, which has no conditional puts.
+//!
+//! The XML API of Google Cloud Storage has the same requests, so rclone also stands in for that.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
@@ -25,8 +27,7 @@ fn program(name: &str) -> Result<Option<PathBuf>> {
     Ok(Some(PathBuf::from(folder).join(name)))
 }
 
-/// Backs up to the server at `port`, and restores from it.
-async fn works(port: &Port) -> Result<()> {
+async fn works_as_s3(port: &Port) -> Result<()> {
     let variables = [
         (
             "AWS_ENDPOINT_URL",
@@ -36,7 +37,11 @@ async fn works(port: &Port) -> Result<()> {
         ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
         ("AWS_REGION", "us-east-1".to_owned()),
     ];
-    let url = "s3://bucket/prod";
+    works("s3://bucket/prod", &variables).await
+}
+
+/// Backs up to `url`, and restores from it.
+async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
     let arguments = [
         "--backup-to",
         url,
@@ -46,7 +51,7 @@ async fn works(port: &Port) -> Result<()> {
         "1s",
     ];
     let mut cluster = Cluster::prepare(1, &arguments)?;
-    for (name, value) in &variables {
+    for (name, value) in variables {
         cluster.members[0].set_variable(name, value);
     }
     cluster.start_all().await?;
@@ -72,7 +77,7 @@ async fn works(port: &Port) -> Result<()> {
         url,
         &["--revision", &revisions[15].to_string()],
         &dir,
-        &variables,
+        variables,
     )?;
     let store = open(&dir)?;
     ensure!(store.hash_history(0)?.hash == wanted);
@@ -88,28 +93,54 @@ async fn wait_port(port: &Port) -> Result<()> {
     .await
 }
 
+async fn start_rclone(program: &Path, folder: &Path, flags: &[&str]) -> Result<(Process, Port)> {
+    fs::create_dir_all(folder.join("data/bucket"))?;
+    let port = Port::reserve()?;
+    let mut command = Command::new(program);
+    command.args(["serve", "s3", "data"]).args(flags);
+    command.arg(format!("--addr=127.0.0.1:{}", port.number()));
+    let rclone = Process::start(command, folder, "log")?;
+    wait_port(&port).await?;
+    Ok((rclone, port))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn rclone_holds_a_backup() -> Result<()> {
     let Some(program) = program("rclone")? else {
         return Ok(());
     };
+    let (folder, key) = (tempfile::tempdir()?, format!("--auth-key=test,{SECRET}"));
+    let (_rclone, port) = start_rclone(&program, folder.path(), &[&key]).await?;
+    works_as_s3(&port).await
+}
+
+/// The member signs its tokens with the key of a service account. rclone does not check them.
+#[tokio::test(flavor = "multi_thread")]
+async fn rclone_holds_a_backup_for_google_cloud() -> Result<()> {
+    let Some(program) = program("rclone")? else {
+        return Ok(());
+    };
     let folder = tempfile::tempdir()?;
-    let data = folder.path().join("data");
-    fs::create_dir_all(data.join("bucket"))?;
-    let port = Port::reserve()?;
-    let mut command = Command::new(program);
-    command.args([
-        "serve",
-        "s3",
-        "--addr",
-        &format!("127.0.0.1:{}", port.number()),
-    ]);
-    command
-        .args(["--auth-key", &format!("test,{SECRET}")])
-        .arg(&data);
-    let _rclone = Process::start(command, folder.path(), "log")?;
-    wait_port(&port).await?;
-    works(&port).await
+    let (_rclone, port) = start_rclone(&program, folder.path(), &[]).await?;
+    let account = serde_json::json!({
+        "type": "service_account",
+        "client_email": "backup@example.com",
+        "private_key_id": "1",
+        "private_key": rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256)?.serialize_pem(),
+    });
+    let key_file = folder.path().join("account.json");
+    fs::write(&key_file, account.to_string())?;
+    let variables = [
+        (
+            "GOOGLE_APPLICATION_CREDENTIALS",
+            key_file.display().to_string(),
+        ),
+        (
+            "GOOGLE_BASE_URL",
+            format!("http://127.0.0.1:{}", port.number()),
+        ),
+    ];
+    works("gs://bucket/prod", &variables).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,5 +179,5 @@ async fn seaweedfs_holds_a_backup() -> Result<()> {
         Ok(())
     })
     .await?;
-    works(&ports[0]).await
+    works_as_s3(&ports[0]).await
 }

@@ -1,0 +1,58 @@
+//! A cluster of an earlier version (`KVD_RELEASED`) is updated member by member, and gets a backup with that.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::programs;
+use kvd_tests::workload::{self, Histories, Options, Workload};
+
+use super::{SOON, open, restore, wait_fresh};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_and_new_members_serve_together_and_the_new_ones_back_up() -> Result<()> {
+    let Some(released) = programs::released() else {
+        return Ok(());
+    };
+    let mut cluster = Cluster::start_program(Some(&released.join("kvd")), 3, &[]).await?;
+    let place = tempfile::tempdir()?;
+    let url = format!("file://{}", place.path().display());
+    let mut earlier = Histories::new();
+    for index in 0..3 {
+        let member = &mut cluster.members[index];
+        member.terminate(SOON).await?;
+        member.set_program(None);
+        member.add_arguments(&["--backup-to", &url, "--backup-interval=200ms"]);
+        cluster.restart(index).await?;
+        earlier = serve_under_each_leader(&cluster, &earlier).await?;
+        let hash = cluster.equal_hashes(SOON).await?;
+        wait_fresh(&cluster.members[index]).await?;
+        let restored = cluster.folder().join(format!("restored-{index}"));
+        restore(&url, &[], &restored, &[])?;
+        ensure!(open(&restored)?.hash_history(0)?.hash == hash.hash);
+    }
+    Ok(())
+}
+
+/// Lets each member lead while clients use all of them. Returns the checked histories.
+async fn serve_under_each_leader(cluster: &Cluster, earlier: &Histories) -> Result<Histories> {
+    let options = Options {
+        clients: 3,
+        keys: 3,
+        seed: 1,
+        operations: 1_000,
+        pause: Duration::from_millis(2),
+    };
+    let running = Workload::start(&cluster.client_urls(), &options)?;
+    for member in &cluster.members {
+        let id = member.status().await?.header.unwrap_or_default().member_id;
+        let leader = &cluster.members[cluster.leader().await?];
+        let moved = leader.kvctl(&["move-leader", &format!("{id:x}")])?;
+        ensure!(moved.status.success(), "{moved:?}");
+        running.progress(300).await?;
+    }
+    let mut histories = running.finish(earlier).await?;
+    workload::read_back(&mut histories, &cluster.client_urls()[0]).await?;
+    workload::verify(&workload::continued(&histories, earlier))?;
+    Ok(histories)
+}
