@@ -24,7 +24,7 @@ const CONNECTIONS: usize = 8;
 /// Keys that the loads choose from.
 const KEYS: usize = 10_000;
 /// Bytes of a value.
-const VALUE: usize = 256;
+pub const VALUE: usize = 256;
 /// Time before the measurement. Operations in it are not counted.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Time in which a new cluster comes to rest.
@@ -41,6 +41,8 @@ pub enum Workload {
     Range1000,
     /// Compare one key, put it or get it.
     Txn,
+    /// In equal parts, transactions that put a key, and those that list the first 10 of all keys.
+    Mixed,
     /// Create or update an object as Kubernetes does, with watchers.
     Kubernetes,
 }
@@ -55,6 +57,7 @@ impl Workload {
             "range" => Workload::Range,
             "range1000" => Workload::Range1000,
             "txn" => Workload::Txn,
+            "mixed" => Workload::Mixed,
             "k8s" => Workload::Kubernetes,
             other => bail!("there is no workload {other:?}"),
         })
@@ -214,7 +217,10 @@ async fn one_client(
                 };
                 kv.range(request).await?;
             }
-            Workload::Txn => {
+            Workload::Mixed if random.random() => {
+                kv.txn(first_page()).await?;
+            }
+            Workload::Txn | Workload::Mixed => {
                 kv.txn(txn(number, value.clone())).await?;
             }
             Workload::Kubernetes => objects.update(&mut kv, number).await?,
@@ -244,5 +250,20 @@ fn txn(number: usize, value: Bytes) -> TxnRequest {
         failure: vec![RequestOp {
             request: Some(Op::RequestRange(read)),
         }],
+    }
+}
+
+fn first_page() -> TxnRequest {
+    let page = RangeRequest {
+        key: key(0),
+        range_end: key(KEYS),
+        limit: 10,
+        ..RangeRequest::default()
+    };
+    TxnRequest {
+        success: vec![RequestOp {
+            request: Some(Op::RequestRange(page)),
+        }],
+        ..TxnRequest::default()
     }
 }

@@ -6,6 +6,8 @@
 //! everything; `--help` lists the options to run less.
 
 mod control_plane;
+mod disk;
+mod follow;
 mod growth;
 mod kubernetes;
 mod load;
@@ -32,6 +34,25 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const WORKLOADS: [&str; 16] = [
+    "put",
+    "range",
+    "range1000",
+    "txn",
+    "mixed",
+    "k8s",
+    "store",
+    "watch",
+    "steady",
+    "control-plane",
+    "keepalive",
+    "idle",
+    "growth",
+    "disk",
+    "passed-on",
+    "take-over",
+];
+
 /// Compares kvd with etcd on this machine.
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -49,7 +70,7 @@ struct Arguments {
     /// Repetitions of each measurement; the two sides take turns.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Keys of the memory and restart workloads.
+    /// Keys of the workloads `store` and `take-over`.
     #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
     /// Members of the clusters, comma-separated.
@@ -58,11 +79,8 @@ struct Arguments {
     /// Clients of the loads, comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 100, 1000])]
     clients: Vec<usize>,
-    /// Workloads to run, comma-separated: put, range, range1000, txn, k8s, store, watch, steady,
-    /// control-plane, keepalive, idle, growth.
-    #[arg(long, value_delimiter = ',',
-          default_values_t = ["put", "range", "range1000", "txn", "k8s", "store", "watch", "steady",
-                              "control-plane", "keepalive", "idle", "growth"].map(String::from))]
+    /// Workloads to run, comma-separated.
+    #[arg(long, value_delimiter = ',', value_parser = WORKLOADS, default_values = WORKLOADS)]
     workloads: Vec<String>,
     /// Authentication of the clients, comma-separated: each workload is run with each. `cn` also
     /// turns on TLS.
@@ -74,6 +92,9 @@ struct Arguments {
     /// Also measures kvd with its audit log (`--audit-log-level=metadata`).
     #[arg(long)]
     audit: bool,
+    /// Also measures kvd with a continuous backup to a folder (`--backup-to`).
+    #[arg(long)]
+    backup: bool,
     /// Pins the servers to core 0 and the generator to core 1.
     #[arg(long)]
     pin: bool,
@@ -143,9 +164,9 @@ async fn one_workload(
 ) -> Result<()> {
     let plain = !start.security.tls() && start.security.auth == Auth::None;
     match workload {
-        "store" | "growth" if start.members != 1 => {}
+        "store" | "growth" | "disk" if start.members != 1 => {}
         // The tables of these workloads have no column for security, and a restart logs users out.
-        "store" | "growth" if !plain => {
+        "store" | "growth" | "disk" | "passed-on" | "take-over" if !plain => {
             eprintln!("{workload} is not measured with TLS or users");
         }
         "store" => {
@@ -157,6 +178,20 @@ async fn one_workload(
             for kind in kinds(arguments, false) {
                 report.add_growth(growth::measure(&kind, start).await?);
             }
+        }
+        "disk" => {
+            for kind in kinds(arguments, false) {
+                report.disks.push(disk::measure(&kind, start).await?);
+            }
+        }
+        "passed-on" => passed_on(arguments, start, report).await?,
+        "take-over" => {
+            let old = Cluster::start(&followed(arguments), start).await?;
+            let kvd = follow::following(&arguments.kvd, &old);
+            let length = Duration::from_secs(arguments.seconds);
+            report
+                .take_overs
+                .push(follow::measure(&old, &kvd, start, arguments.keys, length).await?);
         }
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
@@ -177,6 +212,12 @@ fn kinds(arguments: &Arguments, with_noop: bool) -> Vec<Kind> {
         let (kvd, extra) = (arguments.kvd.clone(), arguments.kvd_arguments.clone());
         kinds.push(Kind::Audited(kvd, extra));
     }
+    if arguments.backup {
+        kinds.push(Kind::BackedUp(
+            arguments.kvd.clone(),
+            arguments.kvd_arguments.clone(),
+        ));
+    }
     kinds.extend(arguments.etcd.clone().map(Kind::Etcd));
     if with_noop {
         kinds.push(Kind::Noop);
@@ -192,7 +233,10 @@ async fn loads(
 ) -> Result<()> {
     let workload = Workload::named(name)?;
     let suffix = start.security.suffix();
-    let is_simple = !matches!(workload, Workload::Txn | Workload::Kubernetes);
+    let is_simple = !matches!(
+        workload,
+        Workload::Txn | Workload::Mixed | Workload::Kubernetes
+    );
     let with_noop = start.members == 1 && is_simple && suffix.is_empty();
     let kinds = kinds(arguments, with_noop);
     let name = format!("{name}{suffix}");
@@ -209,6 +253,41 @@ async fn loads(
                     measured,
                 );
             }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the server of a cluster that kvd follows: etcd if there is one.
+fn followed(arguments: &Arguments) -> Kind {
+    match &arguments.etcd {
+        Some(etcd) => Kind::Etcd(etcd.clone()),
+        None => Kind::Kvd(arguments.kvd.clone(), String::new()),
+    }
+}
+
+/// Measures puts to a cluster, and then through one that follows it. Each row has the CPU time of one cluster.
+async fn passed_on(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let (kind, length) = (followed(arguments), Duration::from_secs(arguments.seconds));
+    for &clients in &arguments.clients {
+        for round in 0..arguments.rounds {
+            let old = Cluster::start(&kind, start).await?;
+            let direct = load::run(&old, Workload::Put, clients, length).await?;
+            add(
+                report,
+                ("put, direct", start.members, clients, round),
+                &kind,
+                direct,
+            );
+            let kvd = follow::following(&arguments.kvd, &old);
+            let new = Cluster::start(&kvd, start).await?;
+            let passed = load::run(&new, Workload::Put, clients, length).await?;
+            add(
+                report,
+                ("put, passed on", start.members, clients, round),
+                &kvd,
+                passed,
+            );
         }
     }
     Ok(())

@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
+use crate::disk::Disk;
+use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::usage::Measured;
 
@@ -46,6 +48,10 @@ pub struct Report {
     measurements: Vec<Measurement>,
     stores: Vec<StoreMeasurement>,
     growth: Vec<Growth>,
+    /// The sizes of stores.
+    pub disks: Vec<Disk>,
+    /// The take-overs from large clusters.
+    pub take_overs: Vec<TakeOver>,
 }
 
 fn version(program: &Path) -> Result<String> {
@@ -82,6 +88,8 @@ impl Report {
             measurements: Vec::new(),
             stores: Vec::new(),
             growth: Vec::new(),
+            disks: Vec::new(),
+            take_overs: Vec::new(),
         })
     }
 
@@ -166,6 +174,12 @@ impl Report {
             row.unwrap_or_default();
         }
         self.growth_markdown(&mut text);
+        text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
+        text.extend(
+            self.take_overs
+                .iter()
+                .map(|take_over| format!("\n{take_over}\n")),
+        );
         text
     }
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -19,6 +20,9 @@ use crate::secure::{Connection, Security, Setup};
 /// Clock ticks in a second, as Linux reports CPU times to programs.
 const TICKS: f64 = 100.0;
 
+/// The folder for a backup, beside the data directories.
+const BACKUP: &str = "backup";
+
 /// The server to run.
 #[derive(Clone, Debug)]
 pub enum Kind {
@@ -26,6 +30,8 @@ pub enum Kind {
     Kvd(PathBuf, String),
     /// The kvd binary with its audit log, and with extra arguments.
     Audited(PathBuf, String),
+    /// The kvd binary with a continuous backup to a folder, and with extra arguments.
+    BackedUp(PathBuf, String),
     /// An etcd binary.
     Etcd(PathBuf),
     /// A server that does nothing.
@@ -38,6 +44,7 @@ impl Kind {
         match self {
             Kind::Kvd(..) => "kvd",
             Kind::Audited(..) => "kvd, audit",
+            Kind::BackedUp(..) => "kvd, backup",
             Kind::Etcd(_) => "etcd",
             Kind::Noop => "no-op",
         }
@@ -68,8 +75,13 @@ pub struct Cluster {
     setup: Setup,
 }
 
+/// Returns a free port below those that the kernel gives to connections, so that it stays free.
 fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    let mut ports = (0..10_000).map(|_| 20_000 + NEXT.fetch_add(1, Ordering::Relaxed) % 10_000);
+    ports
+        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
+        .context("no port is free")
 }
 
 /// Restricts this process, and all that it starts later, to one core.
@@ -84,7 +96,7 @@ pub fn pin_this_process(core: usize) -> Result<()> {
 impl Cluster {
     /// Starts `members` processes and waits until they serve.
     ///
-    /// Errors: when a process does not serve within 30 seconds.
+    /// Errors: when a process does not serve within two minutes.
     pub async fn start(kind: &Kind, start: Start<'_>) -> Result<Cluster> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("kvd-compare-");
@@ -98,12 +110,16 @@ impl Cluster {
             start.members
         };
         let setup = Setup::new(start.security, folder.path())?;
+        std::fs::create_dir(folder.path().join(BACKUP))?;
         let mut ports = Vec::new();
         for _ in 0..members {
             ports.push((free_port()?, free_port()?));
         }
         let program = match kind {
-            Kind::Kvd(path, _) | Kind::Audited(path, _) | Kind::Etcd(path) => path.clone(),
+            Kind::Kvd(path, _)
+            | Kind::Audited(path, _)
+            | Kind::BackedUp(path, _)
+            | Kind::Etcd(path) => path.clone(),
             Kind::Noop => std::env::current_exe()?,
         };
         let commands = (0..members)
@@ -149,7 +165,7 @@ impl Cluster {
     }
 
     async fn wait_ready(&self) -> Result<()> {
-        let end = Instant::now() + Duration::from_secs(60);
+        let end = Instant::now() + Duration::from_secs(120);
         for number in 0..self.ports.len() {
             loop {
                 let ask = async {
@@ -180,6 +196,14 @@ impl Cluster {
     fn address(&self, number: usize) -> String {
         let (client, _) = self.ports[number % self.ports.len()];
         format!("127.0.0.1:{client}")
+    }
+
+    /// Returns the members' URLs for clients.
+    pub fn urls(&self) -> Vec<String> {
+        let scheme = self.setup.scheme();
+        (0..self.ports.len())
+            .map(|number| format!("{scheme}://{}", self.address(number)))
+            .collect()
     }
 
     /// Connects to a member. Numbers beyond the last member start again with the first.
@@ -308,11 +332,17 @@ fn command(
     .flat_map(|(flag, value)| [flag.to_owned(), value])
     .collect();
     arguments.extend_from_slice(setup.flags());
-    if let Kind::Kvd(_, extra) | Kind::Audited(_, extra) = kind {
+    if let Kind::Kvd(_, extra) | Kind::Audited(_, extra) | Kind::BackedUp(_, extra) = kind {
         arguments.extend(extra.split_whitespace().map(str::to_owned));
     }
     if matches!(kind, Kind::Audited(..)) {
         arguments.push("--audit-log-level=metadata".to_owned());
+    }
+    if matches!(kind, Kind::BackedUp(..)) {
+        arguments.push(format!(
+            "--backup-to=file://{}",
+            folder.join(BACKUP).display()
+        ));
     }
     arguments
 }
