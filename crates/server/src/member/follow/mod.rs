@@ -21,6 +21,7 @@ mod compare;
 pub(crate) mod copy;
 mod download;
 mod fence;
+mod histories;
 mod leases;
 mod old_cluster;
 mod portions;

@@ -17,12 +17,13 @@ use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::{FollowCopy, FollowUsers};
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_bbolt::Reader;
+use kvd_bbolt::{Cursor, Reader};
 use kvd_client::Client;
 use kvd_mvcc::{RangeOptions, RevKey, Revision, Store};
 use prost::Message;
 use tokio::sync::mpsc;
 
+use super::histories::key_of;
 use super::portions::Portions;
 use super::steps::{compact, failed, propose_copy, propose_step};
 use super::{download, users};
@@ -85,15 +86,11 @@ fn read(
             false => Portions::after(copied),
         },
     };
-    let records = source.bucket(b"key")?;
-    let mut records =
-        records.ok_or_else(|| failed("the snapshot of the old cluster has no keys"))?;
+    let mut records = records(source)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
         let main = key.revision().main;
-        let name = KeyValue::decode(pair.clone())
-            .map_err(|error| failed(format!("the record of {key:?}: {error}")))?
-            .key;
+        let name = key_of(&(key, pair.clone()))?;
         if v2::is_reserved(&name) {
             return Err(failed(
                 "it has keys of API version 2, which cannot be followed",
@@ -116,8 +113,15 @@ fn read(
     Ok(Some((compacted, users::read(source)?)))
 }
 
+/// Returns the records of a snapshot, in order.
+pub(super) fn records(source: &Reader) -> Result<Cursor<'_>> {
+    source
+        .bucket(b"key")?
+        .ok_or_else(|| failed("the snapshot of the old cluster has no keys"))
+}
+
 /// Returns the revision of the last compaction, finished or not, or 0.
-fn compacted(source: &Reader) -> Result<i64> {
+pub(super) fn compacted(source: &Reader) -> Result<i64> {
     let mut compacted = 0;
     for name in ["scheduledCompactRev", "finishedCompactRev"] {
         if let Some(value) = source.get(b"meta", name.as_bytes())? {
