@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -18,7 +17,8 @@ const START: Duration = Duration::from_secs(120);
 /// Most time without an event or a bookmark.
 const SILENCE: Duration = Duration::from_secs(60);
 const TOKEN: &str = "secret";
-const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const LISTS: &str = "apiserver_watch_cache_initializations_total";
+const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// An API server, and the proxy through which tests reach it without TLS.
 #[derive(Debug)]
@@ -27,13 +27,16 @@ pub struct ApiServer {
     /// Ends with the test.
     _proxy: Process,
     proxy_address: String,
+    _files: tempfile::TempDir,
 }
 
 impl ApiServer {
-    /// Starts an API server whose store has the URLs `stores`. Its files are in `folder`.
+    /// Starts an API server whose store has the URLs `stores`.
     ///
     /// Errors: when it is not ready in time.
-    pub async fn start(folder: &Path, stores: &[String]) -> Result<ApiServer> {
+    pub async fn start(stores: &[String]) -> Result<ApiServer> {
+        let files = tempfile::tempdir()?;
+        let folder = files.path();
         let key = rcgen::KeyPair::generate()?;
         std::fs::write(folder.join("accounts.key"), key.serialize_pem())?;
         std::fs::write(folder.join("accounts.pub"), key.public_key_pem())?;
@@ -51,6 +54,7 @@ impl ApiServer {
             "--service-account-issuer=https://kubernetes.default.svc",
             "--service-account-key-file=accounts.pub",
             "--service-account-signing-key-file=accounts.key",
+            "--disable-admission-plugins=ServiceAccount",
             "--endpoint-reconciler-type=none",
             "--etcd-compaction-interval=5s",
         ]);
@@ -68,6 +72,7 @@ impl ApiServer {
         let api = ApiServer {
             server,
             _proxy: proxy,
+            _files: files,
             proxy_address: format!("127.0.0.1:{}", proxy_port.number()),
         };
         let ready = wait::until("the API server", START, || async {
@@ -83,6 +88,20 @@ impl ApiServer {
     /// Returns what the API server has logged.
     pub fn log(&self) -> String {
         self.server.log()
+    }
+
+    /// Returns the counts of the resources that the API server has listed from its store more than once.
+    ///
+    /// Errors: when it does not count them.
+    pub fn listed_again(&self) -> Result<Vec<String>> {
+        let metrics = http::get(&self.proxy_address, "/metrics")?.body;
+        let counts: Vec<&str> = metrics
+            .lines()
+            .filter(|line| line.starts_with(LISTS))
+            .collect();
+        ensure!(!counts.is_empty(), "there is no metric {LISTS}");
+        let repeated = counts.into_iter().filter(|line| !line.ends_with(" 1"));
+        Ok(repeated.map(str::to_owned).collect())
     }
 
     /// Sends a request.
@@ -105,19 +124,20 @@ impl ApiServer {
         reply.json()
     }
 
-    /// Creates a config map.
+    /// Creates a pod.
     ///
     /// Errors: as [`ApiServer::call`].
     pub fn create(&self, name: &str) -> Result<()> {
-        let object = json!({"metadata": {"name": name}, "data": {"text": "x".repeat(200)}});
-        self.call("POST", CONFIG_MAPS, &object).map(drop)
+        let container = json!({"name": "app", "image": "app"});
+        let object = json!({"metadata": {"name": name}, "spec": {"containers": [container]}});
+        self.call("POST", PODS, &object).map(drop)
     }
 
-    /// Lists all config maps from the store, with the list's resource version.
+    /// Lists all pods from the store, with the list's resource version.
     ///
     /// Errors: as [`ApiServer::call`].
     pub fn list(&self) -> Result<(Vec<String>, String)> {
-        let list = self.call("GET", CONFIG_MAPS, &Value::Null)?;
+        let list = self.call("GET", PODS, &Value::Null)?;
         let items = list["items"].as_array().context("a list")?;
         let version = list["metadata"]["resourceVersion"].as_str();
         Ok((
@@ -126,7 +146,7 @@ impl ApiServer {
         ))
     }
 
-    /// Watches the config maps after `version` until `last` is created. Returns how often each one was
+    /// Watches the pods after `version` until `last` is created. Returns how often each one was
     /// created. Continues a watch that the server ends, as informers do.
     ///
     /// Errors: when the server wants a new list, or says nothing for a minute.
@@ -137,7 +157,7 @@ impl ApiServer {
             stream.set_read_timeout(Some(SILENCE))?;
             write!(
                 stream,
-                "GET {CONFIG_MAPS}?watch=1&allowWatchBookmarks=true&resourceVersion={version} \
+                "GET {PODS}?watch=1&allowWatchBookmarks=true&resourceVersion={version} \
                  HTTP/1.0\r\nHost: localhost\r\n\r\n"
             )?;
             for line in BufReader::new(stream).lines() {

@@ -1,4 +1,4 @@
-//! A real API server keeps its objects in three members, which are killed and restarted.
+//! Real API servers keep their pods in three members, which are killed and restarted, or take over from etcd.
 //!
 //! It needs `kube-apiserver` and `kubectl`. Without them it prints `skipped`.
 #![allow(missing_docs)]
@@ -10,14 +10,19 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
+use kvd_tests::programs::any_etcd;
+use kvd_tests::{http, wait};
 
 /// Time between two faults.
 const CALM: Duration = Duration::from_secs(3);
 
 /// kubeadm sets it, too: a quiet watch then continues behind a compaction.
 const FLAGS: &[&str] = &["--watch-progress-notify-interval=1s"];
-/// The API server's words before it lists all objects of a kind again.
-const LISTS_AGAIN: &str = "Terminating all watchers from cacher";
+/// Errors of its store that an API server also logs with etcd: a request was on its way to a leader that died.
+const USUAL_ERRORS: [&str; 2] = [
+    "etcdserver: request timed out",
+    "etcdserver: leader changed",
+];
 
 /// The results of a client that creates objects.
 #[derive(Default)]
@@ -29,18 +34,18 @@ struct Created {
 /// Creates objects until `stop` is set, and lists them now and then.
 ///
 /// Errors: a list without an object that was created before.
-fn create(api: &ApiServer, stop: &AtomicBool) -> Result<Created> {
+fn create(api: &ApiServer, prefix: &str, stop: &AtomicBool) -> Result<Created> {
     let mut created = Created::default();
     for number in 0_u32.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let name = format!("object-{number}");
+        let name = format!("{prefix}-{number}");
         match api.create(&name) {
             Ok(()) => created.names.push(name),
             Err(error) => created.failures.push(format!("{error:#}")),
         }
-        if number % 20 == 0
+        if number % 50 == 0
             && let Ok((listed, _)) = api.list()
         {
             let missing = created.names.iter().find(|name| !listed.contains(name));
@@ -68,50 +73,111 @@ async fn faults(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_api_server_lists_nothing_again_while_members_are_killed() -> Result<()> {
+/// Returns false if the test is skipped.
+fn has_programs() -> Result<bool> {
     for program in ["kube-apiserver", "kubectl"] {
         if Command::new(program).arg("--help").output().is_err() {
-            return kvd_kubernetes::host::skip(&format!("{program} is missing"));
+            kvd_kubernetes::host::skip(&format!("{program} is missing"))?;
+            return Ok(false);
         }
     }
-    let mut cluster = Cluster::start(3, FLAGS).await?;
-    let stores: Vec<String> = cluster.members.iter().map(|it| it.client_url()).collect();
-    let folder = tempfile::tempdir()?;
-    let api = ApiServer::start(folder.path(), &stores).await?;
-    let (before, version) = api.list()?;
-    let stop = AtomicBool::new(false);
+    Ok(true)
+}
 
-    let (created, event_counts, happened) = std::thread::scope(|threads| {
-        let writer = threads.spawn(|| create(&api, &stop));
-        let watcher = threads.spawn(|| api.watch_until(version, "last"));
-        let happened = tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(faults(&mut cluster))
-        });
+/// Creates pods through the first of `apis` while `events` happen. A watch of the last one must see each pod
+/// once, and none of them may list again. Returns the result of `events`, and the failed requests.
+fn under_load<T>(
+    apis: &[&ApiServer],
+    prefix: &str,
+    events: impl Future<Output = Result<T>>,
+) -> Result<(T, Vec<String>)> {
+    let (writing, watching) = (apis[0], apis[apis.len() - 1]);
+    let (before, version) = watching.list()?;
+    let (stop, last) = (AtomicBool::new(false), format!("{prefix}-last"));
+    let (created, event_counts, result) = std::thread::scope(|threads| {
+        let writer = threads.spawn(|| create(writing, prefix, &stop));
+        let watcher = threads.spawn(|| watching.watch_until(version, &last));
+        let result =
+            tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(events));
         stop.store(true, Ordering::Relaxed);
         let created = writer.join().ok().context("the writer panicked")?;
-        api.create("last")?;
+        writing.create(&last)?;
         let event_counts = watcher.join().ok().context("the watcher panicked")?;
-        anyhow::Ok((created?, event_counts?, happened))
+        anyhow::Ok((created?, event_counts?, result))
     })
-    .with_context(|| api.log())?;
-    happened?;
+    .with_context(|| writing.log())?;
+    let (result, Created { names, failures }) = (result?, created);
     println!(
-        "{} objects, {} requests failed: {:#?}",
-        created.names.len(),
-        created.failures.len(),
-        created.failures
+        "{prefix}: {} pods, failed requests: {failures:#?}",
+        names.len()
     );
-    let missed: Vec<&String> = created
-        .names
+    let missed: Vec<&String> = names
         .iter()
         .filter(|name| event_counts.get(*name) != Some(&1))
         .collect();
     ensure!(missed.is_empty(), "not seen once: {missed:?}");
-    let (after, _) = api.list()?;
-    ensure!(after.len() >= before.len() + created.names.len());
-    let log = api.log();
-    let again: Vec<&str> = log.lines().filter(|it| it.contains(LISTS_AGAIN)).collect();
-    ensure!(again.is_empty(), "{again:#?}");
+    ensure!(watching.list()?.0.len() > before.len() + names.len());
+    for api in apis {
+        let listed_again = api.listed_again()?;
+        ensure!(listed_again.is_empty(), "{listed_again:#?}");
+        let log = api.log();
+        let errors = log
+            .lines()
+            .filter(|line| line.contains("etcdserver: ") || line.contains("watch chan error"));
+        let unusual: Vec<&str> = errors
+            .filter(|line| !USUAL_ERRORS.iter().any(|usual| line.contains(usual)))
+            .collect();
+        ensure!(unusual.is_empty(), "{unusual:#?}");
+    }
+    Ok((result, failures))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_api_server_lists_nothing_again_while_members_are_killed() -> Result<()> {
+    if !has_programs()? {
+        return Ok(());
+    }
+    let mut cluster = Cluster::start(3, FLAGS).await?;
+    let api = ApiServer::start(&cluster.client_urls()).await?;
+    under_load(&[&api], "faults", faults(&mut cluster)).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Result<()> {
+    if !has_programs()? {
+        return Ok(());
+    }
+    let old = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+    let unmoved = ApiServer::start(&old.client_urls()).await?;
+    let ((new, first), while_copying) = under_load(&[&unmoved], "copy", async {
+        let follow = format!("--follow={}", old.client_urls().join(","));
+        let new = Cluster::start(3, &[FLAGS, &[&follow]].concat()).await?;
+        for member in &new.members {
+            wait::until("the copy", READY_DEADLINE, || async {
+                ensure!(http::get(&member.client_address(), "/readyz")?.status == 200);
+                Ok(())
+            })
+            .await?;
+        }
+        let first = ApiServer::start(&new.client_urls()).await?;
+        Ok((new, first))
+    })?;
+    let (second, while_moving) = under_load(&[&unmoved, &first], "move", async {
+        let refused = new.members[0].kvctl(&["follow", "take-over"])?;
+        let reason = String::from_utf8(refused.stderr)?;
+        ensure!(reason.contains("move the other clients first"), "{reason}");
+        ApiServer::start(&new.client_urls()).await
+    })?;
+    drop(unmoved);
+    let ((), while_taking_over) = under_load(&[&first, &second], "take-over", async {
+        let taken_over = new.members[0].kvctl(&["follow", "take-over"])?;
+        ensure!(taken_over.status.success(), "{taken_over:?}");
+        drop(old);
+        // The API servers compact in this time.
+        tokio::time::sleep(2 * CALM).await;
+        Ok(())
+    })?;
+    let failures = [while_copying, while_moving, while_taking_over].concat();
+    ensure!(failures.is_empty(), "{failures:#?}");
     Ok(())
 }

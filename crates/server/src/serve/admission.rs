@@ -37,10 +37,7 @@ impl Head {
         }
         self.requests.inc();
         if self.wants_leader && core.leader() == 0 {
-            Box::pin(leader_check::led(core)).await;
-            if core.leader() == 0 {
-                return Err(WireError::NoLeader.into());
-            }
+            Box::pin(leader_check::led(core)).await?;
         }
         let auth = &core.auth;
         let credentials = Credentials {

@@ -16,7 +16,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use http::HeaderMap;
 use kvd_api::error::WireError;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, timeout_at};
 use tonic::Status;
 
 use super::call::Call;
@@ -30,14 +30,25 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|it| it == "true")
 }
 
-/// Waits until there is a leader, or there was none for too long, or the member stops.
-pub(crate) async fn led(core: &MemberContext) {
-    let until = core.leaderless.since() + NO_LEADER_MAX * core.config.election_timeout;
+/// Waits until there is a leader.
+///
+/// Errors: [`WireError::NoLeader`] if there was none for too long. A member that stops answers
+/// [`WireError::ServerStopped`] instead, because clients then go on at another one. Kubernetes lists all
+/// objects again after "no leader".
+pub(crate) async fn led(core: &MemberContext) -> Result<(), WireError> {
+    let election = core.config.election_timeout;
+    let until = core.leaderless.since() + NO_LEADER_MAX * election;
     let mut status = core.node.status();
     let has_leader = status.wait_for(|status| status.leader.is_some());
+    // A leader that stops hands over first, and knows no leader for a moment.
+    let stopped = core.stopped().then(|()| sleep(election));
     tokio::select! {
-        _ = timeout_at(until, has_leader) => {}
-        () = core.stopped() => {}
+        waited = timeout_at(until, has_leader) => match waited {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(WireError::ServerStopped),
+            Err(_) => Err(WireError::NoLeader),
+        },
+        () = stopped => Err(WireError::ServerStopped),
     }
 }
 
