@@ -104,7 +104,7 @@ impl Default for Options {
         Options {
             engine: EngineKind::default(),
             cache_bytes: 16 << 20,
-            engine_cache_bytes: 8 << 20,
+            engine_cache_bytes: 4 << 20,
             flush_interval: Duration::from_secs(1),
             flush_bytes: 4 << 20,
             unflushed_bytes_max: 64 << 20,

@@ -53,7 +53,7 @@ impl Options {
             member_id,
             segment_bytes: 64 << 20,
             batch_bytes_max: 4 << 20,
-            cache_entries_max: 16_384,
+            cache_entries_max: 256,
             cache_bytes_max: 4 << 20,
             read_bytes_max: 1 << 20,
             queue_bytes_max: 64 << 20,
