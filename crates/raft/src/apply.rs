@@ -178,7 +178,8 @@ impl Applier {
             status.applied_index = applied.index;
             status.commit_index = status.commit_index.max(applied.index);
             status.last_index = status.last_index.max(applied.index);
-            true
+            // The watcher signals it later. Each entry would wake all subscribers.
+            false
         });
     }
 

@@ -4,6 +4,9 @@
 //! asks all voters if they have voted in a later term. Another leader needs the votes of a majority,
 //! so if a majority answers no, there was no other leader before the question.
 //!
+//! A follower that asks for a read index gives its own answer with the request. Of three voters, the leader
+//! then asks no other one.
+//!
 //! Each answer belongs to one question by its number. openraft's own record of acknowledgements is
 //! not used: it can take an answer from before a pause for one to a later request.
 
@@ -25,10 +28,17 @@ struct Standing {
     membership: Arc<StoredMembership>,
 }
 
-/// Asks the voters once.
+/// A member, and the term of its last vote at a time after its readers came. It counts only for them.
+#[derive(Clone, Copy)]
+pub(crate) struct Witness {
+    pub(crate) id: u64,
+    pub(crate) voted_term: u64,
+}
+
+/// Asks the voters once, unless this member and the `witness` are a majority.
 ///
 /// Errors: [`Failure::Stopped`].
-pub(crate) async fn confirm(context: Arc<NodeContext>) -> Confirmation {
+pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     let me = context.options.member_id;
     let standing = context.raft().with_raft_state(move |state| {
         let vote = *state.vote_ref();
@@ -47,8 +57,14 @@ pub(crate) async fn confirm(context: Arc<NodeContext>) -> Confirmation {
     let Some(committed) = standing.committed else {
         return Ok(None);
     };
-    let (ballot, outcome) = Ballot::new(standing.membership.clone());
+    let (ballot, mut outcome) = Ballot::new(standing.membership.clone());
     ballot.note(me, VoterAnswer::Follows);
+    if let Some(witness) = witness.filter(|it| it.voted_term == standing.vote.leader_id.term) {
+        ballot.note(witness.id, VoterAnswer::Follows);
+    }
+    if let Ok(leads) = outcome.try_recv() {
+        return Ok(leads.then_some(committed));
+    }
     let others = standing.membership.voter_ids().filter(|id| *id != me);
     for id in others {
         match context.peer(id) {

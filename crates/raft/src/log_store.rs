@@ -143,6 +143,11 @@ impl LogStore {
         vote.map(vote_in)
     }
 
+    /// Returns the term of the last vote, or 0 if there is none.
+    pub(crate) fn voted_term(&self) -> u64 {
+        self.wal.vote().map_or(0, |vote| vote.term)
+    }
+
     /// Returns true if the entry at `index` has been purged.
     pub(crate) fn is_purged(&self, index: u64) -> bool {
         let (purged, _) = self.wal.bounds();

@@ -177,7 +177,7 @@ impl Node {
         read_index::of_sole_voter(&self.parts.context)
     }
 
-    /// Subscribes to the node's status.
+    /// Subscribes to the node's status. A change of its indexes is signalled up to 128 ms later.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.parts.context.status.subscribe()
     }

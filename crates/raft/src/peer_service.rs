@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use futures_util::stream::FuturesOrdered;
@@ -20,6 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::commands::Commands;
 use crate::context::NodeContext;
+use crate::leadership::Witness;
 use crate::read_index;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
 use crate::transport::identity::Identity;
@@ -208,7 +209,7 @@ impl Peer for PeerService {
         request: Request<pb::ProposeRequest>,
     ) -> Result<Response<pb::ProposeReply>, Status> {
         use pb::ProposeOutcome::{ProposeCommitted, ProposeLost, ProposeRefused};
-        self.sender(&request)?;
+        let follower = self.context.peer(self.sender(&request)?);
         let commands = Commands::decode(request.into_inner().commands)
             .ok_or(codec::Malformed("commands"))
             .map_err(malformed)?;
@@ -235,7 +236,12 @@ impl Peer for PeerService {
             };
             answer(&sender, outcome);
         })
-        .with_on_commit(move || answer(&on_commit, ProposeCommitted));
+        .with_on_commit(move || {
+            if let Some(follower) = &follower {
+                follower.hurry.set();
+            }
+            answer(&on_commit, ProposeCommitted);
+        });
         let written = self
             .context
             .raft()
@@ -254,8 +260,14 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexReply>, Status> {
-        self.sender(&request)?;
-        let index = read_index::confirm_for_peer(&self.context).await;
+        let witness = Witness {
+            id: self.sender(&request)?,
+            voted_term: request.get_ref().voted_term,
+        };
+        let index = read_index::confirm_for_peer(&self.context, witness).await;
+        if let Some(follower) = self.context.peer(witness.id) {
+            follower.hurry.set();
+        }
         Ok(Response::new(pb::ReadIndexReply {
             ok: index.is_some(),
             index: index.unwrap_or_default(),
@@ -283,7 +295,8 @@ impl Peer for PeerService {
     }
 }
 
-type UnderWay = Pin<Box<dyn Future<Output = pb::AppendReply> + Send>>;
+/// A request in progress. A notice ends without a reply.
+type UnderWay = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
 
 /// The replies to an append stream. openraft gets the requests in order as they come. Each is
 /// answered when its entries are on disk.
@@ -347,13 +360,13 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<UnderWay
         sequence: request.sequence,
         result: Some(later.map_or(Success(true), |vote| HigherVote(codec::vote_out(&vote)))),
     };
-    Ok(Box::pin(std::future::ready(reply)))
+    Ok(Box::pin(std::future::ready(Some(reply))))
 }
 
 /// Hands one request to openraft when it is first polled. The caller polls the requests in the
 /// order in which they came.
 fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<UnderWay, Status> {
-    let sequence = request.sequence;
+    let (sequence, wants_reply) = (request.sequence, !request.notice);
     let request = codec::append_in(request).map_err(malformed)?;
     Ok(Box::pin(async move {
         let result = context.raft().append_entries(request).await;
@@ -361,7 +374,8 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<Under
         if is_led && context.contact.note() {
             watcher::refresh(&context);
         }
-        codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
+        wants_reply
+            .then(|| codec::append_reply_out(sequence, result.map_err(|error| error.to_string())))
     }))
 }
 
@@ -370,15 +384,17 @@ impl Stream for Replies {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        if let Err(status) = this.poll_requests(cx) {
-            this.requests = None;
-            return Poll::Ready(Some(Err(status)));
-        }
-        match this.under_way.poll_next_unpin(cx) {
-            Poll::Ready(Some(reply)) => Poll::Ready(Some(Ok(reply))),
-            Poll::Ready(None) if this.requests.is_some() => Poll::Pending,
-            Poll::Ready(None) => Poll::Ready(None),
-            Poll::Pending => Poll::Pending,
+        loop {
+            if let Err(status) = this.poll_requests(cx) {
+                this.requests = None;
+                return Poll::Ready(Some(Err(status)));
+            }
+            return match ready!(this.under_way.poll_next_unpin(cx)) {
+                Some(Some(reply)) => Poll::Ready(Some(Ok(reply))),
+                Some(None) => continue,
+                None if this.requests.is_some() => Poll::Pending,
+                None => Poll::Ready(None),
+            };
         }
     }
 }

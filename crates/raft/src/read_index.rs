@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::context::{Confirmation, Failure, NodeContext};
 use crate::error::{Error, Result};
-use crate::leadership;
+use crate::leadership::{self, Witness};
 use crate::limits::Purpose;
 use crate::rounds::Rounds;
 use crate::status::Status;
@@ -122,9 +122,10 @@ async fn ask(context: &Arc<NodeContext>, leader: u64) -> Option<Round> {
         return confirm(context).await.transpose();
     }
     let peer = context.peer(leader)?;
+    let voted_term = context.log.voted_term();
     let mut client = peer.client(Purpose::Forward);
     match client
-        .read_index(peer.request(pb::ReadIndexRequest {}))
+        .read_index(peer.request(pb::ReadIndexRequest { voted_term }))
         .await
     {
         Ok(reply) => {
@@ -140,26 +141,33 @@ async fn ask(context: &Arc<NodeContext>, leader: u64) -> Option<Round> {
 }
 
 /// Confirms with a quorum that this member leads. Callers share one question to the quorum: the
-/// readers of this member, and each follower that asks.
+/// readers of this member, and in a large cluster each follower that asks.
 async fn confirm(context: &Arc<NodeContext>) -> Confirmation {
     let confirmations = &context.confirmations;
     let confirmation = confirmations
-        .join(&context.runtime, context, ask_quorum)
+        .join(&context.runtime, context, |context| {
+            ask_quorum(context, None)
+        })
         .await;
     confirmation.unwrap_or(Err(Failure::Stopped))
 }
 
-async fn ask_quorum(context: Arc<NodeContext>) -> Confirmation {
+async fn ask_quorum(context: Arc<NodeContext>, witness: Option<Witness>) -> Confirmation {
     if context.is_silent.load(Ordering::Relaxed) {
         // No quorum answers. A question would keep followers of an earlier version from electing
         // another leader.
         return Ok(None);
     }
-    leadership::confirm(context).await
+    leadership::confirm(context, witness).await
 }
 
 /// Answers a follower's question with the index, or `None` if this member cannot confirm that it
 /// leads.
-pub(crate) async fn confirm_for_peer(context: &Arc<NodeContext>) -> Option<u64> {
-    confirm(context).await.ok().flatten()
+pub(crate) async fn confirm_for_peer(context: &Arc<NodeContext>, witness: Witness) -> Option<u64> {
+    let two_suffice = context.status.borrow().voters.len() <= 3;
+    let confirmation = match two_suffice {
+        true => ask_quorum(Arc::clone(context), Some(witness)).await,
+        false => confirm(context).await,
+    };
+    confirmation.ok().flatten()
 }

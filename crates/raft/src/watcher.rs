@@ -35,6 +35,7 @@ const TRANSFER_SNAPSHOTS: u64 = 10;
 pub(crate) async fn watch(context: Arc<NodeContext>) {
     let mut changes = context.raft().server_metrics();
     let mut ticks = ticks(TICK.min(context.options.heartbeat * 2));
+    let mut signalled = 0;
     loop {
         let running = tokio::select! {
             changed = changes.changed() => changed.is_ok(),
@@ -45,6 +46,9 @@ pub(crate) async fn watch(context: Arc<NodeContext>) {
         };
         changes.borrow_and_update();
         refresh(&context);
+        context.status.send_if_modified(|status| {
+            std::mem::replace(&mut signalled, status.applied_index) != status.applied_index
+        });
         if !running || !context.status.borrow().running {
             return stopped(&context);
         }

@@ -13,6 +13,8 @@
 //! its own but borrows the [`Link`], so a heartbeat costs one message each way. Replies to requests
 //! of a dropped session are recognised by their number and skipped.
 //!
+//! A request that only tells the commit position gets no reply; see [`notices`](super::notices).
+//!
 //! A session asks openraft for a request before it opens a link, because openraft waits there
 //! during its back-off.
 
@@ -33,6 +35,7 @@ use tonic::{Status, Streaming};
 
 use super::client::{Peer, unreachable};
 use super::codec;
+use super::notices::Notices;
 use crate::limits::Purpose;
 use crate::type_config::{LogId, TypeConfig};
 
@@ -111,6 +114,9 @@ pub(crate) struct Session<'s, S> {
     input: Option<S>,
     pending: VecDeque<Pending>,
     pending_bytes: usize,
+    /// The end of the last request that wants a reply.
+    last_sent: Option<LogId>,
+    notices: Notices<AppendEntriesRequest<TypeConfig>>,
     /// The reason why openraft must plan again.
     purged: Option<Purged>,
 }
@@ -135,6 +141,8 @@ where
             input: Some(input),
             pending,
             pending_bytes: 0,
+            last_sent: None,
+            notices: Notices::new(),
             purged: None,
         }
     }
@@ -144,7 +152,13 @@ where
         while self.pending.len() < REQUESTS_MAX && self.pending_bytes < BYTES_MAX {
             let Some(input) = &mut self.input else { return };
             match Pin::new(input).poll_next(cx) {
-                Poll::Ready(Some(Ok(request))) => self.send(request),
+                Poll::Ready(Some(Ok(request))) if self.is_notice(&request) => {
+                    self.notices.add(request)
+                }
+                Poll::Ready(Some(Ok(request))) => {
+                    self.notices.replace_by_entries();
+                    self.send(request);
+                }
                 Poll::Ready(Some(Err(purged))) => {
                     self.purged = Some(purged);
                     self.input = None;
@@ -155,7 +169,15 @@ where
         }
     }
 
+    /// Returns true if the reply to `request` would repeat that to the one before.
+    fn is_notice(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        request.entries.is_empty()
+            && self.last_sent.is_some()
+            && request.prev_log_id == self.last_sent
+    }
+
     fn send(&mut self, request: AppendEntriesRequest<TypeConfig>) {
+        let notice = self.is_notice(&request);
         if self.pending.is_empty() {
             // Replaces a link that broke while no session used it.
             self.link.take_if(|link| link.requests.is_closed());
@@ -168,9 +190,18 @@ where
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let (term, has_entries) = (request.vote.leader_id.term, !request.entries.is_empty());
-        let message = codec::append_out(request, sequence);
+        let message = pb::AppendRequest {
+            notice,
+            ..codec::append_out(request, sequence)
+        };
         let bytes = message.encoded_len();
         self.peer.events().peer_sent(self.peer.id, bytes as u64);
+        // If the link has just broken, reading the replies returns the reason.
+        let _ = link.requests.send(message);
+        if notice {
+            return;
+        }
+        self.last_sent = last;
         self.pending.push_back(Pending {
             sequence,
             term,
@@ -181,8 +212,6 @@ where
             sent: Instant::now(),
         });
         self.pending_bytes += bytes;
-        // If the link has just broken, reading the replies returns the reason.
-        let _ = link.requests.send(message);
     }
 
     /// Handles a reply. Returns `None` for replies to a dropped session.
@@ -190,7 +219,7 @@ where
         use pb::append_reply::Result as Reply;
         let oldest = self.pending.front()?;
         if reply.sequence < oldest.sequence {
-            return None; // The reply belongs to a dropped session.
+            return None; // The reply belongs to a dropped session, or to a notice.
         }
         if reply.sequence > oldest.sequence {
             return Some(Err(
@@ -260,6 +289,7 @@ where
     /// Stops taking requests and waiting for replies. The link stays.
     fn finish(&mut self) {
         self.input = None;
+        self.notices = Notices::new();
         self.pending.clear();
         self.pending_bytes = 0;
     }
@@ -282,6 +312,9 @@ where
         let this = self.get_mut();
         loop {
             this.poll_input(cx);
+            if let Some(notice) = this.notices.take_due(&this.peer.hurry, cx) {
+                this.send(notice);
+            }
             if this.pending.is_empty() {
                 if let Some(purged) = this.purged.take() {
                     return Poll::Ready(Some(Err(NetworkError::new(&purged).into())));

@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use super::evidence::Evidence;
 use super::identity::{Identity, LogLimit};
 use super::line::{Client, Line, NotConnected, Target};
+use super::notices::Hurry;
 use super::questions::Questions;
 use super::resolve::Dialer;
 use super::round_trip::{News, RoundTrips};
@@ -188,6 +189,8 @@ pub(crate) struct Peer {
     pub(crate) evidence: Arc<Evidence>,
     /// Questions if this member leads.
     pub(crate) questions: Questions,
+    /// Set when the peer waits for the commit position of this leader.
+    pub(crate) hurry: Hurry,
     runtime: Handle,
 }
 
@@ -254,6 +257,7 @@ impl Peer {
             gone: AtomicBool::new(false),
             evidence,
             questions: Questions::default(),
+            hurry: Hurry::default(),
             runtime: peers.runtime.clone(),
             generation,
             urls,

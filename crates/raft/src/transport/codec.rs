@@ -132,6 +132,7 @@ pub(crate) fn append_out(
         committed: request.leader_commit.as_ref().map(log_id_out),
         sequence,
         question: false,
+        notice: false,
     }
 }
 

@@ -27,6 +27,7 @@ pub(crate) mod evidence;
 pub(crate) mod identity;
 pub(crate) mod line;
 pub mod lookup;
+pub(crate) mod notices;
 pub(crate) mod questions;
 pub(crate) mod resolve;
 pub(crate) mod round_trip;

@@ -42,3 +42,28 @@ fn a_read_index_is_of_a_committed_entry() {
     );
     disks.iter().for_each(SimDisk::heal);
 }
+
+/// The follower that asks answers for itself. With the leader that is a majority of three, but not of five.
+#[test]
+fn a_follower_and_its_leader_read_only_if_they_are_a_majority() {
+    for size in [3, 5] {
+        let cluster = Cluster::start(size, Setup::default());
+        let leader = &cluster.members[cluster.leader()];
+        let follower = &cluster.members[cluster.follower()];
+        leader.write(cluster.new_id());
+        let committed = leader.status().commit_index;
+        let pair = [leader.id, follower.id];
+        let others = cluster
+            .members
+            .iter()
+            .filter(|other| !pair.contains(&other.id));
+        cluster
+            .net
+            .cut_only(others.flat_map(|other| pair.map(|id| (id, other.id))));
+        let read = follower.wait(follower.node().read_index());
+        match size {
+            3 => assert!(read.expect("a majority") >= committed),
+            _ => assert!(read.is_err(), "a minority has read {read:?}"),
+        }
+    }
+}

@@ -418,6 +418,8 @@ impl MemberContext {
     pub fn collect_metrics(&self) {
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let metrics = &self.metrics;
+        // The signal for new indexes comes late.
+        metrics.raft_status(&self.requests.status.borrow(), self.member_id);
         metrics.mvcc_db_size.set(gauge(self.store.size()));
         // A clock before 1970 is shown as 0.
         let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
