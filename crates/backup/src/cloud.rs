@@ -18,7 +18,7 @@ use object_store::path::Path;
 use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use crate::error::{Error, Result};
-use crate::objects::{Found, Objects};
+use crate::objects::{ListedObject, Objects};
 use crate::profile;
 
 /// Time limit of a request that reads. A piece is some MiB, so this allows for 100 KB/s.
@@ -153,18 +153,22 @@ impl Objects for Cloud {
         .boxed()
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Found>>> {
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         async move {
             let prefix = self.path(folder);
-            let found = self.store.list(Some(&prefix)).map_ok(|object| Found {
-                name: self.name(&object.location),
-                size: object.size,
-                written: object.last_modified.timestamp(),
-            });
-            let found = caught(found.try_collect::<Vec<Found>>()).await;
-            let mut found = found.map_err(|error| self.error(format!("list {folder}"), &error))?;
-            found.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(found)
+            let listing = self
+                .store
+                .list(Some(&prefix))
+                .map_ok(|object| ListedObject {
+                    name: self.name(&object.location),
+                    size: object.size,
+                    written: object.last_modified.timestamp(),
+                });
+            let mut objects: Vec<_> = caught(listing.try_collect())
+                .await
+                .map_err(|error| self.error(format!("list {folder}"), &error))?;
+            objects.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(objects)
         }
         .boxed()
     }
@@ -229,11 +233,10 @@ fn describe(error: &object_store::Error) -> String {
         Some(rest.split_once('<')?.0.to_owned())
     };
     let before = before.trim_end_matches([' ', ':']);
-    let told = [field("Code"), field("Message")].into_iter().flatten();
-    let told: Vec<String> = told.collect();
-    match told.is_empty() {
+    let details: Vec<String> = ["Code", "Message"].into_iter().filter_map(field).collect();
+    match details.is_empty() {
         true => before.to_owned(),
-        false => format!("{before}: {}", told.join(": ")),
+        false => format!("{before}: {}", details.join(": ")),
     }
 }
 

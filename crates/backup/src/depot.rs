@@ -21,8 +21,8 @@ impl Location {
     /// Errors: [`Error::Url`], without the password that a URL may have.
     pub fn parse(url: &str) -> Result<Location> {
         let url = url.trim_end_matches('/');
-        let wrong = |shown: &str, problem: &str| Error::Url {
-            url: shown.to_owned(),
+        let wrong = |safe_url: &str, problem: &str| Error::Url {
+            url: safe_url.to_owned(),
             problem: problem.to_owned(),
         };
         let Some((scheme, rest)) = url.split_once("://") else {
@@ -123,14 +123,14 @@ fn is_history(name: &str) -> bool {
         && name
             .bytes()
             .zip(pattern.bytes())
-            .all(|(own, wanted)| match wanted {
-                b'0' => own.is_ascii_digit(),
-                other => own == other,
+            .all(|(byte, wanted)| match wanted {
+                b'0' => byte.is_ascii_digit(),
+                other => byte == other,
             })
         && name
             .bytes()
             .skip(pattern.len())
-            .all(|own| own.is_ascii_hexdigit())
+            .all(|byte| byte.is_ascii_hexdigit())
 }
 
 #[cfg(test)]

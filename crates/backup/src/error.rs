@@ -53,12 +53,12 @@ pub enum Error {
         problem: String,
     },
     /// A newer release wrote the object.
-    #[error("{name} has format {found}, and this release knows 1: use a newer kvutl")]
+    #[error("{name} has format {version}, and this release knows 1: use a newer kvutl")]
     NewerFormat {
         /// The object.
         name: String,
         /// Its format.
-        found: u8,
+        version: u8,
     },
     /// The wanted point cannot be restored. The text says what is missing and what can be restored.
     #[error("{0}")]

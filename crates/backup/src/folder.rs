@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::error::{Error, Result};
-use crate::objects::{Found, Objects};
+use crate::objects::{ListedObject, Objects};
 
 /// The end of temporary names. A listing leaves them out.
 const UNFINISHED: &str = ".unfinished";
@@ -41,12 +41,12 @@ impl Folder {
         action: String,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> BoxFuture<'static, Result<T>> {
-        let own = self.clone();
+        let folder = self.clone();
         async move {
-            let path = own.0.clone();
+            let path = folder.0.clone();
             let done = tokio::task::spawn_blocking(move || work(&path)).await;
             let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-            done.map_err(|error| own.error(&action, &error))
+            done.map_err(|error| folder.error(&action, &error))
         }
         .boxed()
     }
@@ -86,14 +86,14 @@ impl Objects for Folder {
         async move { read.await?.ok_or(missing) }.boxed()
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Found>>> {
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         let prefix = folder.to_owned();
         self.blocking(format!("list {folder}"), move |root| {
             fs::metadata(root)?;
-            let mut found = Vec::new();
-            visit(&root.join(&prefix), &prefix, &mut found)?;
-            found.sort_by(|a, b| a.name.cmp(&b.name));
-            Ok(found)
+            let mut objects = Vec::new();
+            visit(&root.join(&prefix), &prefix, &mut objects)?;
+            objects.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(objects)
         })
     }
 
@@ -141,7 +141,7 @@ fn create(root: &Path, folder: &Path) -> io::Result<()> {
     }
 }
 
-fn visit(folder: &Path, prefix: &str, found: &mut Vec<Found>) -> io::Result<()> {
+fn visit(folder: &Path, prefix: &str, objects: &mut Vec<ListedObject>) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -157,10 +157,10 @@ fn visit(folder: &Path, prefix: &str, found: &mut Vec<Found>) -> io::Result<()> 
             continue;
         };
         if metadata.is_dir() {
-            visit(&entry.path(), &name, found)?;
+            visit(&entry.path(), &name, objects)?;
         } else if !name.ends_with(UNFINISHED) {
             let written = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
-            found.push(Found {
+            objects.push(ListedObject {
                 name,
                 size: metadata.len(),
                 written: written.map_or(0, |time| time.as_secs() as i64),

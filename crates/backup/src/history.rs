@@ -33,7 +33,7 @@ impl History {
                 ));
             }
             (None, [only]) => only.clone(),
-            (Some(name), _) if names.iter().any(|own| own == name) => name.to_owned(),
+            (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
             _ => return Err(choice(depot, &names).await),
         };
         let link = |text| {
@@ -43,14 +43,14 @@ impl History {
         };
         let branch = branch.map(link).transpose()?;
         let survey = Survey::read(depot, &name, branch).await?;
-        if let (Some(other), Some(own)) = (survey.branches().first(), survey.line_end()) {
+        if let (Some(other), Some(end)) = (survey.branches().first(), survey.line_end()) {
             return Err(Error::Unreachable(format!(
                 "two clusters have written to history {name}, because one was copied with its data. \
                  Choose an end: --branch {:016x} with revision {} of {}, or --branch {:016x} with \
                  revision {} of {}",
-                own.link,
-                own.revision,
-                time(own.seconds),
+                end.link,
+                end.revision,
+                time(end.seconds),
                 other.link,
                 other.revision,
                 time(other.seconds)

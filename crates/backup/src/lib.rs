@@ -68,7 +68,7 @@ pub use history::{History, time};
 pub use keep::outdated;
 pub use key::Key;
 pub use node::{Kind, Node};
-pub use objects::{Found, Objects};
+pub use objects::{ListedObject, Objects};
 pub use piece::{Entry, Hash};
 pub use reader::Pages;
 pub use survey::{Branch, Plan, Stored, Survey, Target};

@@ -111,8 +111,8 @@ mod tests {
             link: 0xabc,
         };
         let name = node.piece(3, true);
-        let own = name.strip_prefix("part/").unwrap();
-        assert_eq!(Node::parse(Kind::Part, own), Some((node, 3, true)));
+        let file_name = name.strip_prefix("part/").unwrap();
+        assert_eq!(Node::parse(Kind::Part, file_name), Some((node, 3, true)));
         assert!(
             node.piece(0, false)
                 < Node {

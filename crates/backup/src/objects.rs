@@ -9,7 +9,7 @@ use crate::error::Result;
 
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ListedObject {
     /// The name below the URL.
     pub name: String,
     /// The size in bytes.
@@ -31,7 +31,7 @@ pub trait Objects: Send + Sync + Debug {
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>>;
 
     /// Lists the objects below a folder, at any depth. A missing folder has none.
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Found>>>;
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>>;
 
     /// Lists the names of the folders at the top.
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>>;

@@ -216,10 +216,10 @@ pub(crate) fn open(name: &str, mut object: Bytes, key: Option<&Key>) -> Result<V
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
         return Err(damaged("it is no piece of a backup"));
     }
-    let (found, flags) = (object.get_u8(), object.get_u8());
-    if found != VERSION {
+    let (version, flags) = (object.get_u8(), object.get_u8());
+    if version != VERSION {
         let name = name.to_owned();
-        return Err(Error::NewerFormat { name, found });
+        return Err(Error::NewerFormat { name, version });
     }
     let body = match (flags & ENCRYPTED != 0, key) {
         (false, _) => object.to_vec(),

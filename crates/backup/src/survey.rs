@@ -9,7 +9,7 @@ use crate::depot::Depot;
 use crate::error::{Error, Result};
 use crate::history::time;
 use crate::node::{Kind, Node};
-use crate::objects::Found;
+use crate::objects::ListedObject;
 use crate::piece::Entry;
 use crate::reader::Pages;
 
@@ -102,18 +102,22 @@ impl Survey {
     ///
     /// Errors: [`Error::Store`]; [`Error::Unreachable`] if there is no such branch.
     pub async fn read(depot: &Depot, history: &str, branch: Option<u64>) -> Result<Survey> {
-        let mut found = Vec::new();
+        let mut listing = Vec::new();
         for kind in [Kind::Full, Kind::Part] {
             let folder = format!("{history}/{}", kind.folder());
-            found.extend(depot.objects.list(&folder).await?);
+            listing.extend(depot.objects.list(&folder).await?);
         }
-        Survey::of(history, &found, branch)
+        Survey::of(history, &listing, branch)
     }
 
     /// Sorts the objects of a listing.
-    pub(crate) fn of(history: &str, found: &[Found], branch: Option<u64>) -> Result<Survey> {
+    pub(crate) fn of(
+        history: &str,
+        listing: &[ListedObject],
+        branch: Option<u64>,
+    ) -> Result<Survey> {
         let mut nodes: HashMap<Node, Stored> = HashMap::new();
-        for object in found {
+        for object in listing {
             let name = object.name.strip_prefix(history);
             let name = name.unwrap_or(&object.name).trim_start_matches('/');
             let piece = [Kind::Full, Kind::Part].into_iter().find_map(|kind| {
@@ -227,15 +231,15 @@ impl Survey {
         let (mut line, mut on_line, mut left) = (Vec::new(), HashSet::new(), HashSet::new());
         let mut branches = Vec::new();
         for end in ends {
-            let own: Vec<usize> = way_back(end)
+            let chain: Vec<usize> = way_back(end)
                 .take_while(|at| !on_line.contains(at))
                 .collect();
-            let Some(first) = own.last().map(|at| self.nodes[*at].node) else {
+            let Some(first) = chain.last().map(|at| self.nodes[*at].node) else {
                 continue;
             };
             // Two nodes after the same one: two members that uploaded at once, or two clusters.
             if left.contains(&first.after) && first.after != 0 {
-                if own.len() > 1 {
+                if chain.len() > 1 {
                     let Node {
                         link,
                         revision,
@@ -250,9 +254,9 @@ impl Survey {
                 }
                 continue;
             }
-            left.extend(own.iter().map(|at| self.nodes[*at].node.after));
-            on_line.extend(own.iter().copied());
-            line.extend(own);
+            left.extend(chain.iter().map(|at| self.nodes[*at].node.after));
+            on_line.extend(chain.iter().copied());
+            line.extend(chain);
         }
         line.sort_by_key(|at| self.nodes[*at].node.index);
         if branch.is_some() {

@@ -174,8 +174,8 @@ const CLUSTER: &str = "m1=http://127.0.0.1:12001,m2=http://127.0.0.1:12002";
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
     let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
     let mut arguments = vec!["snapshot", "restore", file, "--data-dir", data];
-    let own = "http://127.0.0.1:12002";
-    arguments.extend(["--name", "m2", "--initial-advertise-peer-urls", own]);
+    let peer_url = "http://127.0.0.1:12002";
+    arguments.extend(["--name", "m2", "--initial-advertise-peer-urls", peer_url]);
     arguments.extend(["--initial-cluster", CLUSTER]);
     arguments.extend(more);
     kvutl(&arguments)

@@ -79,7 +79,7 @@ struct Kept {
     /// Revisions with their times. They are finer than those in the tables.
     times: VecDeque<(i64, i64)>,
     /// The time of the last command that has one, and the revision after the last command.
-    told: i64,
+    latest_seconds: i64,
     current: i64,
     /// All edits after this log index are kept.
     complete_after: u64,
@@ -95,8 +95,8 @@ impl Kept {
         let is_new = revision > self.current;
         self.current = revision;
         let last = self.times.back().map_or(0, |(_, last)| *last);
-        if is_new && self.told > last {
-            self.times.push_back((revision, self.told));
+        if is_new && self.latest_seconds > last {
+            self.times.push_back((revision, self.latest_seconds));
         }
         if self.times.len() > TIMES_MAX {
             self.times.pop_front();
@@ -148,7 +148,7 @@ impl Edits {
     pub(crate) fn tell_time(&self, seconds: i64) {
         if self.is_on {
             let mut state = self.state.lock();
-            state.told = state.told.max(seconds);
+            state.latest_seconds = state.latest_seconds.max(seconds);
         }
     }
 
@@ -278,13 +278,13 @@ mod tests {
 
     fn revisions(store: &Store, after: i64) -> Vec<Revision> {
         let mut changes = store.changes(after, 0).expect("not compacted");
-        let mut found = Vec::new();
+        let mut revisions = Vec::new();
         loop {
             let page = changes.content.next_records().expect("readable");
             if page.is_empty() {
-                return found;
+                return revisions;
             }
-            found.extend(page.iter().map(|(key, _)| key.revision()));
+            revisions.extend(page.iter().map(|(key, _)| key.revision()));
         }
     }
 

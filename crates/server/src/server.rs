@@ -402,15 +402,17 @@ async fn watch_status(core: Arc<MemberContext>, ended: Arc<watch::Sender<Option<
 
 /// Describes a change of the leader. The words are etcd's, because scripts count them (raft
 /// `node.go`).
-fn election(own: u64, before: Option<u64>, now: Option<u64>, term: u64) -> String {
+fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> String {
     match (before, now) {
-        (None, Some(now)) => format!("raft.node: {own:x} elected leader {now:x} at term {term}"),
+        (None, Some(now)) => format!("raft.node: {own_id:x} elected leader {now:x} at term {term}"),
         (Some(before), Some(now)) => {
-            format!("raft.node: {own:x} changed leader from {before:x} to {now:x} at term {term}")
+            format!(
+                "raft.node: {own_id:x} changed leader from {before:x} to {now:x} at term {term}"
+            )
         }
         (before, None) => {
             let before = before.unwrap_or(0);
-            format!("raft.node: {own:x} lost leader {before:x} at term {term}")
+            format!("raft.node: {own_id:x} lost leader {before:x} at term {term}")
         }
     }
 }

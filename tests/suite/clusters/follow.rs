@@ -280,11 +280,11 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         let url = cluster.members[victim].client_url();
         let asking = Client::builder([url]).build()?;
         let path = "/v1/follow/take-over?force=true";
-        let asked = tokio::spawn(async move { asking.user_post(path).await });
+        let taking_over = tokio::spawn(async move { asking.user_post(path).await });
         tokio::time::sleep(Duration::from_millis(wait)).await;
         cluster.members[victim].kill()?;
         // Its answer is lost with the member.
-        drop(asked.await?);
+        drop(taking_over.await?);
         let patient = new.with_timeout(SOON);
         // It may have been sent to the member that was killed.
         let which = patient.put("which", wait.to_string(), PutOptions::new());

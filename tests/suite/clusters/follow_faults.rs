@@ -175,13 +175,13 @@ async fn interrupt(cluster: &Cluster, gate: &Gate, old: &Client) -> Result<()> {
     for (wait, cut) in [(5, 200), (30, 200), (60, 3_500)] {
         let asking = Client::builder([cluster.client_urls()[1].clone()]).request_timeout(SOON);
         let asking = asking.build()?;
-        let asked =
+        let taking_over =
             tokio::spawn(async move { asking.user_post("/v1/follow/take-over?force=true").await });
         tokio::time::sleep(Duration::from_millis(wait)).await;
         gate.is_open.send_replace(false);
         tokio::time::sleep(Duration::from_millis(cut)).await;
         gate.is_open.send_replace(true);
-        let (_, answer) = asked.await??;
+        let (_, answer) = taking_over.await??;
         let answer = String::from_utf8(answer)?;
         println!("cut after {wait} ms for {cut} ms: {answer}");
         if answer.contains("\"revision\"") {

@@ -215,10 +215,10 @@ async fn content(server: &Server) -> Result<Content> {
     let hashes = hashes(server, revision).await?;
     let mut leases = Vec::new();
     for lease in client.leases().await?.leases {
-        let found = client.lease_time_to_live(lease.id, true).await?;
-        let mut keys: Vec<Vec<u8>> = found.keys.iter().map(|key| key.to_vec()).collect();
+        let details = client.lease_time_to_live(lease.id, true).await?;
+        let mut keys: Vec<Vec<u8>> = details.keys.iter().map(|key| key.to_vec()).collect();
         keys.sort();
-        leases.push((lease.id, found.granted_ttl, keys));
+        leases.push((lease.id, details.granted_ttl, keys));
     }
     leases.sort();
     let mut users = Vec::new();
@@ -227,9 +227,9 @@ async fn content(server: &Server) -> Result<Content> {
         users.push((user, roles));
     }
     let mut roles = Vec::new();
-    let known = client.role_list().await?.roles;
+    let role_names = client.role_list().await?.roles;
     // The permissions of `root` are not stored, and etcd 3.4 does not return them.
-    for role in known.into_iter().filter(|role| role != "root") {
+    for role in role_names.into_iter().filter(|role| role != "root") {
         let permissions = client.role_get(&role).await?.perm;
         roles.push((role, format!("{permissions:?}")));
     }
@@ -246,8 +246,8 @@ async fn content(server: &Server) -> Result<Content> {
 /// Compares two stores.
 ///
 /// Errors: the first part that differs.
-fn same(found: &Content, expected: &Content) -> Result<()> {
-    let (left, right) = (found, expected);
+fn same(actual: &Content, expected: &Content) -> Result<()> {
+    let (left, right) = (actual, expected);
     ensure!(
         left.revision == right.revision,
         "{} {}",
@@ -414,8 +414,8 @@ async fn from_killed_etcd(etcd: &Path) -> Result<()> {
     for (user, password) in [("eve", "pw"), ("ann", "new")] {
         let client = Client::builder([ours.url()]).user(user, password);
         let client = client.request_timeout(Duration::from_secs(30)).build()?;
-        let found = client.get("key/last/50", GetOptions::new()).await?;
-        ensure!(found.kvs[0].value == "then", "{found:?}");
+        let answer = client.get("key/last/50", GetOptions::new()).await?;
+        ensure!(answer.kvs[0].value == "then", "{answer:?}");
     }
     ours.stop().await
 }
@@ -448,11 +448,11 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same
     // status.
-    let (theirs, own) = (folder.path().join("a.db"), folder.path().join("b.db"));
+    let (theirs, kvd_file) = (folder.path().join("a.db"), folder.path().join("b.db"));
     let mut command = Command::new(etcd.join("etcdctl"));
     command.args(["--endpoints", &ours.url(), "--user", "root:secret"]);
     succeed(command.args(["snapshot", "save"]).arg(&theirs).output())?;
-    save(&ours, &own)?;
+    save(&ours, &kvd_file)?;
     ours.stop().await?;
     let status = |file: &Path| -> Result<serde_json::Value> {
         let mut command = Command::new(etcd.join("etcdutl"));
@@ -463,10 +463,10 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
         status["hash"].take();
         Ok(status)
     };
-    let (first, second) = (status(&theirs)?, status(&own)?);
+    let (first, second) = (status(&theirs)?, status(&kvd_file)?);
     ensure!(first == second, "{first} {second}");
     let data = folder.path().join("theirs");
-    restore(Command::new(etcd.join("etcdutl")), &own, &data)?;
+    restore(Command::new(etcd.join("etcdutl")), &kvd_file, &data)?;
     let restored = Server::of_etcd(&etcd.join("etcd"), folder.path(), "theirs").await?;
     same(&content(&restored).await?, &expected)?;
     restored.stop().await

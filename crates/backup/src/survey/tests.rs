@@ -23,8 +23,8 @@ fn part(index: u64, since: i64, after: u64, link: u64) -> Node {
     node(Kind::Part, index, since, after, link)
 }
 
-fn found(node: &Node) -> Found {
-    Found {
+fn object_of(node: &Node) -> ListedObject {
+    ListedObject {
         name: format!("h/{}", node.piece(0, true)),
         size: 1,
         written: node.seconds,
@@ -32,8 +32,8 @@ fn found(node: &Node) -> Found {
 }
 
 fn survey(nodes: &[Node]) -> Survey {
-    let found: Vec<Found> = nodes.iter().map(found).collect();
-    Survey::of("h", &found, None).unwrap()
+    let listing: Vec<ListedObject> = nodes.iter().map(object_of).collect();
+    Survey::of("h", &listing, None).unwrap()
 }
 
 fn links(plan: &Plan) -> Vec<u64> {
@@ -97,14 +97,14 @@ fn a_missing_part_is_told_and_older_revisions_stay() {
 
 #[test]
 fn an_unfinished_copy_does_not_count() {
-    let mut found: Vec<Found> = history().iter().map(found).collect();
+    let mut listing: Vec<ListedObject> = history().iter().map(object_of).collect();
     let unfinished = full(38, 15, 4, 9);
-    found.push(Found {
+    listing.push(ListedObject {
         name: format!("h/{}", unfinished.piece(0, false)),
         size: 1,
         written: 0,
     });
-    let survey = Survey::of("h", &found, None).unwrap();
+    let survey = Survey::of("h", &listing, None).unwrap();
     assert_eq!(links(&survey.plan(None).unwrap()), [3, 4, 5]);
 }
 
@@ -132,10 +132,10 @@ fn two_uploads_at_once_are_no_branch_but_two_clusters_are() {
     let forked = survey(&nodes);
     assert_eq!(forked.branches().len(), 1);
     assert_eq!(forked.branches()[0].link, 9);
-    let found: Vec<Found> = nodes.iter().map(found).collect();
-    let other = Survey::of("h", &found, Some(9)).unwrap();
+    let listing: Vec<ListedObject> = nodes.iter().map(object_of).collect();
+    let other = Survey::of("h", &listing, Some(9)).unwrap();
     assert_eq!(links(&other.plan(Some(39)).unwrap()), [3, 4, 8, 9]);
-    assert!(Survey::of("h", &found, Some(77)).is_err());
+    assert!(Survey::of("h", &listing, Some(77)).is_err());
 }
 
 #[test]
@@ -146,9 +146,9 @@ fn what_is_kept_restores_every_moment_since_the_oldest() {
     assert!(outdated(15).is_empty());
     let gone = outdated(14);
     assert_eq!(gone.len(), 2);
-    let left: Vec<Found> = history()
+    let left: Vec<ListedObject> = history()
         .iter()
-        .map(found)
+        .map(object_of)
         .filter(|object| !gone.iter().any(|name| object.name.ends_with(name)))
         .collect();
     let left = Survey::of("h", &left, None).unwrap();
@@ -160,11 +160,11 @@ fn what_is_kept_restores_every_moment_since_the_oldest() {
 fn a_clock_that_jumped_makes_nothing_old() {
     let ahead = outdated(&survey(&history()), 1000 * DAY, 30 * DAY);
     assert!(ahead.is_empty(), "the clock of a member");
-    let mut found: Vec<Found> = history().iter().map(found).collect();
-    for object in &mut found {
+    let mut listing: Vec<ListedObject> = history().iter().map(object_of).collect();
+    for object in &mut listing {
         object.written = 1000 * DAY;
     }
-    let survey = Survey::of("h", &found, None).unwrap();
+    let survey = Survey::of("h", &listing, None).unwrap();
     assert!(outdated(&survey, 1000 * DAY, 30 * DAY).is_empty());
 }
 
@@ -175,10 +175,10 @@ fn a_time_is_found_although_a_clock_was_ahead_for_a_while() {
     for node in &mut nodes[3..] {
         node.seconds = 1000 * DAY;
     }
-    let mut found: Vec<Found> = nodes.iter().map(found).collect();
-    found[3].written = 30 * DAY;
-    found[4].written = 40 * DAY;
-    let survey = Survey::of("h", &found, None).unwrap();
+    let mut listing: Vec<ListedObject> = nodes.iter().map(object_of).collect();
+    listing[3].written = 30 * DAY;
+    listing[4].written = 40 * DAY;
+    let survey = Survey::of("h", &listing, None).unwrap();
     let after = |day: i64| survey.first_after(day * DAY).unwrap();
     assert_eq!(after(27).map(|stored| stored.node.link), Some(4));
     assert_eq!(after(35).map(|stored| stored.node.link), Some(5));
@@ -190,8 +190,8 @@ fn a_time_in_a_missing_part_is_looked_up_in_a_newer_copy_or_refused() {
     let nodes = history();
     let at = |nodes: &[Node], day: i64| {
         let survey = survey(nodes);
-        let found = survey.first_after(day * DAY);
-        found.map(|found| found.map(|stored| stored.node.link))
+        let first = survey.first_after(day * DAY);
+        first.map(|first| first.map(|stored| stored.node.link))
     };
     assert_eq!(at(&nodes, 5).unwrap(), Some(1));
     assert_eq!(at(&nodes, 12).unwrap(), Some(2));

@@ -20,11 +20,11 @@ use crate::lease;
 #[derive(Clone, Debug)]
 #[must_use = "a session ends when it is dropped"]
 pub struct Session {
-    shared: Arc<Shared>,
+    shared: Arc<SessionLease>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SessionLease {
     client: Client,
     lease: i64,
     ttl: Duration,
@@ -56,7 +56,7 @@ impl Session {
             state.send_replace(false);
         });
         Session {
-            shared: Arc::new(Shared {
+            shared: Arc::new(SessionLease {
                 client: client.clone(),
                 lease,
                 ttl: Duration::from_secs(ttl_seconds.try_into().unwrap_or(0)),
@@ -159,14 +159,14 @@ pub(super) async fn until_over(state: &mut watch::Receiver<bool>) {
     let _over = state.wait_for(|alive| !alive).await;
 }
 
-impl Shared {
+impl SessionLease {
     fn end(&self) {
         self.renewal.abort();
         self.alive.send_replace(false);
     }
 }
 
-impl Drop for Shared {
+impl Drop for SessionLease {
     fn drop(&mut self) {
         self.end();
     }

@@ -16,7 +16,7 @@ use super::{Globals, command};
 /// The names of the server's things that begin with a text.
 pub(crate) type Source = fn(&Globals, &str) -> Vec<(String, String)>;
 
-/// Where names on the server come from.
+/// The source of names on the server.
 #[derive(Clone, Copy)]
 pub(crate) struct Sources {
     pub(crate) keys: Source,

@@ -106,9 +106,9 @@ impl Drop for Workers {
     }
 }
 
-/// Where a connection is served.
+/// The kind of thread that serves a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum ThreadKind {
     /// Beside consensus.
     Quiet,
     /// On a thread for connections.
@@ -135,17 +135,17 @@ impl Crew {
         }
     }
 
-    fn place(&self) -> Place {
+    fn place(&self) -> ThreadKind {
         match &self.quiet {
-            Some(_) if self.load.is_low() => Place::Quiet,
-            _ => Place::Own,
+            Some(_) if self.load.is_low() => ThreadKind::Quiet,
+            _ => ThreadKind::Own,
         }
     }
 
     fn serve(crew: &Arc<Crew>, connection: Served) {
         let place = crew.place();
         let runtime = match (&crew.quiet, place) {
-            (Some(runtime), Place::Quiet) => runtime,
+            (Some(runtime), ThreadKind::Quiet) => runtime,
             _ => {
                 let turn = crew.next.fetch_add(1, Ordering::Relaxed);
                 &crew.handles[turn % crew.handles.len()]
@@ -166,7 +166,7 @@ type Served = Pin<Box<dyn Future<Output = ()> + Send>>;
 struct Roaming {
     /// `None` after it has moved.
     connection: Option<Served>,
-    place: Place,
+    place: ThreadKind,
     crew: Arc<Crew>,
 }
 
@@ -179,7 +179,7 @@ impl Future for Roaming {
         {
             Crew::serve(&self.crew, connection);
         }
-        if self.place == Place::Quiet {
+        if self.place == ThreadKind::Quiet {
             self.crew.load.turn();
         }
         match &mut self.connection {

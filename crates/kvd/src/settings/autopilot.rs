@@ -115,8 +115,8 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
 
 /// Returns the lowest number of the members that `--discovery-dns` names, such as 1 for `host-1,host-2`.
 /// Returns 0 if it names fewer than begin the cluster, because the others have unknown names.
-fn first_listed(own: &str, discovery: &[Source], expect: u32) -> u32 {
-    let Some((set, own)) = ordinal(own) else {
+fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
+    let Some((set, own_number)) = ordinal(name) else {
         return 0;
     };
     let listed = discovery.iter().filter_map(|source| match source {
@@ -131,7 +131,7 @@ fn first_listed(own: &str, discovery: &[Source], expect: u32) -> u32 {
     if numbers.is_empty() {
         return 0;
     }
-    numbers.insert(own);
+    numbers.insert(own_number);
     match numbers.first() {
         Some(first) if numbers.len() >= expect as usize => *first,
         _ => 0,

@@ -71,13 +71,13 @@ impl Settings {
         }
     }
 
-    async fn advertised_is(&self, own: &[Url], resolver: &impl Resolve) -> Result<()> {
-        let cause = match same_places(&self.advertise_peer_urls, own, resolver).await {
+    async fn advertised_is(&self, listed_urls: &[Url], resolver: &impl Resolve) -> Result<()> {
+        let cause = match same_places(&self.advertise_peer_urls, listed_urls, resolver).await {
             Ok(()) => return Ok(()),
             Err(cause) => cause,
         };
         let advertised = &self.advertise_peer_urls;
-        let missing: Vec<String> = own
+        let missing: Vec<String> = listed_urls
             .iter()
             .filter(|url| !advertised.contains(url))
             .map(|url| format!("{}={url}", self.member.name))
@@ -91,11 +91,13 @@ impl Settings {
         }
         let missing: Vec<&str> = advertised
             .iter()
-            .filter(|url| !own.contains(url))
+            .filter(|url| !listed_urls.contains(url))
             .map(Url::as_str)
             .collect();
-        let cluster =
-            urls::join_members(&Members::from([(self.member.name.clone(), own.to_vec())]));
+        let cluster = urls::join_members(&Members::from([(
+            self.member.name.clone(),
+            listed_urls.to_vec(),
+        )]));
         Err(unusable(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={cluster}",
             missing.join(",")
@@ -165,9 +167,9 @@ async fn addresses(
     };
     loop {
         let error = match resolver.resolve(host).await {
-            Ok(found) if !found.is_empty() => {
-                info!(url = %url, host, "resolved-addr" = ?found, "resolved URL Host");
-                return Ok(found);
+            Ok(addresses) if !addresses.is_empty() => {
+                info!(url = %url, host, "resolved-addr" = ?addresses, "resolved URL Host");
+                return Ok(addresses);
             }
             Ok(_) => "no addresses".to_owned(),
             Err(error) => error.to_string(),

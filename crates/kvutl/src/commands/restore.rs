@@ -36,17 +36,17 @@ pub(super) fn bump(args: &Bump) -> Outcome<u64> {
 
 /// The data directory to make.
 pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
-    let own = || PathBuf::from(format!("{}.etcd", member.name));
-    member.data_dir.clone().unwrap_or_else(own)
+    let name_after_member = || PathBuf::from(format!("{}.etcd", member.name));
+    member.data_dir.clone().unwrap_or_else(name_after_member)
 }
 
 /// Returns the restore of `database` to the data directory of `member`.
 ///
 /// Errors: the member's name, URLs and cluster contradict one another.
 pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<backup::Restore> {
-    let own = peer_urls(&member.initial_advertise_peer_urls)?;
+    let advertised_urls = peer_urls(&member.initial_advertise_peer_urls)?;
     let initial_cluster = cluster(&member.initial_cluster)?;
-    verify(&member.name, &own, &initial_cluster)?;
+    verify(&member.name, &advertised_urls, &initial_cluster)?;
     let data_dir = data_dir(member);
     let wal_dir = member.wal_dir.clone();
     let wal_dir = wal_dir.unwrap_or_else(|| data_dir.join("member").join("wal"));
@@ -96,7 +96,7 @@ fn cluster(text: &str) -> Outcome<Cluster> {
 /// Checks that the cluster has this member with the URLs that it advertises, and no URL twice.
 /// Names are not resolved: two names of one address count as two members.
 fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
-    let Some(own) = cluster.get(name) else {
+    let Some(listed_urls) = cluster.get(name) else {
         return Err(Failure::new(format!(
             "couldn't find local name {name:?} in the initial cluster configuration"
         )));
@@ -105,7 +105,10 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
         let named: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
         named.join(",")
     };
-    let missing: Vec<&String> = own.iter().filter(|url| !urls.contains(url)).collect();
+    let missing: Vec<&String> = listed_urls
+        .iter()
+        .filter(|url| !urls.contains(url))
+        .collect();
     if !missing.is_empty() {
         return Err(Failure::new(format!(
             "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
@@ -115,7 +118,7 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
     }
     let missing: Vec<&str> = urls
         .iter()
-        .filter(|url| !own.contains(url))
+        .filter(|url| !listed_urls.contains(url))
         .map(String::as_str)
         .collect();
     if !missing.is_empty() {

@@ -1,4 +1,4 @@
-//! Since when this member has known no leader.
+//! The time since which this member has known no leader.
 //!
 //! Calls that want a leader wait for one as long as an election may take. That time runs from the loss
 //! of the leader, so that calls to a member without a quorum are refused at once.

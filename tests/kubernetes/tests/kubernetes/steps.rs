@@ -1,4 +1,4 @@
-//! What happens to a cluster: the page's commands, and losses.
+//! The events in the life of a cluster: the page's commands, and losses.
 
 use std::time::Duration;
 

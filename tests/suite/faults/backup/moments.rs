@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng};
 
 use super::{names, open, put, restore, wait_fresh};
 
-/// What a client saw when nothing else was going on.
+/// The state that a client saw when nothing else was going on.
 #[derive(Clone, Debug)]
 struct Moment {
     revision: i64,
@@ -269,15 +269,15 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
         "--backup-history",
         history,
     ];
-    let shown = new.members[0].kvctl(&arguments)?;
-    let text = String::from_utf8(shown.stdout)?;
+    let output = new.members[0].kvctl(&arguments)?;
+    let text = String::from_utf8(output.stdout)?;
     ensure!(
         text.contains("version 1") && !text.contains("version 2"),
         "{text}"
     );
     let store = open(&dir)?;
-    let found = store.range(b"a", b"", &RangeOptions::default())?;
-    ensure!(found.kvs.len() == 1 && found.revision < 1000, "{found:?}");
+    let range = store.range(b"a", b"", &RangeOptions::default())?;
+    ensure!(range.kvs.len() == 1 && range.revision < 1000, "{range:?}");
     store.close();
     Ok(())
 }

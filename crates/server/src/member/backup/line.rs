@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvd_backup::{Error, Found, Objects, Result};
+use kvd_backup::{Error, ListedObject, Objects, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
@@ -129,7 +129,7 @@ impl Objects for Line {
         self.until_stopped(self.objects.get(name))
     }
 
-    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<Found>>> {
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         self.until_stopped(self.objects.list(folder))
     }
 

@@ -122,7 +122,7 @@ fn compare(
     state: &BackupState,
     folder: &Path,
 ) -> Result<Outcome> {
-    let own = store.hash_history(state.revision);
+    let original = store.hash_history(state.revision);
     let plan = survey.plan(Some(state.revision))?;
     let mut notes = Notes::default();
     let runtime = outlet.runtime.clone();
@@ -133,12 +133,15 @@ fn compare(
     };
     import.run(&mut point, folder, Vec::new(), Position::default())?;
     let hash = kvd_mvcc::hash_files(folder, state.revision);
-    let same = |own: &HashKv, other: &HashKv| own.compact_revision == other.compact_revision;
-    match (own, hash?) {
-        (Ok(own), hash) if same(&own, &hash) && own.hash == hash.hash => Ok(Outcome::Equal),
-        (Ok(own), hash) if same(&own, &hash) => Err(Error::Backup(format!(
+    let same =
+        |original: &HashKv, other: &HashKv| original.compact_revision == other.compact_revision;
+    match (original, hash?) {
+        (Ok(original), hash) if same(&original, &hash) && original.hash == hash.hash => {
+            Ok(Outcome::Equal)
+        }
+        (Ok(original), hash) if same(&original, &hash) => Err(Error::Backup(format!(
             "the backup differs from this member: HashKV of revision {} is {:08x} instead of {:08x}",
-            state.revision, hash.hash, own.hash
+            state.revision, hash.hash, original.hash
         ))),
         (Ok(_) | Err(kvd_mvcc::Error::Compacted { .. }), _) => Ok(Outcome::Overtaken),
         (Err(error), _) => Err(error.into()),

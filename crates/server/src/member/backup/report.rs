@@ -29,7 +29,7 @@ struct Failure {
     text: String,
     action: &'static str,
     seconds: i64,
-    told: Instant,
+    logged_at: Instant,
 }
 
 impl Default for Status {
@@ -73,16 +73,17 @@ impl Status {
         };
         core.metrics.backup_failures.inc();
         let text = error.to_string();
-        let told = same.map(|same| same.told);
-        let told = told.filter(|told| told.elapsed() < LOG_INTERVAL);
-        if told.is_none() {
+        let logged_at = same
+            .map(|same| same.logged_at)
+            .filter(|at| at.elapsed() < LOG_INTERVAL);
+        if logged_at.is_none() {
             tracing::warn!(action, error = text, "the backup failed; trying again");
         }
         *failure = Some(Failure {
             text,
             action,
             seconds: unix_seconds(),
-            told: told.unwrap_or_else(Instant::now),
+            logged_at: logged_at.unwrap_or_else(Instant::now),
         });
     }
 }

@@ -109,7 +109,7 @@ impl Restore {
         open: impl FnOnce() -> Result<S>,
     ) -> Result<()> {
         let members = identity::first_members(&self.initial_cluster, &self.token)?;
-        let own = identity::of_name(&members, &self.name, &self.token)?;
+        let own_identity = identity::of_name(&members, &self.name, &self.token)?;
         if !is_empty(&self.data_dir)? {
             return Err(Error::Backup(format!(
                 "data-dir {:?} not empty or could not be read",
@@ -126,7 +126,7 @@ impl Restore {
             None => &own_wal,
         };
         let mut source = open()?;
-        let made = self.make(&mut source, wal_dir, &members, own, finish);
+        let made = self.make(&mut source, wal_dir, &members, own_identity, finish);
         if made.is_err() {
             // A later start must not take incomplete data for a new member.
             let dirs = [&self.data_dir.join("member"), wal_dir];
@@ -144,15 +144,20 @@ impl Restore {
         source: &mut dyn Source,
         wal_dir: &Path,
         members: &[kvd_raft::Member],
-        own: identity::Identity,
+        own_identity: identity::Identity,
         finish: impl FnOnce(&Path, &Position) -> Result<()>,
     ) -> Result<()> {
         let member_dir = self.data_dir.join("member");
         directories::create(&[&self.data_dir, &member_dir, wal_dir], true)?;
-        let position = kvd_raft::seed_log(wal_dir, own.cluster_id, own.member_id, members)?;
+        let position = kvd_raft::seed_log(
+            wal_dir,
+            own_identity.cluster_id,
+            own_identity.member_id,
+            members,
+        )?;
         for member in members {
             tracing::info!(
-                cluster_id = format!("{:x}", own.cluster_id),
+                cluster_id = format!("{:x}", own_identity.cluster_id),
                 added_peer_id = format!("{:x}", member.id),
                 added_peer_peer_urls = member.peer_urls.join(","),
                 "added member"
@@ -170,7 +175,7 @@ impl Restore {
         finish(&store_dir, &position)?;
         log_place::record(&member_dir, self.wal_dir.as_deref())?;
         // The identity comes last, because a directory with it counts as a member.
-        identity::write(&member_dir.join("identity"), &own)
+        identity::write(&member_dir.join("identity"), &own_identity)
     }
 }
 

@@ -71,8 +71,9 @@ impl Uploader {
             return true;
         }
         let standings = members::standings(&self.core).await.unwrap_or_default();
-        let asked = standings.iter();
-        let mut asked = asked.filter(|standing| members.contains(&standing.member.id));
-        !asked.any(|standing| standing.answer.as_ref().is_ok_and(&wanted))
+        !standings
+            .iter()
+            .filter(|standing| members.contains(&standing.member.id))
+            .any(|standing| standing.answer.as_ref().is_ok_and(&wanted))
     }
 }

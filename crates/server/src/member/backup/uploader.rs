@@ -67,7 +67,7 @@ pub struct Settings {
     pub rate: u64,
 }
 
-/// What the tasks of a backup share.
+/// The member, the settings and the place, which the tasks of a backup share.
 pub(super) struct Uploader {
     pub(super) core: Arc<MemberContext>,
     pub(super) settings: Settings,
@@ -242,12 +242,12 @@ impl Uploader {
             written => written?,
         };
         self.core.metrics.backup_uploaded.inc_by(bytes);
-        let own = self.core.member_id;
+        let own_id = self.core.member_id;
         self.change(|state| {
             // Another member may have uploaded the same changes first.
             (state.link == node.after).then(|| BackupState {
                 part_bytes: state.part_bytes + bytes,
-                ..continued(state, &node, own)
+                ..continued(state, &node, own_id)
             })
         })
         .await
@@ -316,11 +316,11 @@ impl Uploader {
         let answers = standings
             .iter()
             .filter_map(|other| other.answer.as_ref().ok());
-        let known = answers.filter_map(|answer| answer.backup.as_ref());
-        match known.max_by_key(|known| known.number) {
-            Some(known) if known.number > 0 => {
-                let told = self.change(|state| (state.number == 0).then(|| known.clone()));
-                told.await.map(drop)
+        let states = answers.filter_map(|answer| answer.backup.as_ref());
+        match states.max_by_key(|state| state.number) {
+            Some(newest) if newest.number > 0 => {
+                let adopting = self.change(|state| (state.number == 0).then(|| newest.clone()));
+                adopting.await.map(drop)
             }
             _ => self.begin_chain(state, true).await,
         }
@@ -358,7 +358,7 @@ impl Uploader {
         };
         let (store, seconds) = (self.core.store.clone(), before.seconds);
         let copy = blocking(move || FullCopy::begin(&store, after, seconds)).await?;
-        let (node, own) = (copy.node, self.core.member_id);
+        let (node, own_id) = (copy.node, self.core.member_id);
         let begun = history.clone();
         let begins = self.change(|state| {
             (state.link == before.link).then(|| BackupState {
@@ -369,7 +369,7 @@ impl Uploader {
                 full_uploaded: 0,
                 full_bytes: 0,
                 oldest: if is_new { 0 } else { state.oldest },
-                ..continued(state, &node, own)
+                ..continued(state, &node, own_id)
             })
         });
         if !begins.await? {
