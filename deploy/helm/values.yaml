@@ -12,7 +12,7 @@ storage:
   quota: ""
 
 # Requests and limits of each member, 1 CPU and 1Gi by default. If only one of the two is given, the other
-# equals it.
+# equals it. With less memory requested than allowed, CPU has a limit only if one is given.
 resources: {}
 
 # Of etcd-client.

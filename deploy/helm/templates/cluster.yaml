@@ -1,4 +1,5 @@
 {{- /* The manifests of deploy/k8s, as deploy/helm/build has rendered them, with the values put in. */ -}}
+{{- /* After --reuse-values, values that an earlier chart did not have are missing. */ -}}
 {{- $values := .Values }}
 {{- /* In Mi. */ -}}
 {{- $disk := trimSuffix "Gi" $values.storage.size | int | mul 1024 }}
@@ -40,6 +41,10 @@
 {{- $_ := set $resources.requests $name (get $requests $name | default (get $limits $name)) }}
 {{- $_ := set $resources.limits $name (get $limits $name | default (get $requests $name)) }}
 {{- end }}
+{{- /* A CPU limit only serves to make the pod Guaranteed. Without that it would only throttle. */ -}}
+{{- if and (not $limits.cpu) (ne (toString $resources.requests.memory) (toString $resources.limits.memory)) }}
+{{- $_ := unset $resources.limits "cpu" }}
+{{- end }}
 {{- range $object.spec.volumeClaimTemplates }}
 {{- $_ := set .spec.resources.requests "storage" $values.storage.size }}
 {{- if $values.storage.class }}{{ $_ := set .spec "storageClassName" $values.storage.class }}{{ end }}
@@ -49,7 +54,7 @@
 {{- if $values.storage.class }}{{ $_ := set $object.spec "storageClassName" $values.storage.class }}{{ end }}
 {{- else if and (eq $object.kind "Service") (eq $name "etcd-client") }}
 {{- $_ := set $object.spec "type" $values.service.type }}
-{{- $_ := set $object.metadata "annotations" (merge (dict) $values.service.annotations $object.metadata.annotations) }}
+{{- $_ := set $object.metadata "annotations" (merge (dict) ($values.service.annotations | default dict) $object.metadata.annotations) }}
 {{- else if and (eq $object.kind "ConfigMap") (hasPrefix "etcd-config" $name) }}
 {{- $text := get $object.data "kvd.yaml" }}
 {{- $_ := set $object.data "kvd.yaml" (regexReplaceAll "quota-backend-bytes: [0-9]+" $text (printf "quota-backend-bytes: %d" (mul $quota 1048576))) }}

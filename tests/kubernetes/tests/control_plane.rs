@@ -18,7 +18,7 @@ const CALM: Duration = Duration::from_secs(3);
 
 /// kubeadm sets it, too: a quiet watch then continues behind a compaction.
 const FLAGS: &[&str] = &["--watch-progress-notify-interval=1s"];
-/// Errors of its store that an API server also logs with etcd: a request was on its way to a leader that died.
+/// Errors that an API server also logs with etcd: a request was on its way to a leader that died.
 const USUAL_ERRORS: [&str; 2] = [
     "etcdserver: request timed out",
     "etcdserver: leader changed",

@@ -33,6 +33,24 @@ fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn a_released_cluster_is_updated() -> Result<()> {
+    let Some(folder) = kvd_tests::programs::released() else {
+        return Ok(());
+    };
+    in_cluster("a_released_cluster_is_updated", &[], || {
+        let release = Release::build()?;
+        release.install_released(&folder)?;
+        let mut release = release.with_clients()?;
+        // Pods of the first charts stop before they have left the Service.
+        release.step_with_failures("update", |it| it.set("image=kvd:local", 3))?;
+        release.step("lose a disk", |it| steps::lose_disk(it, 0))?;
+        release.step("shrink", |it| it.scale(1))?;
+        release.step("grow", |it| it.scale(3))
+    })
+}
+
 fn commands() -> Result<()> {
     let mut release = names_that_come_late()?;
     std::thread::scope(|threads| {

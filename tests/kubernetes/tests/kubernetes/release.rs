@@ -1,5 +1,6 @@
 //! The installed chart, and its clients.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -34,20 +35,19 @@ impl Release {
         })
     }
 
-    /// Installs the chart with one member. If there is an image of a released version, it is that.
+    /// Installs the chart with one member.
     pub fn install(&self) -> Result<()> {
-        let is_released = std::env::var_os("KVD_RELEASED").is_some();
-        let image = if is_released {
-            "kvd:released"
-        } else {
-            "kvd:local"
-        };
-        let chart = &self.chart;
-        run(&format!(
-            "helm install kvd {chart} --namespace kvd --create-namespace \
-             --set {SMALL},replicas=1,image={image}"
-        ))
-        .map(drop)
+        install(&self.chart, "replicas=1,image=kvd:local")
+    }
+
+    /// Installs three members with the chart and the programs of the earlier version in `folder`.
+    pub fn install_released(&self, folder: &Path) -> Result<()> {
+        let chart = folder.join("chart.tgz").display().to_string();
+        install(
+            &chart,
+            "replicas=3,image=kvd:released,resources.requests.cpu=200m",
+        )?;
+        self.members.converge(3, DEADLINE)
     }
 
     /// Starts clients that read and write all the time.
@@ -106,4 +106,11 @@ impl Release {
         clients.check().with_context(|| name.to_owned())?;
         Ok(report)
     }
+}
+
+fn install(chart: &str, values: &str) -> Result<()> {
+    run(&format!(
+        "helm install kvd {chart} --namespace kvd --create-namespace --set {SMALL},{values}"
+    ))
+    .map(drop)
 }
