@@ -2,7 +2,7 @@
 //!
 //! 1. A forgotten client writes to the old cluster. Take-overs are interrupted at random moments. Afterwards
 //!    exactly one cluster takes writes and has all of them. An open one is given back.
-//! 2. The clients of [`crate::clients`] move one after the other, with faults on both sides and between them. An
+//! 2. The clients of [`crate::clients`] move one by one, with faults on both sides and between them. An
 //!    isolated leader still reaches the old cluster, so two leaders copy.
 //! 3. The new cluster takes over for good, while one member is cut off and misses it.
 
@@ -35,10 +35,8 @@ use crate::operator::{self, Command, Standing};
 const MEMBERS: usize = 3;
 /// Number of take-overs that are interrupted before the clients come.
 const INTERRUPTIONS: usize = 5;
-/// Time from one cluster to the other. It stretches a take-over, so that faults hit each of its steps.
+/// Time from a new member to any other. It stretches a take-over, so that faults hit each of its steps.
 const DISTANCE: Duration = Duration::from_millis(10);
-/// Time from the command to the end of a forced take-over at that distance, with a margin.
-const TAKE_OVER: Duration = Duration::from_millis(260);
 /// Longest time of a fault.
 const FAULT: Duration = Duration::from_secs(9);
 
@@ -51,6 +49,8 @@ struct Run {
     old_ways: Vec<Way>,
     new_ways: Vec<Way>,
     calm: Arc<Calm>,
+    /// Time of a forced take-over without faults. Its first half only checks.
+    usual_time: Duration,
 }
 
 /// Plays a run to its end, and returns its summary.
@@ -73,6 +73,7 @@ pub async fn play(mut random: StdRng) -> Result<String> {
         old_ways,
         new_ways,
         calm,
+        usual_time: Duration::ZERO,
     };
     run.heal()?;
     run.outcome().await?;
@@ -92,6 +93,10 @@ impl Run {
     async fn interrupt_take_overs(&mut self) -> Result<usize> {
         let acknowledged = Arc::new(AtomicI64::new(0));
         let forgotten = tokio::spawn(write_on(self.old_ways.clone(), Arc::clone(&acknowledged)));
+        let begun = Instant::now();
+        self.command(0, Command::Force).await??;
+        self.usual_time = begun.elapsed();
+        self.command(0, Command::GiveBack).await??;
         let mut given_back = 0;
         for _ in 0..INTERRUPTIONS {
             if let Some(revision) = self.interrupt().await? {
@@ -143,7 +148,7 @@ impl Run {
 
     /// Plays the third part. Returns the revision of the take-over.
     async fn take_over_for_good(&mut self, clients: &Clients) -> Result<i64> {
-        if self.random.random_ratio(1, 3)
+        if self.random.random_ratio(1, 4)
             && let Some(revision) = self.interrupt().await?
         {
             return Ok(revision);
@@ -151,7 +156,7 @@ impl Run {
         sleep(FAULT).await;
         self.calm.set(false);
         let failed = clients.workload.failed();
-        if self.random.random_ratio(1, 3) {
+        if self.random.random_ratio(1, 4) {
             self.command(0, Command::TakeOver).await??;
             sleep(FAULT).await;
             ensure!(
@@ -159,12 +164,19 @@ impl Run {
                 "a request failed in a take-over without faults"
             );
         } else {
-            let absent = self.random.random_range(1..MEMBERS);
-            Fault::Isolated(absent).begin(&mut self.new, &mut self.random, FAULT)?;
-            wait::until("a take-over by two members", AGREEMENT, || async {
-                self.command(0, Command::Force).await?
-            })
-            .await?;
+            // It has the last revision of the old cluster, so only the others can tell it about newer ones.
+            let leader = self.new.leader().context("the new cluster has a leader")?;
+            let taking = self.command(leader, Command::Force);
+            while write(&self.old_ways[0]).await.is_ok() {
+                sleep(DISTANCE).await;
+            }
+            sleep(5 * DISTANCE).await;
+            Fault::Isolated((leader + 1) % MEMBERS).begin(
+                &mut self.new,
+                &mut self.random,
+                FAULT,
+            )?;
+            taking.await??;
             sleep(FAULT).await;
         }
         self.heal()?;
@@ -176,9 +188,10 @@ impl Run {
         let member = self.random.random_range(0..MEMBERS);
         self.calm.set(false);
         let taking = self.command(member, Command::Force);
-        sleep(TAKE_OVER.mul_f64(self.random.random_range(0.5..1.0))).await;
+        sleep(self.usual_time.mul_f64(self.random.random_range(0.5..1.0))).await;
         self.disturb(member).await?;
-        eprintln!("the take-over by m{}: {:?}", member + 1, taking.await?);
+        let answer = taking.await?.map_err(|error| error.to_string());
+        eprintln!("the take-over by m{}: {answer:?}", member + 1);
         self.outcome().await
     }
 
@@ -210,12 +223,13 @@ impl Run {
     }
 
     fn heal(&mut self) -> Result<()> {
-        self.set_links(None);
         self.old.heal(&mut self.random)?;
-        self.new.heal(&mut self.random)
+        self.new.heal(&mut self.random)?;
+        self.set_links(None);
+        Ok(())
     }
 
-    /// Sets the links between the two clusters.
+    /// Sets the links of the new members. A `cut` is between the two clusters.
     fn set_links(&self, cut: Option<Instant>) {
         let link = Link {
             latency: DISTANCE,
@@ -223,6 +237,9 @@ impl Run {
             ..Link::default()
         };
         for new in self.new.places() {
+            for peer in self.new.places() {
+                self.net.set((new, peer), Link { cut: None, ..link });
+            }
             for old in self.old.places() {
                 self.net.set((new, CLIENT_PORTS + old), link);
                 self.net.set((CLIENT_PORTS + old, new), link);

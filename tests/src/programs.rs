@@ -34,7 +34,7 @@ pub fn any_etcd() -> Result<Option<PathBuf>> {
     }
 }
 
-/// Returns the folder with the programs and the chart of an earlier version, or `None` if the test is skipped.
+/// Returns the folder with programs and chart of an earlier version, or `None` if the test is skipped.
 pub fn released() -> Option<PathBuf> {
     let folder = std::env::var_os("KVD_RELEASED").map(PathBuf::from);
     if folder.is_none() {

@@ -266,7 +266,7 @@ fn followed(arguments: &Arguments) -> Kind {
     }
 }
 
-/// Measures puts to a cluster, and then through one that follows it. Each row has the CPU time of one cluster.
+/// Measures puts to a cluster, and then through one that follows it. A row has the CPU time of one cluster.
 async fn passed_on(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
     let (kind, length) = (followed(arguments), Duration::from_secs(arguments.seconds));
     for &clients in &arguments.clients {

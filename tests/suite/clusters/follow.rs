@@ -444,3 +444,34 @@ async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
     Ok(client(&old)?.set("key", "not fenced").await?)
 }
+
+/// A watch that begins at the compacted revision must get the deletions of that revision, and no others.
+#[tokio::test(flavor = "multi_thread")]
+async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place() -> Result<()> {
+    let old_cluster = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+    let old = client(&old_cluster)?;
+    old.set("a", "1").await?;
+    old.set("b", "1").await?;
+    let mut cluster = follow(&old_cluster.members[0].client_url(), &[]).await?;
+    for (deleted, put) in [("a", None), ("b", Some("c"))] {
+        for member in &mut cluster.members {
+            member.kill()?;
+        }
+        old.delete(deleted, DeleteOptions::new()).await?;
+        if let Some(key) = put {
+            old.set(key, "1").await?;
+        }
+        let compacted = revision(&old).await?;
+        old.compact(compacted, true).await?;
+        cluster.start_all().await?;
+        let new = client(&cluster)?.with_timeout(SOON);
+        ensure!(new.value(deleted).await?.is_none());
+        let mut watch = new
+            .watch("", WatchOptions::new().from_key().revision(compacted))
+            .await?;
+        let events = watch.next().await?.events.into_iter();
+        let keys: Vec<_> = events.filter_map(|event| Some(event.kv?.key)).collect();
+        ensure!(keys == [put.unwrap_or(deleted)], "{keys:?}");
+    }
+    said(kvctl(&cluster, &["follow", "take-over"])?).map(drop)
+}

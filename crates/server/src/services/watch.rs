@@ -248,7 +248,7 @@ impl Session {
     /// Does what takes a while.
     async fn finish(&mut self, work: Work) -> Result<(), Status> {
         match work {
-            Work::Request(request) => self.request(request).await,
+            Work::Request(request) => self.request(request).await?,
             Work::LookUps(response, events, fragment) => {
                 let encoded: Vec<Bytes> = off_thread(&self.call.core.store, move |store| {
                     let encode = |event: &Arc<Event>| store.event_with_prev(event);
@@ -262,9 +262,14 @@ impl Session {
         Ok(())
     }
 
-    async fn request(&mut self, request: WatchRequest) {
+    async fn request(&mut self, request: WatchRequest) -> Result<(), Status> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
+                // An error ends the stream, and clients then resume elsewhere. A refusal would be final.
+                match create.start_revision {
+                    0 => follow::settle(&self.call.core).await?,
+                    _ => self.call.core.following.check_whole()?,
+                }
                 let written = written(&self.call, &create).await;
                 let response = self.create(create).await;
                 if let Some(mut written) = written {
@@ -289,6 +294,7 @@ impl Session {
             Some(RequestUnion::ProgressRequest(_)) => self.watches.request_progress_all(),
             None => tracing::debug!("a watch request that asks for nothing known"),
         }
+        Ok(())
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> WatchResponse {
@@ -303,9 +309,6 @@ impl Session {
             Ok(held) => held,
             Err(refusal) => return self.refuse(auth_refusal(&refusal)),
         };
-        if let Err(error) = follow::settle(&self.call.core).await {
-            return self.refuse(error.to_string());
-        }
         let most = self.call.core.config.watchers_per_stream_max;
         if self.watches.len() >= most {
             return self.refuse(format!("kvd: a stream may have {most} watchers at most"));

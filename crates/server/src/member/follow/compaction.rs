@@ -28,7 +28,7 @@ pub(super) async fn follow_compaction(core: &MemberContext, client: &Client) -> 
 }
 
 /// Returns true if the old cluster was compacted after `revision`.
-async fn is_compacted(client: &Client, revision: i64) -> Result<bool> {
+pub(super) async fn is_compacted(client: &Client, revision: i64) -> Result<bool> {
     let options = GetOptions::new().keys_only().revision(revision);
     match client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => Ok(true),

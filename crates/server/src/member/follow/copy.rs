@@ -18,7 +18,7 @@ use kvd_raft::Role;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::compaction::follow_compaction;
+use super::compaction::{follow_compaction, is_compacted};
 use super::old_cluster::{OldCluster, revision_of};
 use super::portions::Portions;
 use super::steps::{become_next, failed, give_up, propose_copy};
@@ -204,6 +204,10 @@ fn check_identity(header: ResponseHeader, state: &FollowState, copied: i64) -> R
 /// Copies each revision as it comes. Returns if the watch must begin again.
 async fn copy_changes(core: &MemberContext, client: &Client) -> Result<()> {
     let copied = core.store.current_revision();
+    // A watch could begin at the compacted revision, but old releases of etcd leave out its deletions.
+    if is_compacted(client, copied).await? {
+        return copy_anew(core, client).await;
+    }
     let options = WatchOptions::new().from_key().revision(copied + 1);
     let mut pulse = pin!(take_pulse(core, client));
     let mut watch = tokio::select! {

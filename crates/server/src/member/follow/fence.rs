@@ -35,7 +35,7 @@ fn is_own(core: &MemberContext, alarm: &AlarmMember) -> bool {
     alarm.alarm == AlarmType::Corrupt as i32 && (alarm.member_id ^ core.cluster_id) & !NUMBER == 0
 }
 
-/// Fences the old cluster for take-over `number`. Afterwards `member` has applied every write before the fence.
+/// Fences the old cluster for take-over `number`. Afterwards `member` has applied every earlier write.
 ///
 /// Errors: the member has not confirmed it. The fence may be there.
 pub(super) async fn raise(core: &MemberContext, member: &Client, number: u64) -> Result<()> {

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A copy may begin on an older one whose next revisions are compacted at the source. Then the snapshot
-//! lacks the deletions of keys that the older copy still has, so they are added at the compacted revision,
-//! where the compaction of the copy removes them again.
+//! lacks the deletions of keys that the older copy still has, so they are added before the compacted
+//! revision. No watch can begin there, and the compaction of the copy removes them again.
 //!
 //! If the older copy was whole, all changes up to the compacted revision are one step, the gap. So clients
 //! can read all the time. The limit is [`GAP_BYTES_MAX`].
@@ -76,9 +76,11 @@ fn read(
     let compacted = compacted(source)?;
     let copied = store.current_revision();
     let mut gone = match compacted > copied {
-        true => keys(store)?,
+        true => deleted_keys(source, store, compacted)?,
         false => HashSet::new(),
     };
+    // Old releases of etcd also remove the deletions of the compacted revision itself.
+    let deleted_at = (compacted - 1).max(copied + 1);
     let mut to_log = Sender {
         to,
         portions: match is_whole && compacted > copied {
@@ -90,16 +92,13 @@ fn read(
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
         let main = key.revision().main;
-        let name = key_of(&(key, pair.clone()))?;
-        if v2::is_reserved(&name) {
+        if v2::is_reserved(&key_of(&(key, pair.clone()))?) {
             return Err(failed(
                 "it has keys of API version 2, which cannot be followed",
             ));
         }
-        if main > compacted {
-            to_log.delete(&mut gone, compacted)?;
-        } else {
-            gone.remove(&name);
+        if main > deleted_at {
+            to_log.delete(&mut gone, deleted_at)?;
         }
         if main > copied {
             to_log.add(key, pair)?;
@@ -108,7 +107,7 @@ fn read(
             return Ok(None);
         }
     }
-    to_log.delete(&mut gone, compacted)?;
+    to_log.delete(&mut gone, deleted_at)?;
     to_log.finish()?;
     Ok(Some((compacted, users::read(source)?)))
 }
@@ -129,6 +128,19 @@ pub(super) fn compacted(source: &Reader) -> Result<i64> {
         }
     }
     Ok(compacted)
+}
+
+/// Returns the keys of the copy that have no record in `source` up to its `compacted` revision.
+fn deleted_keys(source: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
+    let (mut keys, mut records) = (keys(store)?, records(source)?);
+    while let Some((place, pair)) = records.next_pair()? {
+        let place = RevKey::decode(&place)?;
+        if keys.is_empty() || place.revision().main > compacted {
+            break;
+        }
+        keys.remove(&key_of(&(place, pair))?);
+    }
+    Ok(keys)
 }
 
 /// Returns all keys of the copy.
@@ -160,11 +172,11 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Deletes keys at the compacted revision, after its own records.
-    fn delete(&mut self, gone: &mut HashSet<Bytes>, compacted: i64) -> Result<()> {
+    /// Deletes keys at `revision`, after its own records.
+    fn delete(&mut self, gone: &mut HashSet<Bytes>, revision: i64) -> Result<()> {
         for key in std::mem::take(gone) {
             let last = self.portions.last();
-            let sub = match last.main == compacted {
+            let sub = match last.main == revision {
                 true => last.sub + 1,
                 false => 0,
             };
@@ -172,7 +184,7 @@ impl Sender<'_> {
                 key,
                 ..KeyValue::default()
             };
-            let at = RevKey::new(Revision::new(compacted, sub), true);
+            let at = RevKey::new(Revision::new(revision, sub), true);
             self.add(at, deletion.encode_to_vec().into())?;
         }
         Ok(())

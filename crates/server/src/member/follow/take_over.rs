@@ -81,7 +81,7 @@ async fn carry_out(core: Arc<MemberContext>, wish: Wish) -> Result<i64> {
         .map_err(|error| Error::Internal(error.to_string()))?
 }
 
-/// Checks both clusters, and does all that can be done before writes must wait. Returns the TTLs of the leases.
+/// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
 async fn prepare(core: &MemberContext, old: &OldCluster, force: bool) -> Result<HashMap<i64, i64>> {
     check_room(core)?;
     let (member, _) = old.nearest_member().await?;
@@ -136,6 +136,9 @@ async fn fence_and_open(
     match core.following.state() {
         // The answer to the opening was lost, and it came first.
         state if state.phase() == Phase::Open => Ok(state.revision),
+        state if state.phase() == Phase::Fencing => Err(failed(format!(
+            "{failure}. The leader decides which cluster continues: see kvctl follow status"
+        ))),
         _ => Err(failed(format!("{failure}. The old cluster continues"))),
     }
 }

@@ -1,6 +1,6 @@
 //! Tokens while this cluster follows another one.
 //!
-//! A user who logs in here gets a token of the old cluster, so it is valid in both. The members *adopt* it: they
+//! A user who logs in here gets a token of the old cluster, valid in both. The members *adopt* it: they
 //! note its user, and accept it after the take-over, too. Writes and linearizable reads carry it to the old
 //! cluster, which decides by its present roles. Callers with a certificate have only the copied roles.
 

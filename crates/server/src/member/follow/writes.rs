@@ -15,7 +15,7 @@ use kvd_client::{Client, Txn};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::old_cluster::{OldCluster, refusal};
-use super::reads::settle;
+use super::reads::{catch_up, settle};
 use super::steps::compact;
 use super::{fence, tokens, users};
 use crate::error::{Error, Result};
@@ -104,6 +104,10 @@ async fn pass(
         Request::Compaction(compaction) => compaction.revision,
         _ => 0,
     };
+    if compacted > core.store.current_revision() {
+        // Otherwise the copy would need a snapshot.
+        catch_up(core).await?;
+    }
     let sending = tokens::as_caller(core, client, caller, |client| send(client, request.clone()));
     let Reply { revision, applied } = sending.await.map_err(refusal)?;
     let notes = &core.passed_on;
