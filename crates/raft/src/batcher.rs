@@ -298,6 +298,7 @@ async fn forward(context: &NodeContext, under_way: UnderWay, leader: u64) {
                 pb::ProposeOutcome::ProposeCommitted => under_way.done(),
                 pb::ProposeOutcome::ProposeRefused => under_way.refused(REFUSED_PAUSE),
                 pb::ProposeOutcome::ProposeLost => {
+                    wait_for_successor(context).await;
                     under_way.fail(ProposeFailure::LeaderChanged);
                 }
             }
@@ -309,10 +310,19 @@ async fn forward(context: &NodeContext, under_way: UnderWay, leader: u64) {
             } else {
                 let error = innermost(&status);
                 tracing::debug!(error, "lost the leader's answer to a proposal");
+                if context.status.borrow().leader != Some(leader) {
+                    wait_for_successor(context).await;
+                }
                 under_way.fail(ProposeFailure::ConnectionLost);
             }
         }
     }
+}
+
+/// Gives a new leader time to commit a batch that the old one has handed over. The old one may stop before it
+/// learns of that. The state machine then answers the callers, and a later failure finds none.
+async fn wait_for_successor(context: &NodeContext) {
+    tokio::time::sleep(context.options.election / 2).await;
 }
 
 /// Returns one election timeout after `leader` has lost leadership. No answer comes after that. A
