@@ -93,7 +93,7 @@ impl ApiServer {
     /// Returns the counts of the resources that the API server has listed from its store more than once.
     ///
     /// Errors: when it does not count them.
-    pub fn listed_again(&self) -> Result<Vec<String>> {
+    pub fn repeated_lists(&self) -> Result<Vec<String>> {
         let metrics = http::get(&self.proxy_address, "/metrics")?.body;
         let counts: Vec<&str> = metrics
             .lines()

@@ -93,6 +93,11 @@ fn under_load<T>(
 ) -> Result<(T, Vec<String>)> {
     let (writing, watching) = (apis[0], apis[apis.len() - 1]);
     let (before, version) = watching.list()?;
+    // Service accounts have two caches, so they are listed twice at the start.
+    let lists_before = apis
+        .iter()
+        .map(|api| api.repeated_lists())
+        .collect::<Result<Vec<_>>>()?;
     let (stop, last) = (AtomicBool::new(false), format!("{prefix}-last"));
     let (created, event_counts, result) = std::thread::scope(|threads| {
         let writer = threads.spawn(|| create(writing, prefix, &stop));
@@ -117,9 +122,12 @@ fn under_load<T>(
         .collect();
     ensure!(missed.is_empty(), "not seen once: {missed:?}");
     ensure!(watching.list()?.0.len() > before.len() + names.len());
-    for api in apis {
-        let listed_again = api.listed_again()?;
-        ensure!(listed_again.is_empty(), "{listed_again:#?}");
+    for (api, before) in apis.iter().zip(lists_before) {
+        let lists = api.repeated_lists()?;
+        ensure!(
+            lists == before,
+            "listed again: {lists:#?}, before {before:#?}"
+        );
         let log = api.log();
         let errors = log
             .lines()
