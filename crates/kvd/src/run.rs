@@ -50,6 +50,9 @@ const CORE_THREADS_MAX: usize = 2;
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
 /// Time for background tasks to end with the process.
 const RUNTIME_STOP: Duration = Duration::from_millis(300);
+/// Time for all members to learn of the next leader. Until then they forward writes here. They repeat one
+/// that this member refuses, but not one that meets its end.
+const AFTER_HANDOVER: Duration = Duration::from_millis(300);
 
 /// Runs a member until a signal stops it.
 ///
@@ -475,6 +478,7 @@ async fn stop(
         serving.stop_accepting().await;
     }
     server.end_watches();
+    let has_led = server.core().is_leader();
     if in_order {
         server.hand_over().await;
     }
@@ -486,6 +490,9 @@ async fn stop(
                 "closed connections before their requests were finished"
             );
         }
+    }
+    if in_order && has_led && !server.core().is_leader() {
+        tokio::time::sleep(AFTER_HANDOVER).await;
     }
     if in_order {
         // Autopilot decides about leaving after the last request, when the wanted number of members
