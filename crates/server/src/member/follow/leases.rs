@@ -36,7 +36,7 @@ pub(crate) async fn renew(core: &MemberContext, id: i64) -> Result<Passed<Option
 
 /// Refuses a renewal that the caller may not make, if the old cluster manages the leases.
 ///
-/// Errors: those of the old cluster; [`WireError::PermissionDenied`].
+/// Errors: those of the old cluster; the caller lacks the permission.
 pub(crate) async fn check_renewal(
     core: &MemberContext,
     caller: Option<&Caller>,
