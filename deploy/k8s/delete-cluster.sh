@@ -13,6 +13,9 @@ namespace=${NAMESPACE:-kvd}
   { echo "delete-cluster.sh: '$namespace' is no name of a namespace" >&2; exit 2; }
 command -v kubectl >/dev/null || { echo "delete-cluster.sh: kubectl is missing" >&2; exit 1; }
 
+# kubectl also fails if one extension of the API is down, and then lists the others.
+kinds=$(kubectl api-resources --no-headers --output name) || [ -n "$kinds" ]
+
 # The namespace stays, or its claims would go with it; so do claims, Secrets and the storage class.
 for kind in statefulsets.apps deployments.apps cronjobs.batch services \
   poddisruptionbudgets.policy networkpolicies.networking.k8s.io configmaps \
@@ -20,7 +23,7 @@ for kind in statefulsets.apps deployments.apps cronjobs.batch services \
   servicemonitors.monitoring.coreos.com prometheusrules.monitoring.coreos.com \
   certificates.cert-manager.io issuers.cert-manager.io; do
   # Kinds that this API server does not know have nothing to delete.
-  kubectl api-resources --no-headers --output name | grep -q -x "$kind" || continue
+  grep -q -x "$kind" <<<"$kinds" || continue
   kubectl delete "$kind" --namespace "$namespace" --selector app.kubernetes.io/part-of=kvd \
     --ignore-not-found
 done
