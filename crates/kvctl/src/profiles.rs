@@ -35,7 +35,7 @@ impl Profiles {
 
     fn read(path: &Path) -> Result<Profiles, Failure> {
         let wrong = |why: &str| Failure::error(format!("{}: {why}", path.display()));
-        let text = match fs::read_to_string(path) {
+        let text = match kvd_api::text_file::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Profiles::default()),
             Err(error) => return Err(wrong(&error.to_string())),

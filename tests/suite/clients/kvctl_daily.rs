@@ -307,7 +307,10 @@ async fn an_import_can_run_again_and_asks_before_it_replaces() -> Result<()> {
         first.contains("2 written, 0 replaced, 0 already there"),
         "{first}"
     );
-    let again = shell.run("import", lines)?;
+    let file = cluster.folder().join("utf-16.jsonl");
+    let utf16: Vec<u8> = lines.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    std::fs::write(&file, utf16)?;
+    let again = shell.run(&format!("import {}", file.display()), "")?;
     ensure!(
         again.contains("0 written, 0 replaced, 2 already there"),
         "{again}"

@@ -44,8 +44,9 @@ impl DesiredSource for NumberFile {
 
     fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
         Box::pin(async {
-            let text = tokio::fs::read_to_string(&self.path)
+            let text = tokio::fs::read(&self.path)
                 .await
+                .and_then(kvd_api::text_file::decode)
                 .map_err(|error| error.to_string())?;
             let number = text.trim();
             number

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Cursor};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -92,7 +92,7 @@ pub(in super::super) async fn import(
     args: &ImportArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let input = input(&args.words)?;
+    let input = as_utf8(input(&args.words)?)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let Tally { new, same, others } = write_new(client, input).await?;
@@ -139,6 +139,17 @@ fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
             "import needs one file, or standard input",
         )),
     }
+}
+
+/// Converts UTF-16, in which PowerShell saves the output of `export`. Other input is read line by line.
+fn as_utf8(mut input: Box<dyn BufRead>) -> std::io::Result<Box<dyn BufRead>> {
+    // UTF-8 never has these bytes.
+    if !matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
+        return Ok(input);
+    }
+    let mut bytes = Vec::new();
+    input.read_to_end(&mut bytes)?;
+    Ok(Box::new(Cursor::new(kvd_api::text_file::decode(bytes)?)))
 }
 
 /// Writes the pairs whose keys do not exist.
