@@ -8,6 +8,7 @@ use kvd_raft::{Basis, Change};
 use tokio::time::{sleep, timeout};
 
 use super::rules::{self, VOTE_PATIENCE, View};
+use super::status;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::member::context::MemberContext;
@@ -89,7 +90,7 @@ async fn commit_picked(
                 core.wait_applied(index).await?;
                 log(core, &change);
                 if let Change::Promote(id) = change {
-                    vote_given(core, id).await;
+                    wait_for_vote(core, id).await;
                 }
                 let members = apply::members(&core.store)?;
                 return Ok(Some(Done { index, members }));
@@ -187,11 +188,17 @@ async fn leave(core: &MemberContext) -> Result<Done> {
     }
 }
 
-/// Waits until a promoted member has its vote, because the caller relies on it. The member is in
-/// sync, so this takes a moment.
-async fn vote_given(core: &MemberContext, id: u64) {
-    let mut status = core.follow_status();
-    let is_voter = status.wait_for(|status| status.voters.contains(&id));
+/// Waits until a promoted member knows that it has a vote, because the caller may send it a request next.
+/// The member is in sync, so this takes a moment.
+async fn wait_for_vote(core: &MemberContext, id: u64) {
+    let is_voter = async {
+        while !status::ask(core, id)
+            .await
+            .is_ok_and(|it| !it.status.is_learner)
+        {
+            sleep(limits::CHANGE_PAUSE).await;
+        }
+    };
     if timeout(VOTE_PATIENCE, is_voter).await.is_err() {
         tracing::warn!(
             member = format!("{id:x}"),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use kvd_api::ETCD_VERSION;
 use kvd_api::error::WireError;
-use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, Member, StatusResponse};
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
@@ -80,14 +80,20 @@ pub async fn standings(core: &MemberContext) -> Result<Arc<[Standing]>> {
 async fn ask_all(core: &MemberContext) -> Result<Arc<[Standing]>> {
     let members = apply::members(&core.store)?;
     let standings = members.into_iter().map(|member| async move {
-        let answer = ask(core, &member).await;
+        let answer = ask(core, member.id).await;
         Standing { member, answer }
     });
     Ok(futures_util::future::join_all(standings).await.into())
 }
 
-async fn ask(core: &MemberContext, member: &Member) -> std::result::Result<MemberStatus, String> {
-    if member.id == core.member_id {
+/// Asks one member for its status.
+///
+/// Errors: the reason why it did not answer.
+pub(super) async fn ask(
+    core: &MemberContext,
+    id: u64,
+) -> std::result::Result<MemberStatus, String> {
+    if id == core.member_id {
         let status = status(core).map_err(|error| error.to_string())?;
         return Ok(MemberStatus {
             status,
@@ -100,7 +106,7 @@ async fn ask(core: &MemberContext, member: &Member) -> std::result::Result<Membe
             follow_trouble: core.passed_on.trouble(),
         });
     }
-    let Some(peer) = core.node.peer(member.id) else {
+    let Some(peer) = core.node.peer(id) else {
         return Err("not known as a peer".to_owned());
     };
     let mut client = StandingClient::new(peer.channel());
