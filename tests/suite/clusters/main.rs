@@ -15,5 +15,7 @@ mod real_etcd;
 mod released;
 mod single;
 mod snapshots;
+mod stalls;
 mod start;
 mod surroundings;
+mod writers;

@@ -1,37 +1,27 @@
 //! Members that join and leave: the requests that the cluster serves during a change, and the
 //! changes that it refuses.
 
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::{
     Member as Record, MemberAddRequest, MemberListRequest, MemberPromoteRequest,
-    MemberRemoveRequest, PutRequest, RangeRequest,
+    MemberRemoveRequest, RangeRequest,
 };
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::http;
 use kvd_tests::member::Member;
+use kvd_tests::relay::Network;
+use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, Workload, read_back, verify};
-use kvd_tests::{shim, wait};
-use tonic::transport::Endpoint;
 use tonic::{Code, Status};
+
+use crate::writers::{Writers, put};
 
 const AGREE: Duration = Duration::from_secs(30);
 /// Turns off the check that a member has been reachable for five seconds.
 const LENIENT: [&str; 1] = ["--strict-reconfig-check=false"];
-
-fn put(key: &str, value: &str) -> PutRequest {
-    PutRequest {
-        key: Bytes::from(key.to_owned()),
-        value: Bytes::from(value.to_owned()),
-        ..PutRequest::default()
-    }
-}
 
 async fn list(member: &Member) -> Result<Vec<Record>> {
     let request = MemberListRequest { linearizable: true };
@@ -128,93 +118,6 @@ async fn shrink(cluster: &mut Cluster, at: usize, place: usize) -> Result<()> {
     Ok(())
 }
 
-/// Clients that write one key each. They repeat each value until it is acknowledged, which does no
-/// harm. No value may take longer than `patience`.
-struct Writers {
-    stop: Arc<AtomicBool>,
-    running: Vec<tokio::task::JoinHandle<Result<u64>>>,
-}
-
-impl Writers {
-    fn start(urls: Vec<String>, count: usize, patience: Duration) -> Writers {
-        let stop = Arc::new(AtomicBool::new(false));
-        let running = (0..count)
-            .map(|number| {
-                let (stop, urls) = (stop.clone(), urls.clone());
-                tokio::spawn(write_on(urls, number, patience, stop))
-            })
-            .collect();
-        Writers { stop, running }
-    }
-
-    /// Returns the last value that each client has written.
-    async fn finish(self) -> Result<Vec<u64>> {
-        self.stop.store(true, Ordering::Relaxed);
-        let mut last = Vec::new();
-        for writer in self.running {
-            last.push(writer.await??);
-        }
-        Ok(last)
-    }
-}
-
-async fn write_on(
-    urls: Vec<String>,
-    number: usize,
-    patience: Duration,
-    stop: Arc<AtomicBool>,
-) -> Result<u64> {
-    let key = format!("writer/{number}");
-    let mut endpoints = Vec::new();
-    for url in urls {
-        let endpoint = Endpoint::from_shared(url)?.connect_timeout(Duration::from_millis(500));
-        endpoints.push(endpoint);
-    }
-    let (mut turn, mut value) = (number, 0);
-    let mut connected = None;
-    while !stop.load(Ordering::Relaxed) {
-        value += 1;
-        let began = Instant::now();
-        let mut last = String::new();
-        loop {
-            ensure!(
-                began.elapsed() < patience,
-                "writer {number} was not answered for {patience:?}; last: {last}"
-            );
-            if connected.is_none() {
-                turn += 1;
-                match endpoints[turn % endpoints.len()].connect().await {
-                    Ok(channel) => connected = Some(KvClient::new(channel)),
-                    Err(error) => last = error.to_string(),
-                }
-            }
-            let Some(kv) = &mut connected else {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-                continue;
-            };
-            let answer = kv.put(put(&key, &value.to_string()));
-            match tokio::time::timeout(Duration::from_secs(3), answer).await {
-                Ok(Ok(_)) => break,
-                Ok(Err(status)) if is_passing(&status) => last = status.to_string(),
-                Ok(Err(status)) => bail!("writer {number}: {status}"),
-                Err(_) => last = "no answer in 3 s".into(),
-            }
-            connected = None;
-        }
-    }
-    Ok(value)
-}
-
-/// Reports whether a client may retry on another member after this error.
-fn is_passing(status: &Status) -> bool {
-    let of_learner = status.message() == "etcdserver: rpc not supported for learner";
-    of_learner
-        || matches!(
-            status.code(),
-            Code::Unavailable | Code::Unknown | Code::Cancelled
-        )
-}
-
 #[tokio::test]
 async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_request()
 -> Result<()> {
@@ -280,6 +183,8 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
 #[tokio::test]
 async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     let mut cluster = Cluster::prepare(2, &LENIENT)?;
+    // The client is nearer to the learner than the leader is.
+    let network = Network::between(&mut cluster, Duration::from_millis(20)).await?;
     let first = names([&cluster.members[0]]);
     cluster.members[0].start(&first)?;
     cluster.members[0].wait_ready(READY_DEADLINE).await?;
@@ -302,6 +207,7 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     let initial = names(&cluster.members);
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     cluster.members[1].start(&initial)?;
+    network.meet(&cluster);
     cluster.members[1].wait_ready(READY_DEADLINE).await?;
     let request = |serializable| RangeRequest {
         key: Bytes::from_static(b"a"),
@@ -321,12 +227,11 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
     );
     ensure!(cluster.members[1].status().await?.is_learner);
 
-    promote(&cluster.members[0], learner.id).await?;
-    wait::until("it serves as a voter", AGREE, || async {
-        let mut kv = cluster.members[1].kv().await?;
-        Ok(kv.range(request(false)).await?)
+    wait::until("it is promoted", AGREE, || async {
+        Ok(promote(&cluster.members[0], learner.id).await?)
     })
     .await?;
+    kv.range(request(false)).await?;
     let again = promote(&cluster.members[1], learner.id)
         .await
         .expect_err("it is none any more");
@@ -604,107 +509,6 @@ async fn a_leader_killed_while_members_change_leaves_one_story() -> Result<()> {
         }
         ensure!(list(&cluster.members[0]).await?.len() == 3);
     }
-    cluster.equal_hashes(AGREE).await?;
-    Ok(())
-}
-
-/// Makes the disk under each member's log stall while a file exists. Returns the files.
-fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
-    let library = shim::compile(cluster.folder(), "stall", include_str!("stall.c"))?;
-    let mut switches = Vec::new();
-    for member in &mut cluster.members {
-        let switch = member.data_dir().with_extension("stalls");
-        member.set_variable("LD_PRELOAD", library.display());
-        member.set_variable("KVD_TEST_STALL", switch.display());
-        switches.push(switch);
-    }
-    Ok(switches)
-}
-
-#[tokio::test]
-async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "500ms"])?;
-    let switches = stalling_disks(&mut cluster)?;
-    cluster.start_all().await?;
-    let leader = cluster.leader().await?;
-    let switch = &switches[leader];
-    let others: Vec<usize> = (0..3).filter(|place| *place != leader).collect();
-    let url = cluster.members[others[0]].client_url();
-    let writers = Writers::start(vec![url], 2, Duration::from_secs(10));
-    cluster.members[others[0]]
-        .kv()
-        .await?
-        .put(put("before", "1"))
-        .await?;
-    std::fs::write(switch, "")?;
-    let stalled = Instant::now();
-    let new = wait::until("another leads", AGREE, || async {
-        let status = cluster.members[others[0]].status().await?;
-        let old = id_of(&cluster.members[leader]).await?;
-        ensure!(status.leader != 0 && status.leader != old, "{status:?}");
-        Ok(status.leader)
-    })
-    .await?;
-    cluster.members[others[1]]
-        .kv()
-        .await?
-        .put(put("after", "1"))
-        .await?;
-    let took = stalled.elapsed();
-    println!("writes resumed {took:?} after the disk began to stall");
-    // The limit is three seconds. Machines that build and test at the same time get more.
-    ensure!(
-        took < Duration::from_secs(6),
-        "writes resumed only after {took:?}"
-    );
-    let log = cluster.members[leader].log();
-    ensure!(
-        log.contains("does not lead until it has recovered"),
-        "{log}"
-    );
-    let kept = cluster.members[others[0]].status().await?.leader;
-    ensure!(kept == new, "the member whose disk stalls asks for nothing");
-    std::fs::remove_file(switch)?;
-    writers.finish().await?;
-    wait::until("it is trusted again", AGREE, || async {
-        ensure!(cluster.members[leader].log().contains("log has recovered"));
-        Ok(())
-    })
-    .await?;
-    cluster.equal_hashes(AGREE).await?;
-    Ok(())
-}
-
-/// If all members share a slow disk, no other member can lead, either.
-#[tokio::test]
-async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "30s"])?;
-    let switches = stalling_disks(&mut cluster)?;
-    cluster.start_all().await?;
-    let leader = cluster.leader().await?;
-    let url = cluster.members[leader].client_url();
-    let writers = Writers::start(vec![url], 2, Duration::from_secs(20));
-    let mut kv = cluster.members[leader].kv().await?;
-    kv.put(put("before", "1")).await?;
-    for switch in &switches {
-        std::fs::write(switch, "")?;
-    }
-    wait::until("the stall is noticed", AGREE, || async {
-        let log = cluster.members[leader].log();
-        ensure!(log.contains("does not lead until it has recovered"));
-        Ok(())
-    })
-    .await?;
-    // In this time, the leader checks several times for another member that can lead.
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    for switch in &switches {
-        std::fs::remove_file(switch)?;
-    }
-    let well = Instant::now();
-    kv.put(put("after", "1")).await?;
-    let took = well.elapsed();
-    ensure!(took < Duration::from_secs(5), "only after {took:?}");
-    writers.finish().await?;
     cluster.equal_hashes(AGREE).await?;
     Ok(())
 }

@@ -1,0 +1,113 @@
+//! Members whose disks stop answering for a time.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{shim, wait};
+
+use crate::writers::{Writers, put};
+
+const AGREE: Duration = Duration::from_secs(30);
+
+/// Makes the disk under each member's log stall while a file exists. Returns the files.
+fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
+    let library = shim::compile(cluster.folder(), "stall", include_str!("stall.c"))?;
+    let mut switches = Vec::new();
+    for member in &mut cluster.members {
+        let switch = member.data_dir().with_extension("stalls");
+        member.set_variable("LD_PRELOAD", library.display());
+        member.set_variable("KVD_TEST_STALL", switch.display());
+        switches.push(switch);
+    }
+    Ok(switches)
+}
+
+#[tokio::test]
+async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "500ms"])?;
+    let switches = stalling_disks(&mut cluster)?;
+    cluster.start_all().await?;
+    let leader = cluster.leader().await?;
+    let old = cluster.members[leader].status().await?.leader;
+    let switch = &switches[leader];
+    let others: Vec<usize> = (0..3).filter(|place| *place != leader).collect();
+    let url = cluster.members[others[0]].client_url();
+    let writers = Writers::start(vec![url], 2, Duration::from_secs(10));
+    cluster.members[others[0]]
+        .kv()
+        .await?
+        .put(put("before", "1"))
+        .await?;
+    std::fs::write(switch, "")?;
+    let stalled = Instant::now();
+    let new = wait::until("another leads", AGREE, || async {
+        let status = cluster.members[others[0]].status().await?;
+        ensure!(status.leader != 0 && status.leader != old, "{status:?}");
+        Ok(status.leader)
+    })
+    .await?;
+    cluster.members[others[1]]
+        .kv()
+        .await?
+        .put(put("after", "1"))
+        .await?;
+    let took = stalled.elapsed();
+    println!("writes resumed {took:?} after the disk began to stall");
+    // The limit is three seconds. Machines that build and test at the same time get more.
+    ensure!(
+        took < Duration::from_secs(6),
+        "writes resumed only after {took:?}"
+    );
+    let log = cluster.members[leader].log();
+    ensure!(
+        log.contains("does not lead until it has recovered"),
+        "{log}"
+    );
+    let kept = cluster.members[others[0]].status().await?.leader;
+    ensure!(kept == new, "the member whose disk stalls asks for nothing");
+    std::fs::remove_file(switch)?;
+    writers.finish().await?;
+    wait::until("it is trusted again", AGREE, || async {
+        ensure!(cluster.members[leader].log().contains("log has recovered"));
+        Ok(())
+    })
+    .await?;
+    cluster.equal_hashes(AGREE).await?;
+    Ok(())
+}
+
+/// If all members share a slow disk, no other member can lead, either.
+#[tokio::test]
+async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &["--storage-stall-recovery", "30s"])?;
+    let switches = stalling_disks(&mut cluster)?;
+    cluster.start_all().await?;
+    let leader = cluster.leader().await?;
+    let url = cluster.members[leader].client_url();
+    let writers = Writers::start(vec![url], 2, Duration::from_secs(20));
+    let mut kv = cluster.members[leader].kv().await?;
+    kv.put(put("before", "1")).await?;
+    for switch in &switches {
+        std::fs::write(switch, "")?;
+    }
+    wait::until("the stall is noticed", AGREE, || async {
+        let log = cluster.members[leader].log();
+        ensure!(log.contains("does not lead until it has recovered"));
+        Ok(())
+    })
+    .await?;
+    // In this time, the leader checks several times for another member that can lead.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    for switch in &switches {
+        std::fs::remove_file(switch)?;
+    }
+    let well = Instant::now();
+    kv.put(put("after", "1")).await?;
+    let took = well.elapsed();
+    ensure!(took < Duration::from_secs(5), "only after {took:?}");
+    writers.finish().await?;
+    cluster.equal_hashes(AGREE).await?;
+    Ok(())
+}
