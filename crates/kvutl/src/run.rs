@@ -7,7 +7,8 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
 use clap_complete::env::CompleteEnv;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::prelude::*;
 
 use crate::args::{Cli, Command, DumpCommand, SnapshotCommand};
 use crate::failure::{self, Failure, Outcome};
@@ -25,12 +26,17 @@ pub fn run() -> ExitCode {
     };
     let bar = progress::of(&cli.command);
     let above = bar.clone();
-    let filter = EnvFilter::try_from_env("KVUTL_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    let filter = std::env::var("KVUTL_LOG")
+        .ok()
+        .and_then(|levels| levels.parse().ok())
+        .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
+    let lines = tracing_subscriber::fmt::layer()
         .with_writer(move || Above(above.clone()))
         .with_target(false)
-        .with_ansi(false)
+        .with_ansi(false);
+    tracing_subscriber::registry()
+        .with(lines)
+        .with(filter)
         .init();
     let mut out = BufWriter::new(io::stdout().lock());
     let done = execute(&cli, &mut out);
