@@ -30,10 +30,9 @@ use tokio_util::sync::CancellationToken;
 use crate::commands::{Commands, CommandsBuilder, FRAME_HEADER_BYTES};
 use crate::context::NodeContext;
 use crate::error::{Error, Result};
-use crate::limits::Purpose;
 use crate::options::{Options, ProposeFailure};
 use crate::status::Status;
-use crate::transport::client::{innermost, was_not_sent};
+use crate::transport::line::{innermost, was_not_sent};
 use crate::type_config::{Callback, TypeConfig};
 
 /// Delay before a batch that a leader refused is tried again. A leader refuses if it has no lease
@@ -284,17 +283,15 @@ async fn forward(context: &NodeContext, under_way: UnderWay, leader: u64) {
     let Some(peer) = context.peer(leader) else {
         return under_way.refused(UNREACHABLE_PAUSE);
     };
-    let mut client = peer.client(Purpose::Forward);
     let commands = under_way.commands().as_bytes().clone();
-    let request = peer.request(pb::ProposeRequest { commands });
     let reply = tokio::select! {
-        reply = client.propose(request) => reply,
+        reply = peer.forwards.propose(commands) => reply,
         () = deposed(context, leader) => return under_way.fail(ProposeFailure::LeaderChanged),
     };
     match reply {
         Ok(reply) => {
             peer.answered();
-            match reply.into_inner().outcome() {
+            match reply.outcome() {
                 pb::ProposeOutcome::ProposeCommitted => under_way.done(),
                 pb::ProposeOutcome::ProposeRefused => under_way.refused(REFUSED_PAUSE),
                 pb::ProposeOutcome::ProposeLost => {

@@ -68,7 +68,7 @@ pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>)
     let others = standing.membership.voter_ids().filter(|id| *id != me);
     for id in others {
         match context.peer(id) {
-            Some(peer) => peer.questions.ask(&peer, &standing.vote, &ballot),
+            Some(peer) => peer.questions.ask(&standing.vote, &ballot),
             None => ballot.note(id, VoterAnswer::None),
         }
     }

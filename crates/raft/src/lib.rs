@@ -68,6 +68,7 @@ pub mod disk;
 mod error;
 mod events;
 mod force;
+mod forwarded;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod keeper;

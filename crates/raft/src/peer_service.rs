@@ -6,30 +6,25 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
-use futures_util::stream::FuturesOrdered;
-use futures_util::{Stream, StreamExt};
+use futures_util::stream::{BoxStream, FuturesOrdered};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::error::{internal, peer_malformed, peer_refused, peer_removed, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
-use openraft::errors::ClientWriteError;
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
-use tokio::sync::oneshot;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::commands::Commands;
 use crate::context::NodeContext;
-use crate::leadership::Witness;
-use crate::read_index;
+use crate::forwarded;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
 use crate::transport::identity::Identity;
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
-use crate::type_config::Callback;
 use crate::watcher;
 
-/// Maximum number of requests of one append stream that openraft has and has not answered.
-const APPENDS_MAX: usize = 256;
+/// Maximum number of requests of one stream that openraft has and has not answered.
+const UNANSWERED_MAX: usize = 256;
 
 /// Answers the peers of one node.
 pub struct PeerService {
@@ -50,10 +45,6 @@ impl PeerService {
     /// Returns the sender's member ID. Refuses requests for another member or cluster.
     fn sender<T>(&self, request: &Request<T>) -> Result<u64, Status> {
         check_sender(&self.context, request.metadata())
-    }
-
-    fn leader(&self) -> u64 {
-        self.context.status.borrow().leader.unwrap_or(0)
     }
 }
 
@@ -116,6 +107,7 @@ fn malformed(error: codec::Malformed) -> Status {
 #[tonic::async_trait]
 impl Peer for PeerService {
     type AppendStream = Replies;
+    type ForwardStream = BoxStream<'static, Result<pb::ForwardReply, Status>>;
 
     async fn append(
         &self,
@@ -203,76 +195,34 @@ impl Peer for PeerService {
         }))
     }
 
-    /// Appends a follower's batch as one entry, and answers when a quorum has it.
     async fn propose(
         &self,
         request: Request<pb::ProposeRequest>,
     ) -> Result<Response<pb::ProposeReply>, Status> {
-        use pb::ProposeOutcome::{ProposeCommitted, ProposeLost, ProposeRefused};
-        let follower = self.context.peer(self.sender(&request)?);
-        let commands = Commands::decode(request.into_inner().commands)
-            .ok_or(codec::Malformed("commands"))
-            .map_err(malformed)?;
-        if !self.context.log.has_room() {
-            return Ok(Response::new(pb::ProposeReply {
-                outcome: ProposeRefused.into(),
-                leader: self.leader(),
-            }));
-        }
-        let (sender, receiver) = oneshot::channel();
-        let sender = Arc::new(parking_lot::Mutex::new(Some(sender)));
-        let answer = move |sender: &parking_lot::Mutex<Option<oneshot::Sender<_>>>, outcome| {
-            if let Some(sender) = sender.lock().take() {
-                // A caller that has gone needs no answer.
-                let _ = sender.send(outcome);
-            }
-        };
-        let on_commit = sender.clone();
-        let callback = Callback::on_complete(move |result| {
-            let outcome = match result {
-                Ok(_) => ProposeCommitted,
-                Err(ClientWriteError::ForwardToLeader(_)) => ProposeRefused,
-                Err(_) => ProposeLost,
-            };
-            answer(&sender, outcome);
-        })
-        .with_on_commit(move || {
-            if let Some(follower) = &follower {
-                follower.hurry.set();
-            }
-            answer(&on_commit, ProposeCommitted);
-        });
-        let written = self
-            .context
-            .raft()
-            .client_write_ff(commands, Some(callback))
-            .await;
-        written.map_err(|error| peer_unavailable(error.to_string()))?;
-        // If openraft stops while the entry is in flight, it drops the callback without calling it.
-        let outcome = receiver.await.unwrap_or(ProposeLost);
-        Ok(Response::new(pb::ProposeReply {
-            outcome: outcome.into(),
-            leader: self.leader(),
-        }))
+        let from = self.sender(&request)?;
+        let reply = forwarded::propose(&self.context, from, request.into_inner()).await?;
+        Ok(Response::new(reply))
     }
 
     async fn read_index(
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexReply>, Status> {
-        let witness = Witness {
-            id: self.sender(&request)?,
-            voted_term: request.get_ref().voted_term,
-        };
-        let index = read_index::confirm_for_peer(&self.context, witness).await;
-        if let Some(follower) = self.context.peer(witness.id) {
-            follower.hurry.set();
-        }
-        Ok(Response::new(pb::ReadIndexReply {
-            ok: index.is_some(),
-            index: index.unwrap_or_default(),
-            leader: self.leader(),
-        }))
+        let from = self.sender(&request)?;
+        let reply = forwarded::read_index(&self.context, from, request.into_inner()).await;
+        Ok(Response::new(reply))
+    }
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<pb::ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        let (context, from) = (self.context.clone(), self.sender(&request)?);
+        let replies = request
+            .into_inner()
+            .map_ok(move |request| forwarded::answer(context.clone(), from, request))
+            .try_buffer_unordered(UNANSWERED_MAX);
+        Ok(Response::new(replies.boxed()))
     }
 
     async fn probe(
@@ -316,7 +266,7 @@ pub struct Replies {
 
 impl Replies {
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
-        while self.under_way.len() < APPENDS_MAX {
+        while self.under_way.len() < UNANSWERED_MAX {
             if self.carries_entries && self.room.is_none() && !self.context.log.has_room() {
                 let log = self.context.log.clone();
                 self.room = Some(Box::pin(async move { log.half_room().await }));

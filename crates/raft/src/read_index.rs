@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvd_api::pb::kvdpeerpb as pb;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -23,7 +22,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::context::{Confirmation, Failure, NodeContext};
 use crate::error::{Error, Result};
 use crate::leadership::{self, Witness};
-use crate::limits::Purpose;
 use crate::rounds::Rounds;
 use crate::status::Status;
 
@@ -122,15 +120,9 @@ async fn ask(context: &Arc<NodeContext>, leader: u64) -> Option<Round> {
         return confirm(context).await.transpose();
     }
     let peer = context.peer(leader)?;
-    let voted_term = context.log.voted_term();
-    let mut client = peer.client(Purpose::Forward);
-    match client
-        .read_index(peer.request(pb::ReadIndexRequest { voted_term }))
-        .await
-    {
+    match peer.forwards.read_index(context.log.voted_term()).await {
         Ok(reply) => {
             peer.answered();
-            let reply = reply.into_inner();
             reply.ok.then_some(Ok(reply.index))
         }
         Err(status) => {

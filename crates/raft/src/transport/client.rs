@@ -1,7 +1,6 @@
 //! The sending side of the transport: a [`Peer`] for each member.
 
 use std::collections::HashMap;
-use std::error::Error as StdError;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,8 +15,9 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 use super::evidence::Evidence;
+use super::forwards::Forwards;
 use super::identity::{Identity, LogLimit};
-use super::line::{Client, Line, NotConnected, Target};
+use super::line::{Client, Line, Route, Target, innermost, with_metadata};
 use super::notices::Hurry;
 use super::questions::Questions;
 use super::resolve::Dialer;
@@ -189,9 +189,10 @@ pub(crate) struct Peer {
     pub(crate) evidence: Arc<Evidence>,
     /// Questions if this member leads.
     pub(crate) questions: Questions,
+    /// Requests that this member forwards if the peer leads.
+    pub(crate) forwards: Forwards,
     /// Set when the peer waits for the commit position of this leader.
     pub(crate) hurry: Hurry,
-    runtime: Handle,
 }
 
 /// The processes that have spoken for a member, by the random numbers that they drew.
@@ -238,13 +239,17 @@ impl Peer {
             dialer: peers.dialer.clone(),
         };
         let line = |purpose| Line::new(purpose, &target, peers.limits);
+        let (control, forward) = (line(Purpose::Control), line(Purpose::Forward));
+        let metadata = peers.identity.metadata(id);
         Peer {
             id,
-            metadata: peers.identity.metadata(id),
+            questions: Questions::new(id, Route::new(&control, &metadata)),
+            forwards: Forwards::new(Route::new(&forward, &metadata)),
+            metadata,
             append: line(Purpose::Append),
-            control: line(Purpose::Control),
+            control,
             snapshot: line(Purpose::Snapshot),
-            forward: line(Purpose::Forward),
+            forward,
             events: peers.events.clone(),
             transfers: peers.transfers.clone(),
             log_limit: LogLimit::default(),
@@ -256,9 +261,7 @@ impl Peer {
             limits: peers.limits,
             gone: AtomicBool::new(false),
             evidence,
-            questions: Questions::default(),
             hurry: Hurry::default(),
-            runtime: peers.runtime.clone(),
             generation,
             urls,
         }
@@ -273,16 +276,9 @@ impl Peer {
         }
     }
 
-    /// The runtime of the connections.
-    pub(crate) fn runtime(&self) -> &Handle {
-        &self.runtime
-    }
-
     /// Creates a request to this peer, with the metadata that the peer checks.
     pub(crate) fn request<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        *request.metadata_mut() = self.metadata.clone();
-        request
+        with_metadata(&self.metadata, message)
     }
 
     pub(crate) fn events(&self) -> &dyn Events {
@@ -453,29 +449,6 @@ impl PeerHandle {
     pub fn request<T>(&self, message: T) -> tonic::Request<T> {
         self.peer.request(message)
     }
-}
-
-/// Returns true if a failed call certainly never reached the peer.
-pub fn was_not_sent(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<NotConnected>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
-}
-
-/// Returns the message of the innermost error of a failed call.
-pub(crate) fn innermost(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        text = error.to_string();
-        cause = error.source();
-    }
-    text
 }
 
 pub(crate) fn unreachable(status: &Status) -> RPCError<TypeConfig> {

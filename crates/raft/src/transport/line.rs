@@ -7,6 +7,7 @@
 //! carries nothing large, can have a short limit. If the probes on the control line find another
 //! process than before, all lines to the peer [hang up](Line::hang_up).
 
+use std::error::Error;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,8 +17,11 @@ use hyper_util::rt::TokioIo;
 use kvd_api::pb::kvdpeerpb as pb;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{Request, Status};
 
 use super::MESSAGE_BYTES_MAX;
 use super::resolve::{Connection, Dialer};
@@ -98,10 +102,63 @@ impl Line {
     }
 }
 
+/// A line, with the metadata and the runtime for calls that a task of their own serves.
+pub(crate) struct Route {
+    client: Client,
+    metadata: MetadataMap,
+    pub(crate) runtime: Handle,
+}
+
+impl Route {
+    /// Creates a route whose tasks run on the current runtime, as that of `line` does.
+    pub(crate) fn new(line: &Line, metadata: &MetadataMap) -> Route {
+        Route {
+            client: line.client(),
+            metadata: metadata.clone(),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Returns a client, and the request with `message` for it.
+    pub(crate) fn prepare<T>(&self, message: T) -> (Client, Request<T>) {
+        (self.client.clone(), with_metadata(&self.metadata, message))
+    }
+}
+
+/// Creates a request.
+pub(crate) fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().clone_from(metadata);
+    request
+}
+
 /// Marks a failure that happened before anything was sent.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot connect: {0}")]
-pub(crate) struct NotConnected(io::Error);
+struct NotConnected(io::Error);
+
+/// Returns true if a failed call certainly never reached the peer.
+pub fn was_not_sent(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error.is::<NotConnected>() {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
+}
+
+/// Returns the message of the innermost error of a failed call.
+pub(crate) fn innermost(status: &Status) -> String {
+    let mut text = status.message().to_owned();
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        text = error.to_string();
+        cause = error.source();
+    }
+    text
+}
 
 /// A connection that [`Line::hang_up`] ends.
 struct Cuttable {
@@ -207,7 +264,7 @@ mod tests {
             there.read_exact(&mut preface).await.expect("HTTP/2 begins");
             line.hang_up();
             let failed = call.await.expect("no panic").expect_err("cut");
-            assert!(crate::transport::client::innermost(&failed).contains("has been restarted"));
+            assert!(innermost(&failed).contains("has been restarted"));
             let mut rest = Vec::new();
             there.read_to_end(&mut rest).await.expect("it was closed");
         }

@@ -8,7 +8,7 @@
 //!
 //! Appends and heartbeats use a stream that stays open ([`append`]). Requests are numbered, many
 //! may be in flight, and replies come back in the same order. A leader's question if it still leads
-//! has a stream of its own ([`questions`]).
+//! has a stream of its own ([`questions`]), and so have frequent forwarded requests ([`forwards`]).
 //!
 //! `Peer` in `proto/peer.proto` is the whole protocol. [`codec`] translates it, [`client`] and
 //! [`network`](crate::network) send requests, and [`peer_service`](crate::peer_service) answers them.
@@ -24,6 +24,7 @@ pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod contact;
 pub(crate) mod evidence;
+pub(crate) mod forwards;
 pub(crate) mod identity;
 pub(crate) mod line;
 pub mod lookup;
@@ -33,5 +34,6 @@ pub(crate) mod resolve;
 pub(crate) mod round_trip;
 pub(crate) mod transfers;
 
-pub use client::{PeerHandle, was_not_sent};
+pub use client::PeerHandle;
+pub use line::was_not_sent;
 pub use resolve::{Connection, Dialer, Dialing, PlainDialer};

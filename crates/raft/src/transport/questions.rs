@@ -17,18 +17,18 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::client::Peer;
 use super::codec;
+use super::line::Route;
 use crate::ballot::{Ballot, VoterAnswer};
-use crate::limits::Purpose;
 use crate::type_config::Vote;
 
 /// Maximum number of questions without an answer. A peer that owes so many is not asked again.
 const UNANSWERED_MAX: usize = 256;
 
 /// The questions to one peer.
-#[derive(Default)]
 pub(crate) struct Questions {
+    peer: u64,
+    route: Route,
     stream: Mutex<Option<Outgoing>>,
 }
 
@@ -47,16 +47,25 @@ struct Unanswered {
 }
 
 impl Questions {
-    /// Asks `peer` for its part of `ballot`. Never waits.
-    pub(crate) fn ask(&self, peer: &Arc<Peer>, leader: &Vote, ballot: &Arc<Ballot>) {
+    pub(crate) fn new(peer: u64, route: Route) -> Questions {
+        let stream = Mutex::new(None);
+        Questions {
+            peer,
+            route,
+            stream,
+        }
+    }
+
+    /// Asks the peer for its part of `ballot`. Never waits.
+    pub(crate) fn ask(&self, leader: &Vote, ballot: &Arc<Ballot>) {
         let mut stream = self.stream.lock();
         stream.take_if(|stream| stream.unanswered.lock().is_over);
-        let stream = stream.get_or_insert_with(|| Outgoing::open(peer));
+        let stream = stream.get_or_insert_with(|| Outgoing::open(self.peer, &self.route));
         let sequence = stream.next_sequence;
         let mut unanswered = stream.unanswered.lock();
         if unanswered.is_over || unanswered.ballots.len() >= UNANSWERED_MAX {
             drop(unanswered);
-            return ballot.note(peer.id, VoterAnswer::None);
+            return ballot.note(self.peer, VoterAnswer::None);
         }
         unanswered.ballots.push_back((sequence, ballot.clone()));
         drop(unanswered);
@@ -72,14 +81,13 @@ impl Questions {
 }
 
 impl Outgoing {
-    fn open(peer: &Arc<Peer>) -> Outgoing {
+    fn open(id: u64, route: &Route) -> Outgoing {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let unanswered = Arc::new(Mutex::new(Unanswered::default()));
-        let mut client = peer.client(Purpose::Control);
-        let request = peer.request(UnboundedReceiverStream::new(outgoing));
-        let (id, waiting) = (peer.id, unanswered.clone());
+        let (mut client, request) = route.prepare(UnboundedReceiverStream::new(outgoing));
+        let waiting = unanswered.clone();
         // The task ends with the stream, at the latest when the peer is dropped.
-        peer.runtime().spawn(async move {
+        route.runtime.spawn(async move {
             // The prober reports a peer that cannot be reached.
             let _ = read_answers(id, client.append(request).await, &waiting).await;
             let mut unanswered = waiting.lock();

@@ -69,13 +69,23 @@ fn commands_are_applied_at_most_once_while_leaders_are_killed() {
 /// Otherwise clients would wait for their timeout.
 #[test]
 fn every_proposal_to_a_leader_that_is_deposed_is_answered() {
+    depose_after_forwarding(1);
+}
+
+/// A follower that forwards often does so on a stream.
+#[test]
+fn every_proposal_on_a_stream_to_a_leader_that_is_deposed_is_answered() {
+    depose_after_forwarding(20);
+}
+
+fn depose_after_forwarding(writes: u64) {
     let cluster = Cluster::start(3, Setup::default());
     let old = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
     let ids = others.iter().map(|place| cluster.members[*place].id);
     let (leader, asking) = (&cluster.members[old], &cluster.members[others[0]]);
     // Opens the connection of forwarded proposals.
-    asking.write(1);
+    (100..100 + writes).for_each(|id| asking.write(id));
     cluster.net.mute(leader.id, &ids.collect::<Vec<_>>());
     // The leader appends both, but a quorum never has them.
     asking.propose(2, b"forwarded");

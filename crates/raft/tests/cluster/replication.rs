@@ -82,6 +82,22 @@ fn proposals_of_all_members_are_applied_everywhere_in_the_same_order() {
     );
 }
 
+/// A stream to the leader takes requests for a second.
+#[test]
+fn forwarded_proposals_are_applied_once_while_streams_end_and_begin() {
+    let cluster = Cluster::start(3, Setup::default());
+    let follower = &cluster.members[cluster.follower()];
+    let (started, mut last) = (Instant::now(), 0);
+    while started.elapsed() < Duration::from_millis(2_500) {
+        last += 1;
+        follower.write(last);
+    }
+    assert_eq!(
+        cluster.converge(last as usize),
+        (1..=last).collect::<Vec<_>>()
+    );
+}
+
 #[test]
 fn large_commands_pass_and_an_entry_holds_one_of_them() {
     let cluster = Cluster::start(3, Setup::default());

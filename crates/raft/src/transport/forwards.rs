@@ -1,0 +1,176 @@
+//! Forwards proposals and requests for a read index to the leader.
+//!
+//! A message on an open stream costs far less than a call. So after several calls in a short time, a
+//! follower opens a stream. It makes calls until the leader has accepted the stream. So a request to a leader
+//! that is unreachable, or too old for the stream, ends like any call.
+//!
+//! A stream takes requests only for a short time, and then ends after its last reply. So the leader can close
+//! the connection without losing a reply, and checks the sender again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvd_api::error::peer_unavailable;
+use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::pb::kvdpeerpb::forward_reply::Reply;
+use kvd_api::pb::kvdpeerpb::forward_request::Request;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::line::{Route, innermost};
+
+/// Time for which a stream takes requests.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Number of calls within a [`PERIOD`] after which a stream is opened.
+const CALLS: u64 = 4;
+
+/// Maximum size of a proposal on a stream. Reads would wait behind larger ones.
+const STREAMED_BYTES_MAX: usize = 32 << 10;
+
+/// Returns the error of a request that the leader may have carried out.
+fn lost() -> Status {
+    peer_unavailable("the stream to the leader ended before the reply")
+}
+
+/// The forwarded requests to one peer.
+pub(crate) struct Forwards {
+    route: Route,
+    period: Mutex<Option<Period>>,
+}
+
+/// The requests of one [`PERIOD`].
+struct Period {
+    start: Instant,
+    count: u64,
+    outgoing: Arc<Mutex<Outgoing>>,
+}
+
+/// The sending end of a stream.
+#[derive(Default)]
+struct Outgoing {
+    /// `None` before the leader has accepted the stream, and after its time.
+    requests: Option<mpsc::UnboundedSender<pb::ForwardRequest>>,
+    /// The callers that wait, by the numbers of their requests.
+    callers: BTreeMap<u64, oneshot::Sender<Reply>>,
+}
+
+impl Forwards {
+    pub(crate) fn new(route: Route) -> Forwards {
+        let period = Mutex::new(None);
+        Forwards { route, period }
+    }
+
+    /// Proposes framed commands through the peer.
+    pub(crate) async fn propose(&self, commands: Bytes) -> Result<pb::ProposeReply, Status> {
+        let request = pb::ProposeRequest { commands };
+        if request.commands.len() <= STREAMED_BYTES_MAX
+            && let Some(reply) = self.send(Request::Propose(request.clone()))
+        {
+            let Ok(Reply::Propose(reply)) = reply.await else {
+                return Err(lost());
+            };
+            return Ok(reply);
+        }
+        let (mut client, request) = self.route.prepare(request);
+        let call = Box::pin(client.propose(request));
+        Ok(call.await?.into_inner())
+    }
+
+    /// Asks the peer for a read index.
+    pub(crate) async fn read_index(&self, voted_term: u64) -> Result<pb::ReadIndexReply, Status> {
+        let request = pb::ReadIndexRequest { voted_term };
+        if let Some(reply) = self.send(Request::ReadIndex(request)) {
+            let Ok(Reply::ReadIndex(reply)) = reply.await else {
+                return Err(lost());
+            };
+            return Ok(reply);
+        }
+        let (mut client, request) = self.route.prepare(request);
+        let call = Box::pin(client.read_index(request));
+        Ok(call.await?.into_inner())
+    }
+
+    /// Sends `request` on the stream. Returns `None` if no stream is open, and then nothing was sent.
+    fn send(&self, request: Request) -> Option<oneshot::Receiver<Reply>> {
+        let mut period = self.period.lock();
+        period.take_if(|period| period.start.elapsed() >= PERIOD);
+        let period = period.get_or_insert_with(|| Period {
+            start: Instant::now(),
+            count: 0,
+            outgoing: Arc::default(),
+        });
+        period.count += 1;
+        if period.count == CALLS {
+            open(&self.route, Arc::clone(&period.outgoing));
+        }
+        let message = pb::ForwardRequest {
+            sequence: period.count,
+            request: Some(request),
+        };
+        let mut outgoing = period.outgoing.lock();
+        outgoing.requests.as_ref()?.send(message).ok()?;
+        let (caller, reply) = oneshot::channel();
+        outgoing.callers.insert(period.count, caller);
+        Some(reply)
+    }
+}
+
+/// Starts the task of a stream.
+fn open(route: &Route, outgoing: Arc<Mutex<Outgoing>>) {
+    let (requests, messages) = mpsc::unbounded_channel();
+    let (mut client, request) = route.prepare(UnboundedReceiverStream::new(messages));
+    route.runtime.spawn(async move {
+        let serving = async {
+            let mut replies = client.forward(request).await?.into_inner();
+            outgoing.lock().requests = Some(requests);
+            if let Ok(end) = timeout(PERIOD, pass_replies(&mut replies, &outgoing)).await {
+                return end;
+            }
+            outgoing.lock().requests = None;
+            tokio::select! {
+                end = pass_replies(&mut replies, &outgoing) => end,
+                () = wait_until_abandoned(&outgoing) => Ok(()),
+            }
+        };
+        if let Err(status) = serving.await {
+            tracing::debug!(error = innermost(&status), "cannot forward on a stream");
+        }
+        *outgoing.lock() = Outgoing::default();
+    });
+}
+
+/// Passes the replies to their callers until the stream ends.
+async fn pass_replies(
+    replies: &mut Streaming<pb::ForwardReply>,
+    outgoing: &Mutex<Outgoing>,
+) -> Result<(), Status> {
+    while let Some(pb::ForwardReply { sequence, reply }) = replies.message().await? {
+        let caller = outgoing.lock().callers.remove(&sequence);
+        if let Some((caller, reply)) = caller.zip(reply) {
+            // A caller that has gone needs no reply.
+            let _ = caller.send(reply);
+        }
+    }
+    Ok(())
+}
+
+/// Returns when all callers have gone. A leader without a quorum never answers a proposal.
+async fn wait_until_abandoned(outgoing: &Mutex<Outgoing>) {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        if outgoing
+            .lock()
+            .callers
+            .values()
+            .all(oneshot::Sender::is_closed)
+        {
+            return;
+        }
+    }
+}
