@@ -1,11 +1,10 @@
 //! A chosen history of a place, ready to read.
 
-use std::time::{Duration, SystemTime};
-
 use tokio::runtime::Handle;
 
 use crate::depot::Depot;
 use crate::error::{Error, Result};
+use crate::stored::time;
 use crate::survey::{Plan, Survey, Target};
 
 /// A history, with the nodes that it had when it was opened.
@@ -97,10 +96,4 @@ async fn choice(depot: &Depot, names: &[String]) -> Error {
         };
     }
     Error::Unreachable(text)
-}
-
-/// Writes seconds since 1970 as `2026-12-24T11:59:00Z`.
-pub fn time(seconds: i64) -> String {
-    let since = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + since).to_string()
 }

@@ -1,7 +1,8 @@
 //! The choice of what a backup does not need any more.
 
 use crate::node::Kind;
-use crate::survey::{Stored, Survey};
+use crate::stored::Stored;
+use crate::survey::Survey;
 
 /// Returns the objects that are not needed to restore any moment of the last `keep` seconds. `now` is in
 /// seconds since 1970.

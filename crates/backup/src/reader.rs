@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use crate::depot::Depot;
 use crate::error::Result;
 use crate::piece::{self, Entry};
-use crate::survey::Stored;
+use crate::stored::Stored;
 
 /// Number of pieces that are fetched at once.
 const AHEAD: usize = 8;

@@ -10,7 +10,7 @@ use kvd_tests::member::Member;
 use kvd_tests::{shim, wait};
 
 use super::bucket::{Bucket, Mood};
-use super::{SOON, URL, put, restore, status, wait_fresh};
+use super::{SOON, URL, put, restore, status, wait_fresh, wait_proof};
 
 const DAY: i64 = 24 * 3600;
 
@@ -32,6 +32,12 @@ impl Clock {
     fn set_ahead(&self, seconds: i64) -> Result<()> {
         Ok(self.0.write_all_at(&seconds.to_ne_bytes(), 0)?)
     }
+}
+
+/// Lets time pass for the member and for the bucket.
+fn set_both_ahead(bucket: &Bucket, clock: &Clock, hours: u32) -> Result<()> {
+    bucket.set_ahead(Duration::from_secs(3600) * hours);
+    clock.set_ahead(3600 * i64::from(hours))
 }
 
 /// Waits for a full copy that has a revision.
@@ -111,9 +117,7 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
         .enumerate()
     {
         bucket.set(mood);
-        let ahead = Duration::from_secs(25 * 3600) * u32::try_from(day)?;
-        bucket.set_ahead(ahead);
-        clock.set_ahead(i64::try_from(ahead.as_secs())?)?;
+        set_both_ahead(&bucket, &clock, 25 * u32::try_from(day)?)?;
         revisions.push(put(member, "a", &day.to_string(), 0).await?);
         if day == 0 {
             wait_fresh(member).await?;
@@ -140,5 +144,44 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
             &variables,
         )?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_objects_go_soon_if_they_are_kept_for_less_than_a_day() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let (cluster, clock) = start(&bucket).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    let first = bucket.names();
+    for hours in [2, 4] {
+        set_both_ahead(&bucket, &clock, hours)?;
+        wait_copy(member, put(member, "a", "1", 0).await?).await?;
+    }
+    ensure!(!first.iter().any(|name| bucket.names().contains(name)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proof_finds_damage_from_before_the_newest_copy() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let (cluster, clock) = start(&bucket).await?;
+    let member = &cluster.members[0];
+    wait_proof(member, true).await?;
+    put(member, "a", "1", 0).await?;
+    wait_fresh(member).await?;
+    bucket.change(|objects| {
+        let parts = objects
+            .iter_mut()
+            .filter(|(name, _)| name.contains("/part/"));
+        parts.for_each(|(_, part)| part.truncate(part.len() - 1));
+    });
+    set_both_ahead(&bucket, &clock, 25)?;
+    let status = wait_proof(member, false).await?;
+    let error = status["proof"]["error"].to_string();
+    ensure!(
+        error.contains("part/") && error.contains("damaged"),
+        "{status}"
+    );
     Ok(())
 }

@@ -90,6 +90,16 @@ async fn wait_fresh(member: &Member) -> Result<Value> {
     .await
 }
 
+/// Waits until the last proof has passed, or has failed.
+async fn wait_proof(member: &Member, has_passed: bool) -> Result<Value> {
+    wait::until("a proof", SOON, || async {
+        let status = status(member)?;
+        ensure!(status["proof"]["ok"] == has_passed, "{status}");
+        Ok(status)
+    })
+    .await
+}
+
 /// Waits for the first full copy. Returns the place of the member that uploads.
 async fn uploader(cluster: &Cluster) -> Result<usize> {
     let status = wait_fresh(&cluster.members[0]).await?;

@@ -11,7 +11,7 @@ use kvd_tests::member::Member;
 use kvd_tests::wait;
 
 use super::bucket::{Bucket, Mood, SECRET};
-use super::{SOON, URL, kvutl, open, put, refused, restore, status, wait_fresh};
+use super::{SOON, URL, kvutl, open, put, refused, restore, status, wait_fresh, wait_proof};
 
 /// Waits until the member reports a failure that contains `text`.
 pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
@@ -142,22 +142,14 @@ async fn a_proof_finds_planted_damage_and_a_new_copy_heals_it() -> Result<()> {
     )
     .await?;
     put(&cluster.members[0], "a", "1", 0).await?;
-    let proved = |ok: bool| {
-        let member = &cluster.members[0];
-        wait::until("a proof", SOON, move || async move {
-            let status = status(member)?;
-            ensure!(status["proof"]["ok"] == ok, "{status}");
-            Ok(status)
-        })
-    };
-    proved(true).await?;
+    wait_proof(&cluster.members[0], true).await?;
     ensure!(cluster.members[0].metric("kvd_backup_last_proof_ok")? == 1.0);
     let copy = newest(place.path(), "full")?;
     let mut object = fs::read(&copy)?;
     let middle = object.len() / 2;
     object[middle] ^= 1;
     fs::write(&copy, object)?;
-    let status = proved(false).await?;
+    let status = wait_proof(&cluster.members[0], false).await?;
     let error = status["proof"]["error"].as_str().unwrap_or_default();
     ensure!(error.contains("damaged"), "{status}");
     wait::until("a new copy", SOON, || async {

@@ -5,7 +5,8 @@
 //! | [`mod@export`], `member` | write the store as a snapshot file |
 //! | `restore` | makes a data directory from a snapshot file or a point of the continuous backup |
 //! | `point` | reads such a point |
-//! | `uploader` | decides what to upload, and when |
+//! | `schedule` | decides what to upload, and when |
+//! | `uploader` | uploads it, and notes that in the log |
 //! | `turns` | decides which member uploads |
 //! | `upload` | writes full copies and parts |
 //! | `proof` | rebuilds the newest point beside the data and compares it |
@@ -43,6 +44,7 @@ mod point;
 mod proof;
 mod report;
 mod restore;
+mod schedule;
 mod turns;
 mod upload;
 mod uploader;
@@ -51,7 +53,8 @@ pub use export::export;
 pub use point::{Notes, Point};
 pub use report::{Status, collect, report};
 pub use restore::{Copied, Entries, Import, Restore, Source};
-pub use uploader::{Settings, run};
+pub use schedule::run;
+pub use uploader::Settings;
 
 /// etcd's buckets in the order of a database.
 pub const BUCKETS: [&str; 10] = [

@@ -1,12 +1,15 @@
 //! Proves the continuous backup: reads everything back, rebuilds the newest point in a folder beside the
 //! data, and compares its hash with that of this member's own history.
+//!
+//! The newest point needs nothing from before its full copy. The objects from the last proof up to that copy
+//! are read for their checksums, so that every object is read back once.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::Survey;
+use kvd_backup::{Pages, Plan, Survey};
 use kvd_mvcc::{EngineKind, HashKv, Position, Store};
 
 use super::point::{Notes, Point};
@@ -124,6 +127,7 @@ fn compare(
 ) -> Result<Outcome> {
     let original = store.hash_history(state.revision);
     let plan = survey.plan(Some(state.revision))?;
+    read_earlier(survey, &plan, outlet, state.proved_revision)?;
     let mut notes = Notes::default();
     let runtime = outlet.runtime.clone();
     let mut point = Point::new(&outlet.depot, &outlet.history, plan, runtime, &mut notes);
@@ -146,4 +150,25 @@ fn compare(
         (Ok(_) | Err(kvd_mvcc::Error::Compacted { .. }), _) => Ok(Outcome::Overtaken),
         (Err(error), _) => Err(error.into()),
     }
+}
+
+/// Reads the nodes after the revision `proved` and before those of `plan`.
+///
+/// Errors: an object is damaged or cannot be read.
+fn read_earlier(survey: &Survey, plan: &Plan, outlet: &Outlet, proved: i64) -> Result<()> {
+    let earlier = survey
+        .nodes()
+        .iter()
+        .take_while(|stored| Some(*stored) != plan.nodes.first())
+        .filter(|stored| stored.is_whole() && stored.node.revision > proved)
+        .cloned()
+        .collect();
+    let mut pages = Pages::new(
+        &outlet.depot,
+        &outlet.history,
+        earlier,
+        outlet.runtime.clone(),
+    );
+    while pages.next_page()?.is_some() {}
+    Ok(())
 }
