@@ -40,11 +40,11 @@ use crate::signals::Signals;
 use crate::urls::{Members, Url};
 
 /// Number of CPU cores for each thread of consensus. It also applies entries and serves peers, so a
-/// message hardly ever wakes another thread. It serves clients, too, while little happens. Long work
+/// message hardly ever wakes another thread. It serves clients, too, while it has time. Long work
 /// leaves the thread ([`kvd_raft::let_others_run`]).
 const CORES_PER_THREAD: usize = 8;
 /// Maximum number of threads of consensus.
-const CORE_THREADS_MAX: usize = 2;
+const CONSENSUS_THREADS_MAX: usize = 2;
 /// Silence after which a peer is pinged, and the time for its answer. On a slow network the answer
 /// waits behind megabytes of a snapshot.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
@@ -79,8 +79,8 @@ pub fn run(settings: &Settings) -> anyhow::Result<()> {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     kvd_raft::ticks::begin();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(cpus.div_ceil(CORES_PER_THREAD).min(CORE_THREADS_MAX))
-        .thread_name("kvd-core")
+        .worker_threads(cpus.div_ceil(CORES_PER_THREAD).min(CONSENSUS_THREADS_MAX))
+        .thread_name("consensus")
         .enable_all()
         .build()
         .context("starting threads")?;

@@ -491,7 +491,7 @@ async fn connections_are_spread_over_the_cores() {
         let name = answer.rsplit("\r\n").next().unwrap_or_default().to_owned();
         *counts.entry(name).or_insert(0) += 1;
     }
-    let expected = [("kvd-core-0".to_owned(), 20), ("kvd-core-1".to_owned(), 20)];
+    let expected = [("clients-0".to_owned(), 20), ("clients-1".to_owned(), 20)];
     assert_eq!(counts.into_iter().collect::<Vec<_>>(), expected);
     serving.stop(PATIENCE).await;
 }
@@ -508,7 +508,7 @@ fn thread_of(stream: &mut TcpStream) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_leaves_the_quiet_thread_while_requests_meet() {
+async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
     let quiet = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("quiet")
@@ -519,10 +519,9 @@ async fn a_connection_leaves_the_quiet_thread_while_requests_meet() {
     let workers = Arc::new(workers.expect("workers"));
     let limit = Arc::new(Semaphore::new(10));
     let listeners = vec![listen("http://127.0.0.1:0")];
-    let gate = Gate::default();
-    let services = services(&gate);
+    let services = services(&Gate::default());
     let serving = start(listeners, &services, Options::default(), &workers, &limit).expect("start");
-    let address = serving.addresses()[0];
+    let (address, runtime) = (serving.addresses()[0], quiet.handle().clone());
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
@@ -530,19 +529,18 @@ async fn a_connection_leaves_the_quiet_thread_while_requests_meet() {
             let deadline = Instant::now() + PATIENCE;
             while thread_of(&mut stream) != thread {
                 assert!(Instant::now() < deadline, "{thread} never answers");
+                // Questions in a row would be work, too.
+                std::thread::sleep(Duration::from_millis(5));
             }
         };
         for _ in 0..2 {
             ask_until("quiet");
-            let others = [(); 3].map(|()| {
-                let mut other = TcpStream::connect(address).expect("connect");
-                let request = b"GET /slow HTTP/1.1\r\nhost: x\r\n\r\n";
-                other.write_all(request).expect("write");
-                other
-            });
-            ask_until("kvd-core-0");
-            drop(others);
-            gate.open.notify_waiters();
+            let work = runtime.spawn(std::future::poll_fn(|context| {
+                context.waker().wake_by_ref();
+                std::task::Poll::<()>::Pending
+            }));
+            ask_until("clients-0");
+            work.abort();
         }
     })
     .await;

@@ -23,7 +23,6 @@ use tracing::debug;
 use super::body::{BoxError, RequestBody};
 use super::greeting::{Protocol, greet};
 use super::http2::Handler;
-use super::load::Load;
 use super::pending::{Pending, Ticket};
 use super::rewind::Rewind;
 use super::services::{Protocols, Serve, Services};
@@ -124,7 +123,6 @@ pub(super) struct ListenerContext {
     /// True if the listener has a URL with TLS.
     pub(super) tls: bool,
     pub(super) pending: Arc<Pending>,
-    pub(super) load: Arc<Load>,
 }
 
 /// Serves the connection from `address` until either side ends it.
@@ -151,7 +149,6 @@ pub(super) async fn run<G: Serve, H: Serve>(
                 options,
                 address,
                 ticket,
-                load: &listener.load,
             };
             Box::pin(handshake.run(stream, services, stop)).await;
         }
@@ -173,7 +170,6 @@ pub(super) async fn run<G: Serve, H: Serve>(
                 },
                 ticket: options.until_request(ticket),
                 stop: stop.child(),
-                load: Arc::clone(&listener.load),
             };
             connection.serve(services, options).await;
         }
@@ -186,7 +182,6 @@ struct Handshake<'a> {
     options: &'a Options,
     address: Option<SocketAddr>,
     ticket: Ticket,
-    load: &'a Arc<Load>,
 }
 
 impl Handshake<'_> {
@@ -202,7 +197,6 @@ impl Handshake<'_> {
             options,
             address,
             ticket,
-            load,
         } = self;
         let live = &secure.live;
         let Stop { drain, cut } = stop.child();
@@ -247,7 +241,6 @@ impl Handshake<'_> {
             },
             ticket: options.until_request(ticket),
             stop,
-            load: Arc::clone(load),
         };
         connection.serve(services, options).await;
         drop(accepted.open);
@@ -263,7 +256,6 @@ struct Greeted<S> {
     /// The place among silent connections, if this one keeps it until its first request.
     ticket: Option<Ticket>,
     stop: Stop,
-    load: Arc<Load>,
 }
 
 impl<S: Connection> Greeted<S> {
@@ -294,7 +286,6 @@ impl<S: Connection> Greeted<S> {
                     peer: self.peer,
                     ticket: self.ticket,
                     stop: self.stop,
-                    load: self.load,
                 };
                 connection.serve_http1(services, options).await
             }
@@ -315,7 +306,6 @@ impl<S: Connection> Greeted<S> {
             protocols: options.protocols,
             peer: self.peer,
             ticket: Cell::new(self.ticket),
-            load: self.load,
         };
         let bounds = kvd_http2::Options {
             streams_max: options.max_concurrent_streams,
@@ -350,7 +340,6 @@ impl Greeted<Box<dyn Connection>> {
             peer,
             ticket,
             stop,
-            load,
             ..
         } = self;
         let protocols = options.protocols;
@@ -370,7 +359,6 @@ impl Greeted<Box<dyn Connection>> {
             request.extensions_mut().insert(peer.clone());
             request.extensions_mut().insert(hang_up.clone());
             let reply = services.serve(protocols, request.map(RequestBody::Http1));
-            let reply = load.count(reply);
             let drain = drain.clone();
             reply.map_ok(move |mut response| {
                 if drain.is_cancelled() && response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -15,7 +14,6 @@ use kvd_api::call::PeerInfo;
 use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
-use super::load::{Counted, Load};
 use super::pending::Ticket;
 use super::services::{Answering, Protocols, Reply, Serve, Services, ShortCall};
 
@@ -26,12 +24,11 @@ pub(super) struct Handler<G, H> {
     pub(super) peer: PeerInfo,
     /// The connection's place among the silent ones. The first request frees it.
     pub(super) ticket: Cell<Option<Ticket>>,
-    pub(super) load: Arc<Load>,
 }
 
 impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
     type Route = ShortCall;
-    type Quick = Counted<MapErr<Answering, fn(Response<GrpcBody>) -> Response<Self::Body>>>;
+    type Quick = MapErr<Answering, fn(Response<GrpcBody>) -> Response<Self::Body>>;
     type Reply = Infallible<Reply<G, H>>;
     type Body = Either<GrpcBody, H::Body>;
 
@@ -41,9 +38,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
 
     fn quick(&self, call: &ShortCall, message: Bytes) -> Self::Quick {
         drop(self.ticket.take());
-        let answering = call(&self.peer, message);
-        self.load
-            .count(answering.map_err(|response| response.map(Either::Left)))
+        call(&self.peer, message).map_err(|response| response.map(Either::Left))
     }
 
     fn call(&self, request: Request<kvd_http2::Body>) -> Self::Reply {

@@ -1,216 +1,132 @@
-//! Tells if so little happens that one thread can do everything.
+//! Tells if one thread can do everything.
 //!
-//! On one thread, that is the case until requests often meet others, or many watchers get many events. On
-//! several, it is the case again when they hardly ever work at the same time.
+//! It can until it computes most of the time, or never gets to wait because other processes take its CPU. After
+//! that it can again when the whole process needs clearly less than one CPU.
 
-use std::future::Future;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
-/// Number of requests in progress that another one may meet.
-const COMPANY: u32 = 2;
-/// Number of requests after which it is looked at how many have met more than [`COMPANY`].
-const REQUESTS: u32 = 64;
-/// Number of turns of connections after which it is looked at how long they took. Events for many watchers
-/// take many turns.
-const TURNS: u32 = 1024;
-/// Time in which that many turns are too many for one thread.
-const TURNS_TIME: Duration = Duration::from_millis(100);
-/// Time for which the threads are observed.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which the one thread is observed.
+const SHORT_LOOK: Duration = Duration::from_millis(25);
+/// Share of that time in which it may compute.
+const THREAD_SHARE_MAX: f64 = 0.75;
+/// Time for which the process is observed while several threads serve.
+const LONG_LOOK: Duration = Duration::from_secs(1);
+/// Share of that time in which the process may compute, to return to one thread.
+const PROCESS_SHARE_MAX: f64 = 0.7;
+
+thread_local! {
+    /// The beginning of the current look at this thread.
+    static THREAD: Cell<Option<Reading>> = const { Cell::new(None) };
+}
+
+/// The counters of a thread at one moment.
+#[derive(Clone, Copy)]
+struct Reading {
+    at: Instant,
+    cpu_time: Duration,
+    /// Number of times that the threads of its runtime have waited for work.
+    waits: u64,
+}
 
 /// The load of the threads that serve requests.
 pub(super) struct Load {
     is_low: AtomicBool,
-    traffic: Mutex<Traffic>,
-    threads: Threads,
+    start: Instant,
+    /// Nanoseconds from the start to the beginning of the current look at the process.
+    looked_at: AtomicU64,
+    /// Nanoseconds that the process had computed until then.
+    cpu_time: AtomicU64,
 }
 
 impl Load {
-    /// Observes the threads of `runtimes`.
-    pub(super) fn new(runtimes: Vec<Handle>) -> Load {
+    pub(super) fn new() -> Load {
         Load {
             is_low: AtomicBool::new(true),
-            traffic: Mutex::new(Traffic::new(0)),
-            threads: Threads {
-                runtimes,
-                start: Instant::now(),
-                seen_at: AtomicU64::new(0),
-                worked: AtomicU64::new(0),
-            },
+            start: Instant::now(),
+            looked_at: AtomicU64::new(0),
+            cpu_time: AtomicU64::new(0),
         }
     }
 
     /// Returns true if one thread can do everything.
     pub(super) fn is_low(&self) -> bool {
-        if !self.is_low.load(Ordering::Relaxed) && self.threads.take_turns() {
+        if self.is_low.load(Ordering::Relaxed) {
+            return true;
+        }
+        let looked_at = Duration::from_nanos(self.looked_at.load(Ordering::Relaxed));
+        let elapsed = self.start.elapsed().saturating_sub(looked_at);
+        let is_low = elapsed >= LONG_LOOK && self.begin_look() < elapsed.mul_f64(PROCESS_SHARE_MAX);
+        if is_low {
             self.is_low.store(true, Ordering::Relaxed);
         }
-        self.is_low.load(Ordering::Relaxed)
+        is_low
     }
 
-    /// Counts a turn of a connection.
-    pub(super) fn turn(&self) {
-        if self.traffic.lock().turn() {
-            self.grows();
+    /// Looks at the calling thread, which belongs to `runtime` and does everything.
+    pub(super) fn observe(&self, runtime: &Handle) {
+        let (before, at) = (THREAD.get(), Instant::now());
+        if before.is_some_and(|before| at - before.at < SHORT_LOOK) {
+            return;
+        }
+        let metrics = runtime.metrics();
+        let threads = 0..metrics.num_workers();
+        let now = Reading {
+            at,
+            cpu_time: cpu_time(ClockId::ThreadCPUTime),
+            waits: threads
+                .map(|thread| metrics.worker_park_count(thread))
+                .sum(),
+        };
+        THREAD.set(Some(now));
+        if before.is_some_and(|before| is_overworked(before, now)) {
+            self.begin_look();
+            self.is_low.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Counts `request` until it is answered.
-    pub(super) fn count<F>(self: &Arc<Load>, request: F) -> Counted<F> {
-        // Several threads would wait for each other here.
-        let is_low = self.is_low.load(Ordering::Relaxed);
-        Counted {
-            request,
-            _open: is_low.then(|| self.begin()),
-        }
-    }
-
-    fn begin(self: &Arc<Load>) -> Open {
-        let mut traffic = self.traffic.lock();
-        if traffic.begin() {
-            self.grows();
-        }
-        Open {
-            looks: traffic.looks,
-            load: Arc::clone(self),
-        }
-    }
-
-    fn grows(&self) {
-        self.threads.observe();
-        self.is_low.store(false, Ordering::Relaxed);
+    /// Begins a look at the process. Returns its CPU time since the last one began.
+    fn begin_look(&self) -> Duration {
+        let nanoseconds = |duration: Duration| duration.as_nanos() as u64;
+        self.looked_at
+            .store(nanoseconds(self.start.elapsed()), Ordering::Relaxed);
+        let now = nanoseconds(cpu_time(ClockId::ProcessCPUTime));
+        Duration::from_nanos(now.saturating_sub(self.cpu_time.swap(now, Ordering::Relaxed)))
     }
 }
 
-/// Counts of requests and turns since the last look at them.
-struct Traffic {
-    /// Number of looks. Requests that began before the last one do not count: they wait for something else,
-    /// as those for a lock do.
-    looks: u64,
-    since: Instant,
-    requests: u32,
-    open: u32,
-    crowded: u32,
-    turns: u32,
+fn is_overworked(before: Reading, now: Reading) -> bool {
+    let computed = now.cpu_time.saturating_sub(before.cpu_time);
+    now.waits == before.waits || computed > (now.at - before.at).mul_f64(THREAD_SHARE_MAX)
 }
 
-impl Traffic {
-    fn new(looks: u64) -> Traffic {
-        Traffic {
-            looks,
-            since: Instant::now(),
-            requests: 0,
-            open: 0,
-            crowded: 0,
-            turns: 0,
-        }
-    }
-
-    /// Counts a new request. Returns true if a quarter of the last ones have met too many others.
-    fn begin(&mut self) -> bool {
-        self.crowded += u32::from(self.open > COMPANY);
-        self.open += 1;
-        self.requests += 1;
-        self.requests == REQUESTS && self.look(self.crowded > REQUESTS / 4)
-    }
-
-    /// Counts a turn of a connection. Returns true if they had many, for few requests, in little time.
-    fn turn(&mut self) -> bool {
-        self.turns += 1;
-        self.turns == TURNS && self.look(self.since.elapsed() < TURNS_TIME)
-    }
-
-    fn look(&mut self, is_busy: bool) -> bool {
-        *self = Traffic::new(self.looks + 1);
-        is_busy
-    }
+fn cpu_time(clock: ClockId) -> Duration {
+    // These clocks begin at 0.
+    clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-/// The threads since the last look at them.
-struct Threads {
-    runtimes: Vec<Handle>,
-    start: Instant,
-    /// Nanoseconds from the start to the last look.
-    seen_at: AtomicU64,
-    /// Nanoseconds that all together had worked until then.
-    worked: AtomicU64,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl Threads {
-    /// Begins an interval.
-    fn observe(&self) {
-        self.seen_at.store(self.now(), Ordering::Relaxed);
-        self.worked.store(self.worked(), Ordering::Relaxed);
-    }
-
-    /// Returns true at the end of an interval in which all together have worked no longer than it took.
-    fn take_turns(&self) -> bool {
-        let (now, seen_at) = (self.now(), self.seen_at.load(Ordering::Relaxed));
-        let passed = now.saturating_sub(seen_at);
-        if passed < nanoseconds(INTERVAL) {
-            return false;
-        }
-        let worked = self
-            .worked()
-            .saturating_sub(self.worked.load(Ordering::Relaxed));
-        self.observe();
-        worked < passed
-    }
-
-    fn now(&self) -> u64 {
-        nanoseconds(self.start.elapsed())
-    }
-
-    fn worked(&self) -> u64 {
-        self.runtimes.iter().map(worked).sum()
-    }
-}
-
-/// Returns how long the threads of a runtime have worked since its start.
-fn worked(runtime: &Handle) -> u64 {
-    let metrics = runtime.metrics();
-    let threads = 0..metrics.num_workers();
-    threads
-        .map(|thread| nanoseconds(metrics.worker_total_busy_duration(thread)))
-        .sum()
-}
-
-fn nanoseconds(duration: Duration) -> u64 {
-    duration.as_nanos() as u64
-}
-
-/// A request in progress.
-struct Open {
-    looks: u64,
-    load: Arc<Load>,
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        let mut traffic = self.load.traffic.lock();
-        if traffic.looks == self.looks {
-            traffic.open = traffic.open.saturating_sub(1);
-        }
-    }
-}
-
-/// A future that counts as a request until it is dropped.
-pub(super) struct Counted<F> {
-    request: F,
-    _open: Option<Open>,
-}
-
-impl<F: Future + Unpin> Future for Counted<F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        Pin::new(&mut self.request).poll(context)
+    #[test]
+    fn a_thread_is_overworked_if_it_mostly_computes_or_never_waits() {
+        let before = Reading {
+            at: Instant::now(),
+            cpu_time: Duration::from_secs(3),
+            waits: 7,
+        };
+        let later = |percent, waits| Reading {
+            at: before.at + SHORT_LOOK,
+            cpu_time: before.cpu_time + SHORT_LOOK * percent / 100,
+            waits,
+        };
+        assert!(!is_overworked(before, later(50, 8)));
+        assert!(is_overworked(before, later(90, 8)));
+        assert!(is_overworked(before, later(50, 7)));
     }
 }

@@ -110,7 +110,6 @@ pub fn start<G: Serve, H: Serve>(
             plain: listener.is_plain(),
             tls: listener.is_tls(),
             pending: Arc::clone(&pending),
-            load: Arc::clone(workers.load()),
         };
         let acceptor = Acceptor {
             socket: Socket::register(listener.bound)?,

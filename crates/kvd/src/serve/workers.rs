@@ -1,5 +1,5 @@
 //! The threads that serve connections: one for each core of the machine, each with a runtime, and that of
-//! consensus while little happens.
+//! consensus while it has time for them.
 //!
 //! A put that arrives on another thread than that of consensus wakes several threads in turn before it is
 //! answered, which costs more than the put itself. So connections share the thread of consensus while the
@@ -30,8 +30,8 @@ pub struct Workers {
 }
 
 impl Workers {
-    /// Starts `count` threads, or one for each core that the process may use. While little happens, `quiet`
-    /// serves the connections.
+    /// Starts `count` threads, or one for each core that the process may use. `quiet` serves the
+    /// connections while it has time for them.
     ///
     /// Errors: a thread or a runtime cannot be made.
     pub fn start(count: Option<usize>, quiet: Option<Handle>) -> io::Result<Workers> {
@@ -45,7 +45,7 @@ impl Workers {
             let stop = stop.clone();
             let (sender, receiver) = sync_channel(1);
             let thread = std::thread::Builder::new()
-                .name(format!("kvd-core-{index}"))
+                .name(format!("clients-{index}"))
                 .spawn(move || {
                     let runtime = Builder::new_current_thread().enable_all().build();
                     let handle = runtime.as_ref().map(|runtime| runtime.handle().clone());
@@ -78,11 +78,6 @@ impl Workers {
     /// Returns the number of threads that this has started, or 1 for a runtime that ran before.
     pub fn count(&self) -> usize {
         self.crew.handles.len()
-    }
-
-    /// The load of the threads.
-    pub(super) fn load(&self) -> &Arc<Load> {
-        &self.crew.load
     }
 
     /// Serves a connection until it ends.
@@ -121,17 +116,16 @@ struct Crew {
     next: AtomicUsize,
     /// The thread of consensus.
     quiet: Option<Handle>,
-    load: Arc<Load>,
+    load: Load,
 }
 
 impl Crew {
     fn new(handles: Vec<Handle>, quiet: Option<Handle>) -> Crew {
-        let all = handles.iter().chain(&quiet).cloned().collect();
         Crew {
             handles,
             next: AtomicUsize::new(0),
             quiet,
-            load: Arc::new(Load::new(all)),
+            load: Load::new(),
         }
     }
 
@@ -174,13 +168,13 @@ impl Future for Roaming {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if let (Some(quiet), ThreadKind::Quiet) = (&self.crew.quiet, self.place) {
+            self.crew.load.observe(quiet);
+        }
         if self.place != self.crew.place()
             && let Some(connection) = self.connection.take()
         {
             Crew::serve(&self.crew, connection);
-        }
-        if self.place == ThreadKind::Quiet {
-            self.crew.load.turn();
         }
         match &mut self.connection {
             Some(connection) => connection.as_mut().poll(context),
