@@ -9,8 +9,8 @@ use prost::Message;
 
 /// Services that clients can see by reflection and through the gateway.
 const PUBLIC: [&str; 3] = ["rpc.proto", "lock.proto", "election.proto"];
-/// gRPC's own health service. Reflection shows it, but the gateway has no routes for it.
-const HEALTH: [&str; 1] = ["health.proto"];
+/// gRPC's health service and kvd's own. Reflection shows them, but the gateway has no routes for them.
+const OTHER: [&str; 2] = ["health.proto", "operations.proto"];
 /// OpenTelemetry's collector of traces, which kvd calls.
 const TRACE: [&str; 1] = ["trace.proto"];
 /// Services and messages between members.
@@ -47,11 +47,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     let public = protox::compile(PUBLIC, [&proto])?;
     fs::write(out.join("etcd_descriptor.bin"), public.encode_to_vec())?;
 
-    let health = protox::compile(HEALTH, [&proto])?;
-    fs::write(out.join("health_descriptor.bin"), health.encode_to_vec())?;
+    let other = protox::compile(OTHER, [&proto])?;
+    fs::write(out.join("other_descriptor.bin"), other.encode_to_vec())?;
 
     let all = protox::compile(
-        PUBLIC.iter().chain(&HEALTH).chain(&TRACE).chain(&PRIVATE),
+        PUBLIC.iter().chain(&OTHER).chain(&TRACE).chain(&PRIVATE),
         [&proto],
     )?;
     fs::write(out.join("all_descriptor.bin"), all.encode_to_vec())?;

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
+use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_server::member::context::MemberContext;
-use kvd_server::member::follow::{self, Wish};
+use kvd_server::member::follow;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::{Listener, Socket};
@@ -60,14 +61,11 @@ async fn carry_out(core: &Arc<MemberContext>, command: Command) -> Result<Standi
         Command::GiveBack => follow::give_back(core).await?,
         Command::TakeOver | Command::Force => {
             let force = matches!(command, Command::Force);
-            follow::take_over(
-                core,
-                Wish {
-                    force,
-                    ..Wish::default()
-                },
-            )
-            .await?;
+            let request = TakeOverRequest {
+                force,
+                is_old_lost: false,
+            };
+            follow::take_over(Arc::clone(core), request).await?;
         }
     }
     let state = core.following.state();

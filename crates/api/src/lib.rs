@@ -12,6 +12,7 @@
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
 pub mod call;
+pub mod command_line;
 mod debug;
 pub mod error;
 pub mod folders;
@@ -30,6 +31,6 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));
 
-/// The serialised descriptors of gRPC's health service, for reflection.
-pub const HEALTH_DESCRIPTORS: &[u8] =
-    include_bytes!(concat!(env!("OUT_DIR"), "/health_descriptor.bin"));
+/// The serialised descriptors of gRPC's health service and of kvd's own, for reflection.
+pub const OTHER_DESCRIPTORS: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/other_descriptor.bin"));

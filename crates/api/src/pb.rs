@@ -29,6 +29,10 @@ pub mod healthpb {
 pub mod otlppb {
     tonic::include_proto!("opentelemetry.proto.collector.trace.v1");
 }
+/// kvd's own service for operators.
+pub mod kvdpb {
+    tonic::include_proto!("kvdpb");
+}
 /// The protocol between members, private to kvd.
 pub mod kvdpeerpb {
     tonic::include_proto!("kvdpeerpb");

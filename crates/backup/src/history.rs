@@ -2,9 +2,9 @@
 
 use tokio::runtime::Handle;
 
+use crate::dates::time;
 use crate::depot::Depot;
 use crate::error::{Error, Result};
-use crate::stored::time;
 use crate::survey::{Plan, Survey, Target};
 
 /// A history, with the nodes that it had when it was opened.

@@ -48,6 +48,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cloud;
+mod dates;
 mod depot;
 mod error;
 mod folder;
@@ -63,6 +64,7 @@ mod stored;
 mod survey;
 mod writer;
 
+pub use dates::{read_date, time};
 pub use depot::{Depot, Location};
 pub use error::{Error, Result};
 pub use history::History;
@@ -72,6 +74,6 @@ pub use node::{Kind, Node};
 pub use objects::{ListedObject, Objects};
 pub use piece::{Entry, Hash};
 pub use reader::Pages;
-pub use stored::{Stored, time};
+pub use stored::Stored;
 pub use survey::{Branch, Plan, Survey, Target};
 pub use writer::NodeWriter;

@@ -1,7 +1,5 @@
 //! A node as a listing shows it: its objects, their size and their time.
 
-use std::time::{Duration, SystemTime};
-
 use crate::node::Node;
 
 /// Seconds by which the clock of the store may differ from those of the members.
@@ -44,10 +42,4 @@ impl Stored {
         let name = |(number, is_last): &(u32, bool)| self.node.piece(*number, *is_last);
         pieces.map(name).collect()
     }
-}
-
-/// Writes seconds since 1970 as `2026-12-24T11:59:00Z`.
-pub fn time(seconds: i64) -> String {
-    let since = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + since).to_string()
 }

@@ -5,13 +5,14 @@
 
 use std::collections::{HashMap, HashSet};
 
+use crate::dates::time;
 use crate::depot::Depot;
 use crate::error::{Error, Result};
 use crate::node::{Kind, Node};
 use crate::objects::ListedObject;
 use crate::piece::Entry;
 use crate::reader::Pages;
-use crate::stored::{Stored, time};
+use crate::stored::Stored;
 
 /// The point to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -309,12 +310,16 @@ impl Survey {
             .iter()
             .map(|(first, last)| format!("{first} to {last}"))
             .collect();
+        let reason = match wanted > newest.node.revision {
+            true => "the backup ends before it",
+            false => "changes before it are missing in the backup",
+        };
         let what = match revision {
             Some(_) => format!("revision {wanted} cannot be restored"),
             None => format!("the newest state, revision {wanted}, cannot be restored"),
         };
         Err(Error::Unreachable(format!(
-            "{what}: changes before it are missing in the backup. Choose one of these with --revision: {}",
+            "{what}: {reason}. Choose one of these with --revision: {}",
             stretches.join(", ")
         )))
     }

@@ -13,7 +13,7 @@ use kvd_api::pb::etcdserverpb::{
 use tonic::Streaming;
 
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::retry::{Rule, stream_failed};
 
 impl Client {
@@ -139,27 +139,6 @@ impl Client {
     /// Returns the metrics of the member behind `endpoint` in Prometheus' format.
     pub async fn metrics(&self, endpoint: &str) -> Result<String> {
         self.only(endpoint)?.fetch("/metrics").await
-    }
-
-    /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend, and the
-    /// revisions in between are at most some seconds younger. Only kvd knows them.
-    ///
-    /// Errors: [`Error::ConnectionLost`] from an etcd, which does not have this page.
-    pub async fn revision_times(&self) -> Result<Vec<(i64, i64)>> {
-        const PATH: &str = "/v1/times";
-        let (status, lines) = self.user_page(PATH).await?;
-        if !status.is_success() {
-            return Err(Error::ConnectionLost {
-                endpoint: self.endpoints().collect::<Vec<_>>().join(","),
-                reason: format!("{PATH}: {status}"),
-            });
-        }
-        let lines = String::from_utf8_lossy(&lines);
-        let numbers = |line: &str| {
-            let (revision, seconds) = line.split_once(' ')?;
-            Some((revision.parse().ok()?, seconds.trim().parse().ok()?))
-        };
-        Ok(lines.lines().filter_map(numbers).collect())
     }
 
     /// Begins to fetch the store of a member. Only connecting has a time limit.

@@ -40,9 +40,6 @@ pub(crate) async fn vars(State(member): State<Arc<dyn Member>>, method: Method) 
     if method != Method::GET {
         return error::only_get();
     }
-    let command_line: Vec<String> = std::env::args_os()
-        .map(|arg| arg.to_string_lossy().into_owned())
-        .collect();
     let stats = member.process_stats();
     let memory = json!({
         "Alloc": stats.private_bytes,
@@ -52,7 +49,7 @@ pub(crate) async fn vars(State(member): State<Arc<dyn Member>>, method: Method) 
         "Sys": stats.resident_bytes,
     });
     let mut vars = vec![
-        ("cmdline", json!(command_line)),
+        ("cmdline", json!(kvd_api::command_line::shown())),
         ("file_descriptor_limit", json!(stats.fd_limit)),
         ("memstats", memory),
     ];

@@ -53,7 +53,7 @@ pub use autopilot::{
 pub use call::{Messages, Rpcs};
 pub use error::http_status;
 pub use hangup::HungUp;
-pub use member::{Check, FollowCall, Member, Probe, ProcessStats, Versions};
+pub use member::{Check, Member, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};
 pub use router::{Options, client_router, metrics_router, peer_router};
 pub use v2::{V2, V2Watching};

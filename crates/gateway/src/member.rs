@@ -74,22 +74,6 @@ impl Check {
     }
 }
 
-/// A call about the cluster that this one follows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FollowCall {
-    /// Asks how far the copy is.
-    Status,
-    /// Takes over from the old cluster.
-    TakeOver {
-        /// Leaves out the checks.
-        force: bool,
-        /// The old cluster is gone for good.
-        is_old_lost: bool,
-    },
-    /// Lets the old cluster continue.
-    GiveBack,
-}
-
 /// The member behind the HTTP endpoints.
 ///
 /// Methods that return no future must not block, because they run on the threads that serve
@@ -138,23 +122,8 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the member with this ID was removed from the cluster.
     fn is_removed(&self, id: u64) -> bool;
 
-    /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend.
-    fn revision_times(&self) -> Vec<(i64, i64)>;
-
     /// Counts keys by folder, confirmed by a quorum.
     fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
-
-    /// The JSON of `/v1/busiest`: the busiest prefixes, users and addresses of the last seconds. The
-    /// first call begins to count them.
-    fn busiest(&self) -> serde_json::Value;
-
-    /// The JSON of `/v1/backup`: the state of the continuous backup.
-    fn backup(&self) -> serde_json::Value {
-        serde_json::json!({ "enabled": false })
-    }
-
-    /// Answers a call about the cluster that this one follows.
-    fn follow(&self, call: FollowCall) -> BoxFuture<'_, Result<serde_json::Value, tonic::Status>>;
 
     /// Returns the hash of this member's own data at `revision`, or at the current revision if it
     /// is 0. The error has etcd's text.

@@ -5,7 +5,6 @@
 //!
 //! Source: etcd `pkg/debugutil/pprof.go`; Go `net/http/pprof`.
 
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use axum::Router;
@@ -72,12 +71,7 @@ async fn command_line(method: Method) -> Response {
     if method != Method::GET {
         return error::only_get();
     }
-    let words: Vec<Vec<u8>> = std::env::args_os()
-        .map(|word| word.as_bytes().to_vec())
-        .collect();
-    let mut response = text(String::new());
-    *response.body_mut() = Body::from(words.join(&0));
-    response
+    text(kvd_api::command_line::shown().join("\0"))
 }
 
 async fn profile(Path(name): Path<String>, method: Method) -> Response {

@@ -4,19 +4,19 @@
 //! | Path | Answer | Needs the permission for |
 //! |---|---|---|
 //! | `/v1/members` | the state of every member | `Maintenance.Status` |
-//! | `/v1/times` | the times of revisions | `Maintenance.Status` |
-//! | `/v1/backup` | the state of the continuous backup | `Maintenance.Status` |
+//! | `/v1/times` | the times of revisions | `Operations.Times` |
+//! | `/v1/backup` | the state of the continuous backup | `Operations.Backup` |
 //! | `/v1/folders` | the number and size of keys by folder | reading these keys |
-//! | `/v1/busiest` | the busiest prefixes, users and addresses | `Auth.UserList` |
-//! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Auth.UserList` |
+//! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
+//! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
 //!
 //! To check a permission, an RPC that needs it is called in process, with the credentials of the request.
 //! If it refuses them, its error is the answer.
 
-mod follow;
 mod keys;
 mod members;
+mod operations;
 mod snapshot;
 
 use std::sync::Arc;
@@ -45,15 +45,15 @@ struct V1 {
 pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
     let mut router = Router::new()
         .route("/v1/members", any(members::members))
-        .route("/v1/times", any(members::times))
-        .route("/v1/backup", any(members::backup));
+        .route("/v1/times", any(operations::times))
+        .route("/v1/backup", any(operations::backup));
     if with_keys {
         router = router
             .route("/v1/folders", any(keys::folders))
-            .route("/v1/busiest", any(keys::busiest))
-            .route("/v1/follow", any(follow::status))
-            .route("/v1/follow/take-over", any(follow::take_over))
-            .route("/v1/follow/give-back", any(follow::give_back))
+            .route("/v1/busiest", any(operations::busiest))
+            .route("/v1/follow", any(operations::follow))
+            .route("/v1/follow/take-over", any(operations::take_over))
+            .route("/v1/follow/give-back", any(operations::give_back))
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
     router.with_state(Arc::new(V1 { rpcs, member }))
@@ -82,9 +82,13 @@ impl V1 {
 }
 
 fn answer(body: &Value) -> Response {
-    let mut response = Response::new(Body::from(format!("{body}\n")));
+    uncached(JSON, format!("{body}\n"))
+}
+
+fn uncached(content_type: HeaderValue, body: String) -> Response {
+    let mut response = Response::new(Body::from(body));
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, JSON);
+    headers.insert(header::CONTENT_TYPE, content_type);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

@@ -163,6 +163,9 @@ pub(crate) fn advice(error: &Error) -> String {
     let (waited, tried) = match error {
         Error::NoConnection { waited, tried } => (waited, tried),
         Error::Login(error) => return advice(error),
+        Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
+            return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
+        }
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
     };
     let mut advice = format!(

@@ -10,6 +10,7 @@ use kvd::flags::help;
 use kvd::notes::Note;
 use kvd::settings::{LogSettings, Settings};
 use kvd::{logging, memory, run, version};
+use kvd_api::command_line;
 use tracing::{error, info, warn};
 
 #[global_allocator]
@@ -28,8 +29,8 @@ fn main() -> ExitCode {
     match prepare(arguments.get(1..).unwrap_or_default(), &environment) {
         Ok(Command::Help) => print(&help::help()),
         Ok(Command::Version) => print(&version::lines()),
-        Ok(Command::Run(settings, notes)) => start(&arguments, &settings, &notes),
-        Err(failure) => fail(&arguments, &failure),
+        Ok(Command::Run(settings, notes)) => start(&settings, &notes),
+        Err(failure) => fail(&failure),
     }
 }
 
@@ -41,7 +42,7 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-fn start(arguments: &[String], settings: &Settings, notes: &[Note]) -> ExitCode {
+fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     let _guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {
@@ -53,7 +54,7 @@ fn start(arguments: &[String], settings: &Settings, notes: &[Note]) -> ExitCode 
     if let Ok(quota @ 1..) = u64::try_from(settings.member.quota()) {
         memory::check_quota(quota);
     }
-    info!(args = ?arguments, "Running: ");
+    info!(args = ?command_line::shown(), "Running: ");
     match run::run(settings) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -95,7 +96,7 @@ fn sandbox_hint(error: &anyhow::Error) -> &'static str {
 
 /// Reports the error as etcd does: one about the form of the command line as text with the usage,
 /// any other as a log line.
-fn fail(arguments: &[String], failure: &Failure) -> ExitCode {
+fn fail(failure: &Failure) -> ExitCode {
     let code = failure.error.exit_code();
     if code == EXIT_USAGE {
         eprintln!("{}\n{}", failure.error, help::USAGE);
@@ -109,7 +110,7 @@ fn fail(arguments: &[String], failure: &Failure) -> ExitCode {
         }
     };
     failure.notes.iter().for_each(Note::emit);
-    info!(args = ?arguments, "Running: ");
+    info!(args = ?command_line::shown(), "Running: ");
     let error = failure.error.to_string();
     if let Error::Shadowed { variable } = &failure.error {
         error!(

@@ -3,25 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
 use kvd_api::ETCD_VERSION;
-use kvd_api::error::internal;
 use kvd_api::folders::{FolderQuery, Folders};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
-use kvd_gateway::{Check, FollowCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
+use kvd_gateway::{Check, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
-use kvd_server::member::busiest::Load;
 use kvd_server::member::context::MemberContext;
 use kvd_server::member::v2::{V2Keys, Watch, Wish};
-use kvd_server::member::{backup, folders, follow, members};
+use kvd_server::member::{folders, members};
 use kvd_server::state::apply::{self, STORAGE_VERSION};
-use serde_json::{Value, json};
 
 use crate::auto;
 use crate::opening::Opening;
@@ -142,46 +137,8 @@ impl Member for ServedMember {
         apply::is_removed(&self.core.store, id)
     }
 
-    fn revision_times(&self) -> Vec<(i64, i64)> {
-        self.core.store.revision_times()
-    }
-
     fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
         Box::pin(async { Ok(folders::folders(&self.core, query).await?) })
-    }
-
-    fn busiest(&self) -> Value {
-        let report = self.core.busiest.report();
-        json!({
-            "seconds": report.covered.as_secs_f64(),
-            "prefixes": loads(&report.prefixes, |name| STANDARD.encode(name)),
-            "users": loads(&report.users, |name| String::from_utf8_lossy(name).into_owned()),
-            "addresses": loads(&report.addresses, |name| String::from_utf8_lossy(name).into_owned()),
-        })
-    }
-
-    fn backup(&self) -> Value {
-        backup::report(&self.core)
-    }
-
-    fn follow(&self, call: FollowCall) -> BoxFuture<'_, Result<Value, tonic::Status>> {
-        Box::pin(async move {
-            match call {
-                FollowCall::Status => {
-                    let status = follow::status(&self.core).await?;
-                    serde_json::to_value(status).map_err(|error| internal(error.to_string()))
-                }
-                FollowCall::TakeOver { force, is_old_lost } => {
-                    let wish = follow::Wish { force, is_old_lost };
-                    let revision = follow::take_over(&self.core, wish).await?;
-                    Ok(json!({ "revision": revision }))
-                }
-                FollowCall::GiveBack => {
-                    follow::give_back(&self.core).await?;
-                    Ok(json!({}))
-                }
-            }
-        })
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
@@ -313,20 +270,6 @@ fn events(watch: Watch) -> impl Stream<Item = V2Event> {
             }
         }
     })
-}
-
-/// Writes names with their loads. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
-fn loads(loads: &[(Vec<u8>, Load)], text: impl Fn(&[u8]) -> String) -> Vec<Value> {
-    let one = |(name, load): &(Vec<u8>, Load)| {
-        json!({
-            "name": text(name),
-            "reads": load.reads,
-            "writes": load.writes,
-            "events": load.events,
-            "bytes": load.bytes,
-        })
-    };
-    loads.iter().map(one).collect()
 }
 
 /// Returns the error's text for clients of API version 3.

@@ -133,7 +133,7 @@ pub(crate) struct FromBackup {
     #[arg(long, value_name = "TIME", conflicts_with = "revision")]
     pub(crate) at: Option<String>,
     /// Restore the state at this revision (default: the newest state)
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) revision: Option<i64>,
     /// The history to restore, if the backup has several
     #[arg(long, value_name = "NAME")]

@@ -143,6 +143,24 @@ async fn a_watch_and_a_mirror_go_on_after_a_time_without_a_leader() -> Result<()
 }
 
 #[tokio::test]
+async fn a_mirror_says_that_its_destination_does_not_answer() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let mut target = Cluster::prepare(1, &[])?;
+    output(&source.members[0], &["put", "k", "v"])?;
+    let words = ["make-mirror", &target.members[0].client_url()];
+    let mut mirror = start(&source.members[0], source.folder(), "mirror", &words)?;
+    mirror
+        .wait_log("the destination does not answer", LONG)
+        .await?;
+    target.start_all().await?;
+    mirror
+        .wait_log("Connected: no change was missed.", LONG)
+        .await?;
+    ensure!(output(&target.members[0], &["get", "k"])? == "k\nv\n");
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_watch_from_compacted_history_exits_5() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];

@@ -116,6 +116,7 @@ async fn health_and_reflection_answer() -> Result<()> {
         "etcdserverpb.Watch",
         "etcdserverpb.Maintenance",
         "grpc.health.v1.Health",
+        "kvdpb.Operations",
     ] {
         ensure!(names.contains(&name), "{name} is not in {names:?}");
     }

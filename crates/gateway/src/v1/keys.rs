@@ -1,4 +1,4 @@
-//! `/v1/folders`: the number and size of keys by folder. `/v1/busiest`: which are used most.
+//! `/v1/folders`: the number and size of keys by folder.
 //!
 //! ```text
 //! GET /v1/folders?prefix=/registry/&depth=1
@@ -20,9 +20,7 @@ use bytes::Bytes;
 use http::Method;
 use kvd_api::folders::{FolderQuery, prefix_end};
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use kvd_api::pb::etcdserverpb::{
-    AuthUserListRequest, Compare, RangeRequest, RequestOp, TxnRequest, request_op,
-};
+use kvd_api::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -31,7 +29,6 @@ use crate::error::{self, Error, Result};
 use crate::form::Form;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
-pub(super) const USER_LIST: &str = "/etcdserverpb.Auth/UserList";
 /// Maximum number of folders in an answer.
 const FOLDERS_MAX: usize = 10_000;
 
@@ -132,20 +129,6 @@ fn reading(query: &FolderQuery) -> TxnRequest {
             request: Some(request_op::Request::RequestRange(range)),
         }],
         failure: Vec::new(),
-    }
-}
-
-pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    if request.method() != Method::GET {
-        return error::only_get();
-    }
-    let (head, _) = request.into_parts();
-    match v1
-        .authorize(&head, USER_LIST, &AuthUserListRequest {})
-        .await
-    {
-        Ok(()) => answer(&v1.member.busiest()),
-        Err(error) => error.into_response(),
     }
 }
 

@@ -1,5 +1,4 @@
-//! `/v1/members`: the state of every member, as JSON. `/v1/times`: the times of revisions, as text.
-//! `/v1/backup`: the state of the continuous backup, as JSON.
+//! `/v1/members`: the state of every member, as JSON.
 //!
 //! A web page reaches only the member that it came from, so this member asks the others.
 //!
@@ -22,7 +21,7 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use http::{Method, header};
+use http::Method;
 use kvd_api::pb::etcdserverpb::StatusRequest;
 use kvd_api::standing::Standing;
 use serde_json::{Value, json};
@@ -40,34 +39,6 @@ pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Resp
     }
     match standings(&v1, request).await {
         Ok(body) => answer(&body),
-        Err(error) => error.into_response(),
-    }
-}
-
-/// Answers with a line for each revision whose time is known: the revision, and the seconds since 1970.
-pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    if request.method() != Method::GET {
-        return error::only_get();
-    }
-    let (head, _) = request.into_parts();
-    if let Err(error) = v1.authorize(&head, STATUS, &StatusRequest {}).await {
-        return error.into_response();
-    }
-    let times = v1.member.revision_times().into_iter();
-    let lines: String = times
-        .map(|(revision, seconds)| format!("{revision} {seconds}\n"))
-        .collect();
-    ([(header::CACHE_CONTROL, "no-store")], lines).into_response()
-}
-
-/// Answers with the state of the continuous backup.
-pub(super) async fn backup(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    if request.method() != Method::GET {
-        return error::only_get();
-    }
-    let (head, _) = request.into_parts();
-    match v1.authorize(&head, STATUS, &StatusRequest {}).await {
-        Ok(()) => answer(&v1.member.backup()),
         Err(error) => error.into_response(),
     }
 }

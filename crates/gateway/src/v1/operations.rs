@@ -1,4 +1,4 @@
-//! `/v1/follow`: the cluster that this one follows, as JSON.
+//! The pages that are calls of the service `kvdpb.Operations`.
 //!
 //! ```text
 //! GET  /v1/follow
@@ -12,21 +12,32 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
-use http::Method;
-use kvd_api::pb::etcdserverpb::AuthUserListRequest;
-use serde_json::Value;
+use http::{HeaderValue, Method};
+use kvd_api::error::internal;
+use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest};
+use prost::Message;
+use tokio::time::Instant;
 
-use super::keys::USER_LIST;
-use super::{V1, answer};
-use crate::error::{self, Result};
+use super::{V1, uncached};
+use crate::error::{self, Error, JSON, Result};
 use crate::form::Form;
-use crate::member::FollowCall;
 
-pub(super) async fn status(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    match request.method() {
-        &Method::GET => call(&v1, request, FollowCall::Status).await,
-        _ => error::only_get(),
-    }
+const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+
+pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    get(&v1, request, "Times", TEXT).await
+}
+
+pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    get(&v1, request, "Busiest", JSON).await
+}
+
+pub(super) async fn backup(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    get(&v1, request, "Backup", JSON).await
+}
+
+pub(super) async fn follow(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    get(&v1, request, "Follow", JSON).await
 }
 
 pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -34,35 +45,47 @@ pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Re
     // A query that cannot be read has no options.
     let is_read = form.parse(request.uri().query().unwrap_or_default().as_bytes());
     let is_set = |name| is_read.is_ok() && form.get(name).is_some_and(|value| value == "true");
-    let wish = FollowCall::TakeOver {
+    let message = TakeOverRequest {
         force: is_set("force"),
         is_old_lost: is_set("old-cluster-lost"),
     };
-    post(&v1, request, wish).await
+    post(&v1, request, "TakeOver", &message).await
 }
 
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    post(&v1, request, FollowCall::GiveBack).await
+    post(&v1, request, "GiveBack", &ReportRequest {}).await
 }
 
-async fn post(v1: &V1, request: Request, wish: FollowCall) -> Response {
-    match request.method() {
-        &Method::POST => call(v1, request, wish).await,
-        _ => error::Error::MethodNotAllowed.into_response(),
+async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {
+    if request.method() != Method::GET {
+        return error::only_get();
     }
+    // A report about following waits for two clusters.
+    let deadline = Instant::now() + 2 * v1.member.request_timeout();
+    let text = report(v1, request, method, &ReportRequest {}, Some(deadline)).await;
+    text.map(|text| uncached(content_type, text))
+        .into_response()
 }
 
-/// Answers an administrator.
-async fn call(v1: &V1, request: Request, wish: FollowCall) -> Response {
-    let answering = async {
-        let (head, _) = request.into_parts();
-        v1.authorize(&head, USER_LIST, &AuthUserListRequest {})
-            .await?;
-        let body: Result<Value> = v1.member.follow(wish).await.map_err(Into::into);
-        body
-    };
-    match answering.await {
-        Ok(body) => answer(&body),
-        Err(error) => error.into_response(),
+/// Answers without a time limit, because a take-over compares both stores.
+async fn post(v1: &V1, request: Request, method: &str, message: &impl Message) -> Response {
+    if request.method() != Method::POST {
+        return Error::MethodNotAllowed.into_response();
     }
+    let text = report(v1, request, method, message, None).await;
+    text.map(|text| uncached(JSON, text)).into_response()
+}
+
+async fn report(
+    v1: &V1,
+    request: Request,
+    method: &str,
+    message: &impl Message,
+    deadline: Option<Instant>,
+) -> Result<String> {
+    let ((head, _), rpc) = (request.into_parts(), format!("/kvdpb.Operations/{method}"));
+    let mut replies = v1.call(&head, &rpc, message, deadline).await?;
+    let reply = replies.next().await?.unwrap_or_default();
+    let report = Report::decode(reply).map_err(|error| internal(error.to_string()))?;
+    Ok(report.text)
 }

@@ -16,9 +16,8 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::v3electionpb::*;
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_api::wire::{RangeResponse, WatchResponse};
-use kvd_gateway::{Check, FollowCall, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
+use kvd_gateway::{Check, Member, Messages, Probe, ProcessStats, Rpcs, Versions};
 use prost::Message;
-use serde_json::{Value, json};
 use tokio_stream::StreamExt;
 use tonic::Status;
 
@@ -102,10 +101,6 @@ impl Member for FakeMember {
         id == 0xdead
     }
 
-    fn revision_times(&self) -> Vec<(i64, i64)> {
-        vec![(2, 1_700_000_000), (9, 1_700_000_010)]
-    }
-
     fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
         Box::pin(async move {
             if query.revision == 1 {
@@ -123,14 +118,6 @@ impl Member for FakeMember {
                 next: Some(b"b".to_vec()),
             })
         })
-    }
-
-    fn busiest(&self) -> Value {
-        json!({ "seconds": 5 })
-    }
-
-    fn follow(&self, call: FollowCall) -> BoxFuture<'_, Result<Value, tonic::Status>> {
-        Box::pin(async move { Ok(json!({ "call": format!("{call:?}") })) })
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {

@@ -9,21 +9,20 @@ use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_api::pb::kvdpb::{Report, TakeOverRequest};
 use kvd_gateway::{Messages, Options, Rpcs, client_router, metrics_router};
+use prost::Message;
 use serde_json::{Value, json};
+use tokio_stream::StreamExt;
 use tonic::Status;
 use tower::ServiceExt;
 
 use crate::fake::FakeMember;
 
 /// RPCs whose permission a path under `/v1` may need.
-const ASKED: [&str; 3] = [
-    "/etcdserverpb.Maintenance/Status",
-    "/etcdserverpb.KV/Txn",
-    "/etcdserverpb.Auth/UserList",
-];
+const ASKED: [&str; 2] = ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.KV/Txn"];
 
-/// Accepts only the token `good`, and only for [`ASKED`].
+/// Accepts only the token `good`, and only for [`ASKED`] and kvd's own RPCs. These report their call.
 struct Guarded;
 
 impl Rpcs for Guarded {
@@ -32,12 +31,17 @@ impl Rpcs for Guarded {
         path: &str,
         metadata: HeaderMap,
         _: PeerInfo,
-        _: Messages,
+        messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>> {
-        assert!(ASKED.contains(&path), "{path}");
+        let method = path.strip_prefix("/kvdpb.Operations/").map(str::to_owned);
+        assert!(method.is_some() || ASKED.contains(&path), "{path}");
+        let reports = messages.map(move |message| {
+            let text = format!("{method:?} {:?}", TakeOverRequest::decode(message?));
+            Ok(Report { text }.encode_to_vec().into())
+        });
         let token = metadata.get("authorization");
         let reply: Result<Messages, Status> = match token.map(|token| token.as_bytes()) {
-            Some(b"good") => Ok(Box::pin(tokio_stream::empty())),
+            Some(b"good") => Ok(Box::pin(reports)),
             Some(_) => Err(WireError::InvalidAuthToken.into()),
             None => Err(WireError::UserNameIsEmpty.into()),
         };
@@ -196,6 +200,7 @@ async fn a_take_over_is_a_post_of_an_administrator() {
     let path = "/v1/follow/take-over?force=true";
     let (code, _, body) = send(port(), "POST", path, Some("good")).await;
     assert_eq!(code, 200);
+    assert!(body.contains("\"TakeOver\""), "{body}");
     assert!(body.contains("force: true, is_old_lost: false"), "{body}");
     for (method, path, token, refused) in [
         ("GET", path, Some("good"), 501),

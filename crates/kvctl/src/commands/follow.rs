@@ -3,12 +3,13 @@
 //! A member that has had no leader for a while ends the watches of clients that want one. Such a watch
 //! begins again at the next revision, on any endpoint.
 
-use std::io::{self, IsTerminal as _, Write as _};
-use std::pin::pin;
+use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use kvd_client::{Error, Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate, WireError};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
+
+use super::silence::{Silence, say};
 
 /// Pause after a refusal, because a member that has had no leader for long refuses at once.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -87,13 +88,10 @@ impl Follow {
     async fn connect(&mut self) -> Result<i64, Error> {
         loop {
             let options = self.options.clone().revision(self.next);
-            let mut opening = pin!(self.stream.watch(&self.key, options));
-            let begun = loop {
-                tokio::select! {
-                    begun = &mut opening => break begun,
-                    () = self.silence.tell() => {}
-                }
-            };
+            let begun = self
+                .silence
+                .during(self.stream.watch(&self.key, options))
+                .await;
             match begun {
                 Ok(watch) => {
                     let revision = watch.created().revision;
@@ -117,47 +115,4 @@ impl Follow {
 /// Reports whether another attempt may succeed, for example because an election is under way.
 fn is_passing(error: &Error) -> bool {
     error.is_temporary() || error.wire() == Some(WireError::NoLeader)
-}
-
-/// A time without a server.
-#[derive(Default)]
-struct Silence {
-    since: Option<Instant>,
-    reason: String,
-    is_told: bool,
-}
-
-impl Silence {
-    /// Time after which a silence is told. Most are shorter, such as a change of leader.
-    const LONG: Duration = Duration::from_secs(2);
-
-    fn begins(&mut self, reason: impl ToString) {
-        self.since.get_or_insert_with(Instant::now);
-        self.reason = reason.to_string();
-    }
-
-    fn ends(&mut self) {
-        if self.is_told {
-            say("Connected: no change was missed.");
-        }
-        *self = Silence::default();
-    }
-
-    /// Waits until a silence has lasted long, and tells the reason once. Safe to cancel.
-    async fn tell(&mut self) {
-        match self.since {
-            Some(since) if !self.is_told => {
-                sleep_until(since + Self::LONG).await;
-                say(&format!("Waiting for a server: {}", self.reason));
-                self.is_told = true;
-            }
-            _ => std::future::pending().await,
-        }
-    }
-}
-
-/// Writes a line to standard error.
-fn say(line: &str) {
-    // Without standard error nobody reads it.
-    drop(writeln!(io::stderr(), "{line}"));
 }

@@ -1,15 +1,15 @@
 //! follow status, follow take-over, follow give-back.
 
-use kvd_client::Client;
+use kvd_client::{Client, Code, Error, Subject};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
+use super::session::read_report;
 use super::{Session, progress};
 use crate::args::{FollowCommand, Globals, TakeOverArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// The answer of `GET /v1/follow`.
+/// The report about following.
 #[derive(Deserialize)]
 struct Status {
     phase: String,
@@ -30,17 +30,6 @@ struct TakenOver {
     revision: i64,
 }
 
-/// The answer to giving back.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct GivenBack {}
-
-/// A refusal.
-#[derive(Deserialize)]
-struct Refusal {
-    message: String,
-}
-
 pub(super) async fn run(
     globals: &Globals,
     command: &FollowCommand,
@@ -51,18 +40,16 @@ pub(super) async fn run(
     match command {
         FollowCommand::Status(_) => {
             let sign = progress::busy("counting the writes of both clusters".to_owned());
-            let answer = client.user_page("/v1/follow").await?;
+            let report = client.report(Subject::Follow).await.map_err(refusal)?;
             drop(sign);
-            if globals.write_out == "json" {
-                read::<Status>(&answer)?;
-                to.out.write_all(&answer.1)?;
-            } else {
-                writeln!(to.out, "{}", read::<Status>(&answer)?)?;
+            match globals.write_out == "json" {
+                true => write!(to.out, "{report}")?,
+                false => writeln!(to.out, "{}", read_report::<Status>(&report)?)?,
             }
         }
         FollowCommand::TakeOver(args) => take_over(&client, args, to).await?,
         FollowCommand::GiveBack(_) => {
-            read::<GivenBack>(&client.user_post("/v1/follow/give-back").await?)?;
+            client.give_back().await.map_err(refusal)?;
             writeln!(
                 to.out,
                 "The old cluster continues, and this one follows it."
@@ -78,9 +65,9 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
         old_cluster_lost,
         ..
     } = args;
-    let path = format!("/v1/follow/take-over?force={force}&old-cluster-lost={old_cluster_lost}");
     let sign = progress::busy("checking both clusters, then taking over".to_owned());
-    let TakenOver { revision } = read(&client.user_post(&path).await?)?;
+    let report = client.take_over(*force, *old_cluster_lost).await;
+    let TakenOver { revision } = read_report(&report.map_err(refusal)?)?;
     drop(sign);
     writeln!(
         to.out,
@@ -92,16 +79,15 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
     Ok(())
 }
 
-fn read<T: DeserializeOwned>(
-    (code, body): &(impl std::fmt::Display, Vec<u8>),
-) -> Result<T, Failure> {
-    serde_json::from_slice(body).map_err(|_| match serde_json::from_slice::<Refusal>(body) {
-        Ok(refusal) => Failure::error(refusal.message),
-        Err(_) => Failure::error(format!(
-            "the server answered HTTP {code}: it cannot follow another cluster, or serves HTTP on another \
-             port (--listen-client-http-urls)"
-        )),
-    })
+/// Returns the reason alone if the cluster has refused.
+fn refusal(error: Error) -> Failure {
+    match error {
+        Error::Etcd {
+            code: Code::FailedPrecondition,
+            message,
+        } => Failure::error(message),
+        other => other.into(),
+    }
 }
 
 impl std::fmt::Display for Status {
@@ -158,7 +144,7 @@ mod tests {
     use super::*;
 
     fn answer(body: &str) -> Result<String, Failure> {
-        read(&(200, body.as_bytes().to_vec())).map(|status: Status| status.to_string())
+        read_report(body).map(|status: Status| status.to_string())
     }
 
     #[test]
@@ -184,11 +170,13 @@ mod tests {
 
     #[test]
     fn a_refusal_is_the_reason_alone() {
-        let refusal = answer(r#"{"code":9,"message":"the copy is 4 revisions behind"}"#);
-        let report = refusal.expect_err("a refusal").report();
-        assert!(
-            report.contains("the copy is 4 revisions behind"),
-            "{report}"
+        let error = Error::Etcd {
+            code: Code::FailedPrecondition,
+            message: "the copy is 4 revisions behind".to_owned(),
+        };
+        assert_eq!(
+            refusal(error).report(),
+            "Error: the copy is 4 revisions behind\n"
         );
     }
 }

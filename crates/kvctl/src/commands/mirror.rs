@@ -21,6 +21,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use super::child::Signals;
 use super::follow::Follow;
 use super::session::{self, Session};
+use super::silence::Silence;
 use crate::args::{Globals, MirrorArgs};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
@@ -207,9 +208,11 @@ impl Mirror {
     /// Writes to the destination, and repeats that while it is unavailable.
     async fn write(&mut self, ops: &[Op]) -> Outcome {
         let end = Instant::now() + PATIENCE;
+        let mut silence = Silence::default();
+        silence.begins("the destination does not answer");
         loop {
             let txn = Txn::new().and_then(ops.to_vec());
-            match self.target.txn(txn).await {
+            match silence.during(self.target.txn(txn)).await {
                 Ok(_) => break,
                 Err(error) if is_passing(&error) && Instant::now() < end => {
                     sleep(RETRY_PAUSE).await;
@@ -217,6 +220,7 @@ impl Mirror {
                 Err(error) => return Err(error.into()),
             }
         }
+        silence.ends();
         self.copied += ops.len() as u64;
         Ok(())
     }

@@ -38,6 +38,7 @@ mod progress;
 pub(crate) mod prompt;
 mod receiving;
 mod session;
+mod silence;
 mod snapshot;
 mod top;
 mod txn;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kvd_api::go::format_duration;
 use kvd_client::{Client, TlsOptions};
+use serde::de::DeserializeOwned;
 
 use super::{discovery, prompt};
 use crate::args::{Files, Globals, MirrorArgs, command, variable};
@@ -197,6 +198,12 @@ pub(super) async fn destination(
     };
     let tls = files.options(args.dest_insecure_transport)?;
     client(globals, vec![endpoint], &identity, tls)
+}
+
+/// Reads the JSON of a member's report.
+pub(super) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+    serde_json::from_str(text)
+        .map_err(|error| Failure::error(format!("the answer cannot be read: {error}")))
 }
 
 /// Returns `None`, the default, for 0 and less.

@@ -1,7 +1,7 @@
 //! Tells if one thread can do everything.
 //!
-//! It can until it computes most of the time, or never gets to wait because other processes take its CPU. After
-//! that it can again when the whole process needs clearly less than one CPU.
+//! It can until it computes most of the time, or never gets to wait because other processes take its CPU.
+//! After that it can again when the whole process needs clearly less than one CPU.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

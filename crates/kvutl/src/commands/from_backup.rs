@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::SystemTime;
 
-use kvd_backup::{Depot, History, Key, Location, Plan, Target, time};
+use kvd_backup::{Depot, History, Key, Location, Plan, Target, read_date, time};
 use kvd_server::member::backup::{Notes, Point, Restore};
 use tokio::runtime::Runtime;
 
@@ -23,8 +23,9 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         .build()?;
     let target = match (&args.at, args.revision) {
         (Some(text), _) => Target::Time(seconds(text, SystemTime::now())?),
+        // As in every request, 0 is the newest revision.
+        (None, None | Some(0)) => Target::Newest,
         (None, Some(revision)) => Target::Revision(revision),
-        (None, None) => Target::Newest,
     };
     let key = args.backup_key_file.as_deref().map(Key::read).transpose()?;
     let depot = Depot::new(Location::parse(&args.url)?.open()?, key);
@@ -108,21 +109,16 @@ fn tell(history: &History, revision: i64, notes: Notes, out: &mut dyn Write) -> 
     Ok(())
 }
 
-/// Reads a time in UTC, one before `now` such as `10m`, or `@` and seconds. Returns seconds since 1970.
+/// Reads a date, a time before `now` such as `10m`, or `@` and seconds. Returns seconds since 1970.
 fn seconds(text: &str, now: SystemTime) -> Outcome<i64> {
     if let Some(Ok(seconds)) = text.strip_prefix('@').map(str::parse) {
         return Ok(seconds);
     }
-    let full = match text.len() {
-        10 => format!("{text} 00:00:00"),
-        16 => format!("{text}:00"),
-        _ => text.to_owned(),
+    let ago = || {
+        let time = now.checked_sub(humantime::parse_duration(text).ok()?)?;
+        i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
     };
-    let ago = || now.checked_sub(humantime::parse_duration(text).ok()?);
-    let time = humantime::parse_rfc3339_weak(&full).ok().or_else(ago);
-    let since = time.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-    let seconds = since.and_then(|since| i64::try_from(since.as_secs()).ok());
-    seconds.ok_or_else(|| {
+    read_date(text).or_else(ago).ok_or_else(|| {
         let message = format!("--at {text:?} is no time: write 2026-12-24 11:59 (in UTC), or 10m");
         Failure::with_code(BAD_ARGS, message)
     })

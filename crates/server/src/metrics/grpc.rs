@@ -40,8 +40,6 @@ const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
-/// The health service, which is not in the descriptors.
-const HEALTH: [(&str, bool); 3] = [("Check", false), ("List", false), ("Watch", true)];
 
 /// The counters of every RPC, by path: `/pkg.Service/Method`.
 pub(super) type Methods = HashMap<String, Arc<Method>>;
@@ -225,16 +223,7 @@ impl Families {
 /// Makes the counters of every public RPC and registers them.
 pub(super) fn methods(registry: &Registry, extensive: bool, slow: Arc<Slow>) -> Methods {
     let families = Families::register(registry, extensive, slow);
-    let health = HEALTH.map(|(name, server_streaming)| {
-        let method = MethodDescriptor {
-            name: name.to_owned(),
-            client_streaming: false,
-            server_streaming,
-        };
-        ("grpc.health.v1.Health".to_owned(), method)
-    });
-    let methods = public_methods().into_iter().chain(health);
-    let counters = methods.map(|(service, method)| {
+    let counters = public_methods().into_iter().map(|(service, method)| {
         let (client, server) = (method.client_streaming, method.server_streaming);
         let counters = families.method(&service, &method.name, client, server);
         (counters.path.clone(), Arc::new(counters))
@@ -277,9 +266,15 @@ struct MethodDescriptor {
 
 /// Returns all public RPCs, with the full name of the service.
 fn public_methods() -> Vec<(String, MethodDescriptor)> {
-    let set = FileSet::decode(kvd_api::DESCRIPTORS).expect("the descriptors come from this build");
+    let files = [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS]
+        .into_iter()
+        .flat_map(|bytes| {
+            FileSet::decode(bytes)
+                .expect("the descriptors come from this build")
+                .files
+        });
     let mut methods = Vec::new();
-    for file in set.files {
+    for file in files {
         for service in file.services {
             let name = format!("{}.{}", file.package, service.name);
             methods.extend(

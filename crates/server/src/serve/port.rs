@@ -11,7 +11,7 @@ use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
-use kvd_api::{DESCRIPTORS, HEALTH_DESCRIPTORS};
+use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Code, Status};
@@ -51,7 +51,7 @@ impl ClientPort {
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
-                .register_encoded_file_descriptor_set(HEALTH_DESCRIPTORS)
+                .register_encoded_file_descriptor_set(OTHER_DESCRIPTORS)
         };
         let unreadable = |error: tonic_reflection::server::Error| {
             Error::Internal(format!("the service descriptors cannot be read: {error}"))

@@ -7,7 +7,8 @@ use super::head::{On, Rpc};
 use super::{streams, unary};
 use crate::metrics::Metrics;
 use crate::services::{
-    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, snapshot, watch,
+    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, snapshot,
+    watch,
 };
 use crate::state::auth::Rule;
 
@@ -114,6 +115,14 @@ rpcs! {
         streams::of_one "Observe" User Voters election::observe;
         unary::handler "Resign" User Voters election::resign;
     }
+    "kvdpb.Operations" {
+        unary::handler "Times" User All operations::times;
+        unary::handler "Busiest" Admin All operations::busiest;
+        unary::handler "Backup" User All operations::backup;
+        unary::handler "Follow" Admin Voters operations::follow;
+        unary::handler "TakeOver" Admin Voters operations::take_over;
+        unary::handler "GiveBack" Admin Voters operations::give_back;
+    }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {
         unary::handler "Check" Open All health::check;
@@ -136,7 +145,7 @@ mod tests {
     fn every_rpc_has_a_row_and_every_row_an_rpc() {
         let rows = Rpcs::new(&Metrics::new(Level::Basic, "3.7.1"));
         let mut rpcs = [BTreeSet::new(), BTreeSet::new()];
-        for descriptors in [kvd_api::DESCRIPTORS, kvd_api::HEALTH_DESCRIPTORS] {
+        for descriptors in [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS] {
             let files = FileDescriptorSet::decode(descriptors).expect("descriptors decode");
             for file in &files.file {
                 for service in &file.service {

@@ -16,6 +16,7 @@ pub(crate) mod lock;
 pub(crate) mod long;
 pub(crate) mod maintenance;
 mod on_behalf;
+pub(crate) mod operations;
 mod queue;
 mod range_stream;
 pub(crate) mod snapshot;

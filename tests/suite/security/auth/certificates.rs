@@ -8,6 +8,8 @@ use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
 };
+use kvd_api::pb::kvdpb::operations_client::OperationsClient;
+use kvd_api::pb::kvdpb::{ReportRequest, TakeOverRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Leaf};
@@ -176,5 +178,43 @@ async fn a_certificates_name_is_the_user_except_through_the_gateway() -> Result<
     ensure!(reply.contains("\"count\":\"1\""), "{reply}");
     let health = identity.get(&second.client_address(), "/health").await?;
     ensure!(health.contains("\"health\":\"true\""), "{health}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
+    let setup = Setup::start(&["--enable-grpc-gateway=false"]).await?;
+    let member = &setup.cluster.members[0];
+    let (root, alice) = (
+        setup.named("root", member).await?,
+        setup.named("alice", member).await?,
+    );
+    add_user(&root, "root", "root").await?;
+    root.add_role("staff").await?;
+    add_user(&root, "alice", "staff").await?;
+    root.auth().auth_enable(AuthEnableRequest {}).await?;
+    let [mut root, mut alice] = [root, alice].map(|session| OperationsClient::new(session.channel));
+    let (report, take_over) = (ReportRequest {}, TakeOverRequest::default());
+
+    alice.times(report).await?;
+    alice.backup(report).await?;
+    for refused in [
+        alice.busiest(report).await,
+        alice.follow(report).await,
+        alice.take_over(take_over).await,
+        alice.give_back(report).await,
+    ] {
+        ensure!(refused.is_err_and(|status| status.message() == DENIED));
+    }
+    root.busiest(report).await?;
+    ensure!(
+        root.follow(report)
+            .await?
+            .get_ref()
+            .text
+            .contains(r#""phase":"none""#)
+    );
+    let refused = root.take_over(take_over).await;
+    ensure!(refused.is_err_and(|status| status.message() == "this cluster follows no other one"));
     Ok(())
 }

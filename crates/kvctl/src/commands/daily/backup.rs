@@ -1,21 +1,21 @@
 //! backup status: how much the continuous backup has, and if it works.
 
-use chrono::{DateTime, SecondsFormat, Utc};
-use kvd_client::Client;
+use chrono::Utc;
+use kvd_backup::time;
+use kvd_client::Subject;
 use serde_json::Value;
 
 use super::{Session, wants_json};
 use crate::args::Globals;
+use crate::commands::session::read_report;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-
-const PATH: &str = "/v1/backup";
 
 /// Prints the state as the member knows it.
 pub(in super::super) async fn backup_status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
-    let status = ask(&session.client).await?;
+    let status: Value = read_report(&session.client.report(Subject::Backup).await?)?;
     if json {
         return Ok(writeln!(to.out, "{status}")?);
     }
@@ -28,18 +28,6 @@ pub(in super::super) async fn backup_status(globals: &Globals, to: &mut Streams<
         writeln!(to.out, "{name:<11} {value}")?;
     }
     Ok(())
-}
-
-async fn ask(client: &Client) -> Result<Value, Failure> {
-    let (code, body) = client.user_page(PATH).await?;
-    if !code.is_success() {
-        return Err(Failure::error(format!(
-            "the server answered HTTP {code}: it has no continuous backups, or serves HTTP on another port \
-             (--listen-client-http-urls)"
-        )));
-    }
-    serde_json::from_slice(&body)
-        .map_err(|error| Failure::error(format!("the answer of {PATH} cannot be read: {error}")))
 }
 
 /// Returns the lines of the answer. `now` is in seconds since 1970.
@@ -86,11 +74,6 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
         ));
     }
     rows
-}
-
-fn time(seconds: i64) -> String {
-    let time = DateTime::from_timestamp(seconds, 0).unwrap_or_default();
-    time.to_rfc3339_opts(SecondsFormat::Secs, true)
 }
 
 #[cfg(test)]

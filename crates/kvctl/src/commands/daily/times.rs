@@ -1,6 +1,6 @@
 //! Revisions by time: `--from=10m` is the state of ten minutes ago.
 
-use chrono::{DateTime, Days, Local, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone, Utc};
+use chrono::{DateTime, Days, Local, NaiveTime, TimeZone, Utc};
 use kvd_client::{Client, Error, GetOptions};
 
 use super::replay::replay;
@@ -29,8 +29,7 @@ impl Times {
 
     /// Returns the time when a revision was written, as `2026-05-04T12:00:00Z`.
     pub(super) fn at(&self, revision: i64) -> Option<String> {
-        let time = DateTime::from_timestamp(self.seconds(revision)?, 0)?;
-        Some(time.to_rfc3339_opts(SecondsFormat::Secs, true))
+        self.seconds(revision).map(kvd_backup::time)
     }
 
     /// Returns when a revision was written, in seconds since 1970.
@@ -108,7 +107,8 @@ impl Point {
             now.checked_sub_signed(chrono::TimeDelta::from_std(ago).unwrap_or_default())
                 .map(|time| time.to_utc())
         } else {
-            of_the_clock(text, now).or_else(|| date(text))
+            of_the_clock(text, now)
+                .or_else(|| DateTime::from_timestamp(kvd_backup::read_date(text)?, 0))
         };
         let time = parsed.ok_or(
             "this is no revision, duration (10m), time of the clock (07:00) or time in UTC \
@@ -133,17 +133,6 @@ fn of_the_clock(text: &str, now: DateTime<Local>) -> Option<DateTime<Utc>> {
         .filter_map(|day| Local.from_local_datetime(&day.and_time(time)).earliest());
     let past = moments.into_iter().find(|moment| *moment <= now)?;
     Some(past.to_utc())
-}
-
-/// Reads a date and time, in UTC unless it names another offset.
-fn date(text: &str) -> Option<DateTime<Utc>> {
-    if let Ok(time) = DateTime::parse_from_rfc3339(text) {
-        return Some(time.to_utc());
-    }
-    ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M:%S%.f"]
-        .iter()
-        .find_map(|form| NaiveDateTime::parse_from_str(text.trim_end_matches('Z'), form).ok())
-        .map(|time| time.and_utc())
 }
 
 /// Returns the revision of a point in the history. 0 is the current one.

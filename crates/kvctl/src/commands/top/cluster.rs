@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_client::pb::{Member, StatusResponse};
-use kvd_client::{Client, Error};
+use kvd_client::{Client, Error, Subject};
 use serde::{Deserialize, Serialize};
 
 use super::super::daily::{Metrics, in_a_line};
@@ -102,15 +102,11 @@ async fn ask(client: &Client, url: &str) -> Result<Figures, String> {
     let text = |error: Error| failure::text(&error);
     let status = client.status(url).await.map_err(text)?;
     let metrics = Metrics(client.metrics(url).await.map_err(text)?);
-    let busiest = client
-        .user_page("/v1/busiest")
-        .await
-        .ok()
-        .filter(|(status, _)| status.is_success());
+    let busiest = client.report(Subject::Busiest).await.ok();
     Ok(Figures {
         status,
         metrics,
-        busiest: busiest.and_then(|(_, body)| serde_json::from_slice(&body).ok()),
+        busiest: busiest.and_then(|text| serde_json::from_str(&text).ok()),
     })
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 use serde::Serialize;
@@ -22,38 +21,34 @@ const COUNTED_TIME: Duration = Duration::from_secs(2);
 
 /// The state of following another cluster, for people and scripts.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Status {
+pub(crate) struct Status {
     /// `none`, `copying`, `following`, `fencing`, `lifting` or `open`.
-    pub phase: String,
+    phase: String,
     /// The revision of this member.
-    pub revision: i64,
+    revision: i64,
     /// The revision of the old cluster. `None` if it does not answer. Above `taken_over_at`, it has changes
     /// that are lost for this cluster.
-    pub old_revision: Option<i64>,
+    old_revision: Option<i64>,
     /// The time that the copy needed to reach it. `None` if it took too long.
-    pub behind_ms: Option<u64>,
+    behind_ms: Option<u64>,
     /// The reason why the copy does not go on. Empty if it does.
-    pub trouble: String,
+    trouble: String,
     /// New revisions of the old cluster in two seconds, without leases that ran out.
-    pub writes: i64,
+    writes: i64,
     /// Those that did not come through this cluster.
-    pub direct_writes: i64,
+    direct_writes: i64,
     /// The last revision of the old cluster, once this one has taken over.
-    pub taken_over_at: Option<i64>,
+    taken_over_at: Option<i64>,
     /// True if the old cluster could continue.
-    pub can_give_back: bool,
+    can_give_back: bool,
     /// The reason why the last take-over was given up.
-    pub failure: String,
+    failure: String,
 }
 
 /// Returns the state of following. It takes some seconds, because writes are counted.
 ///
 /// Errors: this cluster has no majority.
-pub fn status(core: &MemberContext) -> BoxFuture<'_, Result<Status>> {
-    Box::pin(read_status(core))
-}
-
-async fn read_status(core: &MemberContext) -> Result<Status> {
+pub(crate) async fn status(core: &MemberContext) -> Result<Status> {
     core.read_barrier().await?;
     let state = core.following.state();
     let is_open = state.phase() == Phase::Open;

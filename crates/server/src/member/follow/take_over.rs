@@ -12,12 +12,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowState, LeaseRecord};
+use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
 use tokio::time::timeout;
 
@@ -38,33 +39,20 @@ const LEASES_AT_ONCE: usize = 64;
 /// TTL of leases that only their keys tell about, in seconds.
 const UNKNOWN_TTL: i64 = 60;
 
-/// Options of a take-over.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Wish {
-    /// Leaves out the checks.
-    pub force: bool,
-    /// The old cluster is gone for good.
-    pub is_old_lost: bool,
-}
-
 /// Makes this cluster the one that takes writes. Returns the last revision of the old one.
 ///
 /// Errors: the reason why the old cluster continues.
-pub fn take_over(core: &Arc<MemberContext>, wish: Wish) -> BoxFuture<'_, Result<i64>> {
-    Box::pin(carry_out(Arc::clone(core), wish))
-}
-
-async fn carry_out(core: Arc<MemberContext>, wish: Wish) -> Result<i64> {
+pub async fn take_over(core: Arc<MemberContext>, request: TakeOverRequest) -> Result<i64> {
     // A task of its own, because the caller may go away in between.
     let taking = tokio::spawn(async move {
         core.read_barrier().await?;
-        let old = OldCluster::of(&core)?;
-        let state = core.following.state();
+        let (old, state) = (OldCluster::of(&core), core.following.state());
         match state.phase() {
-            Phase::Following | Phase::Lifting if wish.is_old_lost => {
-                open_alone(&core, old, state).await
+            Phase::Following | Phase::Lifting if request.is_old_lost => {
+                open_alone(&core, old?, state).await
             }
-            Phase::Following => fence_and_open(&core, old, state, wish.force).await,
+            Phase::Following => fence_and_open(&core, old?, state, request.force).await,
+            Phase::None if old.is_ok() => Err(WireError::StillCopying.into()),
             Phase::None => Err(failed("this cluster follows no other one")),
             Phase::Copying => Err(WireError::StillCopying.into()),
             Phase::Fencing | Phase::Lifting => Err(failed("another take-over is under way")),
@@ -299,16 +287,16 @@ async fn check_clients(core: &MemberContext, client: &Client) -> Result<()> {
 /// Lets the old cluster continue, while this one has changed nothing.
 ///
 /// Errors: the reason why it cannot.
-pub fn give_back(core: &MemberContext) -> BoxFuture<'_, Result<()>> {
-    Box::pin(lift(core))
-}
-
-async fn lift(core: &MemberContext) -> Result<()> {
+pub async fn give_back(core: &MemberContext) -> Result<()> {
     core.read_barrier().await?;
-    OldCluster::of(core)?;
     let state = core.following.state();
     if state.phase() != Phase::Open {
         return Err(failed("this cluster has not taken over"));
+    }
+    if core.config.follow.is_none() {
+        return Err(failed(
+            "the old cluster's fence cannot be lifted: start the members with --follow again",
+        ));
     }
     if !become_next(core, state, Phase::Lifting).await? {
         return Err(failed(

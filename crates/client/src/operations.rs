@@ -1,0 +1,108 @@
+//! kvd's own calls: reports for operators, and the take-over from another cluster.
+
+use kvd_api::pb::kvdpb::operations_client::OperationsClient;
+use kvd_api::pb::kvdpb::{ReportRequest, TakeOverRequest};
+use tonic::Code;
+
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::retry::Rule;
+
+/// A subject on which a member of kvd reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Subject {
+    /// The times of revisions; see [`Client::revision_times`].
+    Times,
+    /// The busiest prefixes, users and addresses.
+    Busiest,
+    /// The continuous backup.
+    Backup,
+    /// The cluster that this one follows.
+    Follow,
+}
+
+impl Subject {
+    fn page(self) -> &'static str {
+        match self {
+            Subject::Times => "/v1/times",
+            Subject::Busiest => "/v1/busiest",
+            Subject::Backup => "/v1/backup",
+            Subject::Follow => "/v1/follow",
+        }
+    }
+}
+
+impl Client {
+    /// Returns the text of a page under `/v1`. Unlike [`Client::user_page`], it works for a user of a
+    /// certificate, and on a port without HTTP.
+    ///
+    /// Errors: [`Code::Unimplemented`] from an etcd.
+    pub async fn report(&self, subject: Subject) -> Result<String> {
+        let reply = self.unary(Rule::Repeatable, ReportRequest {}, |channel, request| {
+            let mut stub = OperationsClient::new(channel).max_decoding_message_size(usize::MAX);
+            async move {
+                match subject {
+                    Subject::Times => stub.times(request).await,
+                    Subject::Busiest => stub.busiest(request).await,
+                    Subject::Backup => stub.backup(request).await,
+                    Subject::Follow => stub.follow(request).await,
+                }
+            }
+        });
+        match reply.await {
+            // Earlier versions of kvd have only the page.
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                match self.user_page(subject.page()).await {
+                    Ok((status, body)) if status.is_success() && !body.is_empty() => {
+                        Ok(String::from_utf8_lossy(&body).into_owned())
+                    }
+                    _ => Err(error),
+                }
+            }
+            reply => Ok(reply?.text),
+        }
+    }
+
+    /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend, and the
+    /// revisions in between are at most some seconds younger. Only kvd knows them.
+    ///
+    /// Errors: [`Error::ConnectionLost`] from an etcd, which does not have this page.
+    pub async fn revision_times(&self) -> Result<Vec<(i64, i64)>> {
+        let lines = match self.report(Subject::Times).await {
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                return Err(Error::ConnectionLost {
+                    endpoint: self.endpoint_list(),
+                    reason: format!("{}: {error}", Subject::Times.page()),
+                });
+            }
+            lines => lines?,
+        };
+        Ok(lines.lines().filter_map(two_numbers).collect())
+    }
+
+    /// Makes a cluster that follows another one take over from it. `force` leaves out the checks, and
+    /// `is_old_lost` does without the other cluster. Returns JSON with its last `revision`.
+    pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<String> {
+        let request = TakeOverRequest { force, is_old_lost };
+        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
+            OperationsClient::new(channel).take_over(request).await
+        });
+        Ok(reply.await?.text)
+    }
+
+    /// Lets the cluster that was taken over from continue.
+    pub async fn give_back(&self) -> Result<()> {
+        let reply = self.unary(
+            Rule::AtMostOnce,
+            ReportRequest {},
+            |channel, request| async { OperationsClient::new(channel).give_back(request).await },
+        );
+        reply.await.map(drop)
+    }
+}
+
+fn two_numbers(line: &str) -> Option<(i64, i64)> {
+    let (first, second) = line.split_once(' ')?;
+    Some((first.parse().ok()?, second.trim().parse().ok()?))
+}

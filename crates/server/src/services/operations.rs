@@ -1,0 +1,72 @@
+//! kvd's own service: reports for operators, and the take-over. Each answer is the body of a page under `/v1`.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest};
+use serde_json::{Value, json};
+
+use super::call::Call;
+use crate::error::Result;
+use crate::member::busiest::Load;
+use crate::member::{backup, follow};
+
+/// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
+pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
+    let times = call.core.store.revision_times().into_iter();
+    let lines = times.map(|(revision, seconds)| format!("{revision} {seconds}\n"));
+    Ok(Report {
+        text: lines.collect(),
+    })
+}
+
+/// Answers Busiest. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
+pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
+    let busiest = call.core.busiest.report();
+    Ok(report(&json!({
+        "seconds": busiest.covered.as_secs_f64(),
+        "prefixes": loads(&busiest.prefixes, |name| STANDARD.encode(name)),
+        "users": loads(&busiest.users, |name| String::from_utf8_lossy(name).into_owned()),
+        "addresses": loads(&busiest.addresses, |name| String::from_utf8_lossy(name).into_owned()),
+    })))
+}
+
+/// Answers Backup.
+pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
+    Ok(report(&backup::report(&call.core)))
+}
+
+/// Answers Follow.
+pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
+    Ok(report(&json!(follow::status(&call.core).await?)))
+}
+
+/// Answers TakeOver with the last revision of the old cluster.
+pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<Report> {
+    let revision = follow::take_over(call.core, request).await?;
+    Ok(report(&json!({ "revision": revision })))
+}
+
+/// Answers GiveBack.
+pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
+    follow::give_back(&call.core).await?;
+    Ok(report(&json!({})))
+}
+
+fn report(body: &Value) -> Report {
+    Report {
+        text: format!("{body}\n"),
+    }
+}
+
+fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Value> {
+    let rows = loads.iter().map(|(name, load)| {
+        json!({
+            "name": text(name),
+            "reads": load.reads,
+            "writes": load.writes,
+            "events": load.events,
+            "bytes": load.bytes,
+        })
+    });
+    rows.collect()
+}
