@@ -136,11 +136,6 @@ impl Client {
         .await
     }
 
-    /// Returns the metrics of the member behind `endpoint` in Prometheus' format.
-    pub async fn metrics(&self, endpoint: &str) -> Result<String> {
-        self.only(endpoint)?.fetch("/metrics").await
-    }
-
     /// Begins to fetch the store of a member. Only connecting has a time limit.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let mut stream = self

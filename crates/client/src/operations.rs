@@ -16,6 +16,8 @@ pub enum Subject {
     Times,
     /// The busiest prefixes, users and addresses.
     Busiest,
+    /// The metrics; see [`Client::metrics`].
+    Metrics,
     /// The continuous backup.
     Backup,
     /// The cluster that this one follows.
@@ -27,6 +29,7 @@ impl Subject {
         match self {
             Subject::Times => "/v1/times",
             Subject::Busiest => "/v1/busiest",
+            Subject::Metrics => "/metrics",
             Subject::Backup => "/v1/backup",
             Subject::Follow => "/v1/follow",
         }
@@ -34,7 +37,7 @@ impl Subject {
 }
 
 impl Client {
-    /// Returns the text of a page under `/v1`. Unlike [`Client::user_page`], it works for a user of a
+    /// Returns the text of a member's page. Unlike [`Client::user_page`], it works for a user of a
     /// certificate, and on a port without HTTP.
     ///
     /// Errors: [`Code::Unimplemented`] from an etcd.
@@ -45,6 +48,7 @@ impl Client {
                 match subject {
                     Subject::Times => stub.times(request).await,
                     Subject::Busiest => stub.busiest(request).await,
+                    Subject::Metrics => stub.metrics(request).await,
                     Subject::Backup => stub.backup(request).await,
                     Subject::Follow => stub.follow(request).await,
                 }
@@ -54,13 +58,25 @@ impl Client {
             // Earlier versions of kvd have only the page.
             Err(error) if error.code() == Some(Code::Unimplemented) => {
                 match self.user_page(subject.page()).await {
-                    Ok((status, body)) if status.is_success() && !body.is_empty() => {
+                    Ok((status, body)) if status.is_success() => {
                         Ok(String::from_utf8_lossy(&body).into_owned())
                     }
                     _ => Err(error),
                 }
             }
             reply => Ok(reply?.text),
+        }
+    }
+
+    /// Returns the metrics of the member behind `endpoint` in Prometheus' format.
+    pub async fn metrics(&self, endpoint: &str) -> Result<String> {
+        let member = self.only(endpoint)?;
+        match member.fetch(Subject::Metrics.page()).await {
+            // The member may serve HTTP on another port.
+            Err(error @ Error::ConnectionLost { .. }) => {
+                member.report(Subject::Metrics).await.map_err(|_| error)
+            }
+            page => page,
         }
     }
 

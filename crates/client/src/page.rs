@@ -76,6 +76,10 @@ impl Client {
                 .await
                 .map_err(|error| lost(root_cause(&error)))?;
             let (head, body) = answer.into_parts();
+            // A port for gRPC alone takes every request for a call, and refuses it with status 200.
+            if head.headers.contains_key("grpc-status") {
+                return Ok((StatusCode::NOT_FOUND, Vec::new()));
+            }
             let body = Limited::new(body, BYTES_MAX)
                 .collect()
                 .await

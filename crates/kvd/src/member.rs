@@ -104,8 +104,7 @@ impl Member for ServedMember {
     }
 
     fn metrics_text(&self) -> String {
-        self.core.collect_metrics();
-        self.core.metrics.render()
+        self.core.metrics_text()
     }
 
     fn count_health(&self, healthy: bool) {

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
 use kvd_tests::pki::Authority;
+use kvd_tests::ports::Port;
 use kvd_tests::process::Process;
 use kvd_tests::wait;
 use rustix::process::Signal;
@@ -621,5 +622,36 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
     assert_eq!(status.code(), Some(0), "{}", playground.log());
     let left = std::fs::read_dir(folder.path())?.count();
     assert_eq!(left, 1, "only the log is left");
+    Ok(())
+}
+
+#[tokio::test]
+async fn commands_work_on_a_port_without_http() -> Result<()> {
+    let port = Port::reserve()?;
+    let flag = format!(
+        "--listen-client-http-urls=http://127.0.0.1:{}",
+        port.number()
+    );
+    let cluster = Cluster::start(1, &[&flag]).await?;
+    let shell = Shell {
+        endpoints: cluster.members[0].client_url(),
+        editor: String::new(),
+    };
+    for (line, part) in [
+        ("put app/color blue", "OK"),
+        ("tree", "1 key at revision 2"),
+        ("diff --from=10m", "+ app/color = blue"),
+        ("diff --from=0s", "from revision 2 to 2"),
+        (
+            "top --once",
+            "1 of 1 members answer, leader m0, revision 2, 1 key",
+        ),
+        ("follow status", "follows no other one"),
+    ] {
+        let output = shell.run(line, "")?;
+        ensure!(output.contains(part), "{output}");
+    }
+    let output = shell.run("doctor", "")?;
+    ensure!(!output.contains("no metrics"), "{output}");
     Ok(())
 }

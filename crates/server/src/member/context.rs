@@ -414,8 +414,14 @@ impl MemberContext {
         self.alarms.list(AlarmType::None)
     }
 
-    /// Sets the gauges that show the store and the alarms. To be called before metrics are written.
-    pub fn collect_metrics(&self) {
+    /// Returns all metrics in Prometheus' format.
+    pub fn metrics_text(&self) -> String {
+        self.collect_metrics();
+        self.metrics.render()
+    }
+
+    /// Sets the gauges that show the store and the alarms.
+    fn collect_metrics(&self) {
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         let metrics = &self.metrics;
         // The signal for new indexes comes late.

@@ -118,6 +118,7 @@ rpcs! {
     "kvdpb.Operations" {
         unary::handler "Times" User All operations::times;
         unary::handler "Busiest" Admin All operations::busiest;
+        unary::handler "Metrics" User All operations::metrics;
         unary::handler "Backup" User All operations::backup;
         unary::handler "Follow" Admin Voters operations::follow;
         unary::handler "TakeOver" Admin Voters operations::take_over;

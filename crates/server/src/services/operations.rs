@@ -1,4 +1,4 @@
-//! kvd's own service: reports for operators, and the take-over. Each answer is the body of a page under `/v1`.
+//! kvd's own service: reports for operators, and the take-over. Each answer is the body of an HTTP page.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -28,6 +28,12 @@ pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
         "users": loads(&busiest.users, |name| String::from_utf8_lossy(name).into_owned()),
         "addresses": loads(&busiest.addresses, |name| String::from_utf8_lossy(name).into_owned()),
     })))
+}
+
+/// Answers Metrics.
+pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
+    let text = call.core.metrics_text();
+    Ok(Report { text })
 }
 
 /// Answers Backup.

@@ -39,6 +39,9 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
     rows.push((
         "newest",
         match (newest.is_null(), status["is_complete"] == true) {
+            _ if status["waits_for_take_over"] == true => {
+                "nothing: the backup begins with the take-over".to_owned()
+            }
             (true, _) => format!("nothing so far, {age} s after the start"),
             (_, true) => format!("revision {revision}, complete"),
             _ => format!("revision {revision}, {age} s behind"),

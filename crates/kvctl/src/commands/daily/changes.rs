@@ -91,7 +91,7 @@ pub(super) async fn between(
     }
     Ok(Differences {
         changes,
-        from,
+        from: old.pages.revision,
         to: new.pages.revision,
     })
 }

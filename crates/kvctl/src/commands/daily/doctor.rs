@@ -106,6 +106,18 @@ pub(in super::super) async fn doctor(globals: &Globals, to: &mut Streams<'_>) ->
     for one in &receiving {
         say(to, &one.to_string())?;
     }
+    for one in answers
+        .iter()
+        .filter(|one| one.status.is_ok() && one.metrics.0.is_empty())
+    {
+        let name = &one.name;
+        say(
+            to,
+            &format!(
+                "{name} shows no metrics: its disks, network and certificates are not checked"
+            ),
+        )?;
+    }
     let members = counted(members.len() as u64, "member");
     if findings.is_empty() {
         return say(to, &format!("{members}: nothing was found"));

@@ -136,6 +136,7 @@ pub fn report(core: &MemberContext) -> Value {
         "enabled": true,
         "to": settings.to.to_string(),
         "history": Some(&state.history).filter(|name| !name.is_empty()),
+        "waits_for_take_over": core.following.is_active(),
         "age_seconds": age(core, &state),
         "is_complete": state.number > 0 && !core.store.has_changed(state.revision, state.index),
         "newest": unless_zero(state.uploaded).map(|time| json!({

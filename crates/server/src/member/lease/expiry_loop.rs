@@ -90,7 +90,7 @@ impl Notes {
                     tracing::debug!(%error, "the log does not say yet that renewals are noted")
                 }
             },
-            Notes::Missing(asked) if asked.elapsed() < limits::LEASE_NOTE_RETRY => {}
+            Notes::Missing(last_try) if last_try.elapsed() < limits::LEASE_NOTE_RETRY => {}
             Notes::Missing(_) => match renewals::recall(core, term).await {
                 Some(_) => {
                     core.leases.set_notes(term, true);

@@ -269,12 +269,12 @@ pub(crate) fn is_of_a_client(request: &Request) -> bool {
 }
 
 /// Grants the leases of the old cluster with their whole TTL, as after an election, and attaches their
-/// keys. A lease that is missing in `known` gets `unknown_ttl` seconds.
+/// keys. A lease that is missing in `listed` gets `unknown_ttl` seconds.
 fn take_leases(
     writer: &mut Writer,
     store: &Store,
     leases: &Leases,
-    known: &[LeaseRecord],
+    listed: &[LeaseRecord],
     unknown_ttl: i64,
 ) {
     let mut grant = |record: LeaseRecord| {
@@ -282,7 +282,7 @@ fn take_leases(
             lease::store(writer, &record);
         }
     };
-    known.iter().for_each(|record| grant(*record));
+    listed.iter().for_each(|record| grant(*record));
     let changes: Vec<LeaseChange> = store
         .leased_keys()
         .into_iter()
