@@ -319,8 +319,9 @@ async fn several_keys(browser: &Browser, address: &str) -> Result<()> {
     browser.click("button", "Delete this folder…")?;
     browser.until_shown("2 keys will be deleted:").await?;
     browser.click("dialog button", "Delete 2 keys")?;
+    browser.until_shown("2 keys deleted.").await?;
     browser
-        .until("!location.hash.includes('/old/') && document.querySelectorAll('.keylist li').length > 0")
+        .until("!decodeURIComponent(location.hash).includes('/old/') && document.querySelectorAll('.keylist li').length > 0")
         .await?;
     ensure!(get(address, "/old/c")?.is_none(), "the folder is deleted");
     Ok(())
