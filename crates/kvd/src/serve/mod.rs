@@ -7,7 +7,7 @@
 //!                                                    └▶ …
 //! ```
 //!
-//! While little happens, a request is served on the thread that also orders and applies it. Connections
+//! A request is served on the thread that also orders and applies it, while that has time. Connections
 //! move when that changes ([`Workers`]). The first bytes show the
 //! protocol: TLS, HTTP/2 if they are its preface (h2c by prior knowledge, as gRPC clients do), else
 //! HTTP/1. Inside TLS the first bytes decide again. gRPC requests go to one service and all others to
