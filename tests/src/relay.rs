@@ -106,9 +106,10 @@ impl Relay {
     }
 
     async fn pass(self, stream: TcpStream, from: SocketAddr) -> Result<()> {
+        let to = stream.local_addr()?;
         let sender = wait::until("its process", Duration::from_secs(10), || async {
             let processes = self.processes.borrow().clone();
-            owner(from, &processes).context("nobody has it")
+            owner(from, to, &processes).context("nobody has it")
         })
         .await?;
         let pair = (sender.min(self.to), sender.max(self.to));
@@ -164,14 +165,16 @@ async fn carry(
     Ok(())
 }
 
-/// Returns the member whose process owns the socket with this local address.
-fn owner(address: SocketAddr, processes: &[Option<u32>]) -> Option<usize> {
+/// Returns the member whose process has the connection between these addresses.
+///
+/// Both ends must match, because the system uses one local port for connections to different addresses.
+fn owner(from: SocketAddr, to: SocketAddr, processes: &[Option<u32>]) -> Option<usize> {
     let table = fs::read_to_string("/proc/self/net/tcp").ok()?;
-    let local = format!("0100007F:{:04X}", address.port());
+    let ends = [from, to].map(|address| format!("0100007F:{:04X}", address.port()));
     let line = table
         .lines()
         .map(|line| line.split_whitespace().collect::<Vec<_>>())
-        .find(|line| line.get(1) == Some(&local.as_str()))?;
+        .find(|line| line.get(1..3).is_some_and(|columns| columns == ends))?;
     let socket = format!("socket:[{}]", line.get(9)?);
     let has_it = |id: &Option<u32>| {
         let mut files = id
@@ -184,4 +187,38 @@ fn owner(address: SocketAddr, processes: &[Option<u32>]) -> Option<usize> {
         })
     };
     processes.iter().position(has_it)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_from_one_port_are_told_apart() -> Result<()> {
+        let port = Port::reserve()?;
+        let from = SocketAddr::from(([127, 0, 0, 1], port.number()));
+        let mut connections = Vec::new();
+        for _ in 0..2 {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let socket = TcpSocket::new_v4()?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(from)?;
+            let stream = socket.connect(listener.local_addr()?).await?;
+            connections.push((stream, listener));
+        }
+        let (closed, listener) = connections.remove(0);
+        let (closed_to, open_to) = (listener.local_addr()?, connections[0].1.local_addr()?);
+        drop(closed);
+        let processes = [None, Some(std::process::id())];
+        // The table is not read in one step, so a line may be missed.
+        wait::until("its owner", Duration::from_secs(10), || async {
+            anyhow::ensure!(owner(from, open_to, &processes) == Some(1));
+            Ok(())
+        })
+        .await?;
+        assert_eq!(owner(from, closed_to, &processes), None);
+        Ok(())
+    }
 }
