@@ -15,6 +15,7 @@ use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, Workload, read_back, verify};
+use rustix::process::Signal;
 use tonic::{Code, Status};
 
 use crate::writers::{Writers, put};
@@ -435,6 +436,27 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     cluster.restart(1).await?;
     cluster.equal_hashes(AGREE).await?;
     Ok(())
+}
+
+#[tokio::test]
+async fn a_member_joins_although_the_first_of_the_others_is_silent() -> Result<()> {
+    let mut cluster = Cluster::prepare(4, &LENIENT)?;
+    cluster.members.sort_by_key(Member::peer_url);
+    let initial = names(&cluster.members[..3]);
+    for member in &mut cluster.members[..3] {
+        member.start(&initial)?;
+    }
+    for member in &mut cluster.members[..3] {
+        member.wait_ready(READY_DEADLINE).await?;
+    }
+    add(&cluster.members[1], &cluster.members[3].peer_url(), true).await?;
+    cluster.members[0].signal(Signal::STOP)?;
+    let all = names(&cluster.members);
+    let newcomer = &mut cluster.members[3];
+    newcomer.add_arguments(&["--initial-cluster-state", "existing"]);
+    newcomer.start(&all)?;
+    // Waiting for each answer of the silent member would take 20 s or more.
+    newcomer.wait_ready(Duration::from_secs(19)).await
 }
 
 #[tokio::test]

@@ -3,15 +3,19 @@
 
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::{HeaderMap, HeaderName, StatusCode};
 use kvd_gateway::{FROM_MEMBER, KVD_VERSION};
 use kvd_raft::Dialer;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use crate::request::{HttpResponse, Request};
 
 /// The header with the cluster's ID.
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
+/// Time after which the next member is asked beside a silent one.
+const SILENCE: Duration = Duration::from_secs(1);
 
 /// A cluster in the view of one of its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +41,33 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// URLs for clients. Empty until the member has started.
     pub client_urls: Vec<String>,
+}
+
+/// Asks one URL after the other, and returns the first answer. A host that is down and does not refuse
+/// connections delays the next question by [`SILENCE`].
+///
+/// Errors: each URL with its failure.
+pub async fn first_answer<'a, T, F>(
+    urls: &'a [String],
+    ask: impl Fn(&'a str) -> F,
+) -> Result<T, String>
+where
+    F: Future<Output = Result<T, String>>,
+{
+    let (mut urls, mut asking) = (urls.iter(), FuturesUnordered::new());
+    let mut failures = Vec::new();
+    loop {
+        if let Some(url) = urls.next() {
+            let answer = ask(url);
+            asking.push(async move { answer.await.map_err(|why| format!("{url}: {why}")) });
+        }
+        match timeout(SILENCE, asking.next()).await {
+            Ok(Some(Ok(answer))) => return Ok(answer),
+            Ok(Some(Err(failure))) => failures.push(failure),
+            Ok(None) => return Err(failures.join("; ")),
+            Err(_silent) => {}
+        }
+    }
 }
 
 /// Asks the member at `url` for its cluster, for at most `limit`.

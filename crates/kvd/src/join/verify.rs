@@ -178,17 +178,12 @@ fn others(settings: &Settings) -> Vec<String> {
 async fn ask(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let mut failures = Vec::new();
-        for url in urls {
-            match remote::cluster(dialer, url, ANSWER_LIMIT).await {
-                Ok(cluster) => return Ok(cluster),
-                Err(why) => failures.push(format!("{url}: {why}")),
-            }
-        }
-        if urls.is_empty() {
-            failures.push("--initial-cluster names no other member".to_owned());
-        }
-        let failures = failures.join("; ");
+        let asking = remote::first_answer(urls, |url| remote::cluster(dialer, url, ANSWER_LIMIT));
+        let failures = match asking.await {
+            Ok(cluster) => return Ok(cluster),
+            Err(_) if urls.is_empty() => "--initial-cluster names no other member".to_owned(),
+            Err(failures) => failures,
+        };
         if urls.is_empty() || Instant::now() >= deadline {
             bail!(
                 "cannot fetch cluster info from peer urls: could not retrieve cluster information from \

@@ -9,7 +9,7 @@ use kvd_api::ETCD_VERSION;
 use kvd_raft::Dialer;
 use tracing::warn;
 
-use super::remote::{self, Cluster, Member};
+use super::remote::{self, Cluster};
 
 /// The oldest version of a cluster that this member can join.
 const OLDEST: Version = (3, 0);
@@ -28,55 +28,41 @@ pub(super) enum Verdict {
     Unknown,
 }
 
-/// Compares this member's version with the answers of all members but `own_id`.
+/// Compares this member's version with that of the cluster, as a member other than `own_id` knows it.
 pub(super) async fn compare(
     dialer: &dyn Dialer,
     cluster: &Cluster,
     own_id: u64,
     limit: Duration,
 ) -> Verdict {
-    let others = || cluster.members.iter().filter(|member| member.id != own_id);
-    let mut downgrading = None;
-    for member in others() {
-        downgrading = first(member, |url| remote::is_downgrading(dialer, url, limit)).await;
-        if downgrading.is_some() {
-            break;
-        }
-    }
-    let window = window(ETCD_VERSION, downgrading.unwrap_or(false));
-    let mut verdict = Verdict::Unknown;
-    for member in others() {
-        let version = first(member, |url| remote::cluster_version(dialer, url, limit)).await;
-        let Some(version) = version.as_deref().and_then(parse) else {
-            continue;
-        };
-        if version < window.0 || version > window.1 {
+    let others = cluster.members.iter().filter(|member| member.id != own_id);
+    let mut urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
+    // This one has answered before.
+    urls.sort_by_key(|url| *url != cluster.url);
+    let (downgrading, version) = tokio::join!(
+        remote::first_answer(&urls, |url| remote::is_downgrading(dialer, url, limit)),
+        remote::first_answer(&urls, |url| async move {
+            let version = remote::cluster_version(dialer, url, limit).await?;
+            parse(&version).ok_or_else(|| format!("the cluster's version is {version:?}"))
+        })
+    );
+    let (lowest, highest) = window(ETCD_VERSION, downgrading.unwrap_or(false));
+    match version {
+        Ok(version) if (lowest..=highest).contains(&version) => Verdict::Compatible,
+        Ok(version) => {
             warn!(
-                remote_member_id = format!("{:x}", member.id),
                 remote_member_cluster_version = ?version,
-                lowest = ?window.0,
-                highest = ?window.1,
+                ?lowest,
+                ?highest,
                 "cluster version of remote member is not compatible"
             );
-            return Verdict::Incompatible;
+            Verdict::Incompatible
         }
-        verdict = Verdict::Compatible;
-    }
-    verdict
-}
-
-/// Returns the first answer from one of the member's URLs.
-async fn first<'a, T, F>(member: &'a Member, ask: impl Fn(&'a str) -> F) -> Option<T>
-where
-    F: Future<Output = Result<T, String>>,
-{
-    for url in &member.peer_urls {
-        match ask(url).await {
-            Ok(answer) => return Some(answer),
-            Err(why) => warn!(url, why, "failed to reach the peer URL"),
+        Err(failures) => {
+            warn!(failures, "no member told the cluster's version");
+            Verdict::Unknown
         }
     }
-    None
 }
 
 /// Returns the lowest and the highest version of a cluster that `own` may join. During a downgrade,
