@@ -1,9 +1,11 @@
 //! A place with backups: its URL, its objects and the key.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
+
+use percent_encoding::percent_decode_str;
 
 use crate::cloud::Cloud;
 use crate::error::{Error, Result};
@@ -53,11 +55,19 @@ impl Location {
     /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub fn open(&self) -> Result<Arc<dyn Objects>> {
         if let Some(folder) = self.0.strip_prefix("file://") {
-            return Ok(Arc::new(Folder::new(PathBuf::from(folder))));
+            return Ok(Arc::new(Folder::new(folder_path(folder))));
         }
         let (_, rest) = self.0.split_once("://").unwrap_or_default();
         let (_, path) = rest.split_once('/').unwrap_or_default();
         Ok(Arc::new(Cloud::open(&self.0, path)?))
+    }
+}
+
+/// Returns the folder that the path of a `file://` URL names. File managers write a space as `%20`.
+fn folder_path(path: &str) -> PathBuf {
+    match percent_decode_str(path).decode_utf8() {
+        Ok(decoded) if !Path::new(path).exists() => PathBuf::from(&*decoded),
+        _ => PathBuf::from(path),
     }
 }
 
@@ -136,6 +146,16 @@ fn is_history(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_may_be_spelled_with_escapes_or_as_it_is() {
+        let folder = tempfile::tempdir().unwrap();
+        let spelled = |name: &str| folder_path(&format!("{}/{name}", folder.path().display()));
+        assert_eq!(spelled("a%20b%C3%A4"), folder.path().join("a bä"));
+        assert_eq!(spelled("100% a"), folder.path().join("100% a"));
+        std::fs::create_dir(folder.path().join("a%20b")).unwrap();
+        assert_eq!(spelled("a%20b"), folder.path().join("a%20b"));
+    }
 
     #[test]
     fn urls_are_checked_and_their_secrets_are_not_repeated() {
