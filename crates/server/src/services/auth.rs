@@ -18,7 +18,7 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 use super::call::Call;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
-use crate::member::follow;
+use crate::member::follow::{self, Passed};
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 
@@ -27,6 +27,7 @@ use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 /// Errors: those of [`MemberContext::read_barrier`].
 async fn read(core: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
     core.read_barrier().await?;
+    follow::wait_for_users(core).await;
     let auth = &core.auth;
     loop {
         let view = Arc::clone(&auth.view());
@@ -39,7 +40,12 @@ async fn read(core: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>
 }
 
 /// Proposes a change. Returns the header of the answer.
-async fn change(call: Call, change: command::Request) -> Result<Option<ResponseHeader>> {
+async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
+    let passed = follow::change_users(&call.core, call.caller.as_ref(), &change).await?;
+    if let Passed::Answered(revision) = passed {
+        return Ok(Some(call.core.header(revision)));
+    }
+    hash_password(&call.core, &mut change).await?;
     let Reply { revision, applied } = call.core.propose_for(call.caller, change).await?;
     match applied {
         Applied::AuthChanged => Ok(Some(call.core.header(revision))),
@@ -49,7 +55,25 @@ async fn change(call: Call, change: command::Request) -> Result<Option<ResponseH
     }
 }
 
-/// Makes the functions for RPCs that propose their request as it is.
+/// Replaces the password in a change by its hash, so that it never gets into the log.
+async fn hash_password(core: &MemberContext, change: &mut command::Request) -> Result<()> {
+    let (password, hash) = match change {
+        command::Request::AuthUserAdd(add) if add.options.is_some_and(|it| it.no_password) => {
+            add.password.clear();
+            return Ok(());
+        }
+        command::Request::AuthUserAdd(add) => (&mut add.password, &mut add.hashed_password),
+        // As in etcd, this request may hold a hash instead.
+        command::Request::AuthUserChangePassword(new) if !new.password.is_empty() => {
+            (&mut new.password, &mut new.hashed_password)
+        }
+        _ => return Ok(()),
+    };
+    *hash = core.auth.passwords().hash(std::mem::take(password)).await?;
+    Ok(())
+}
+
+/// Makes the functions for RPCs whose request needs no check.
 macro_rules! changes {
     ($($name:ident: $command:ident($request:ident) => $response:ident;)*) => {
         $(pub(crate) async fn $name(call: Call, request: $request) -> Result<$response> {
@@ -63,6 +87,8 @@ changes! {
     enable: AuthEnable(AuthEnableRequest) => AuthEnableResponse;
     disable: AuthDisable(AuthDisableRequest) => AuthDisableResponse;
     user_delete: AuthUserDelete(AuthUserDeleteRequest) => AuthUserDeleteResponse;
+    user_change_password: AuthUserChangePassword(AuthUserChangePasswordRequest)
+        => AuthUserChangePasswordResponse;
     user_grant_role: AuthUserGrantRole(AuthUserGrantRoleRequest) => AuthUserGrantRoleResponse;
     user_revoke_role: AuthUserRevokeRole(AuthUserRevokeRoleRequest) => AuthUserRevokeRoleResponse;
     role_delete: AuthRoleDelete(AuthRoleDeleteRequest) => AuthRoleDeleteResponse;
@@ -85,31 +111,11 @@ pub(crate) async fn role_add(
 /// Answers UserAdd.
 pub(crate) async fn user_add(
     call: Call,
-    mut request: AuthUserAddRequest,
+    request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse> {
     check_name(&request.name)?;
-    let has_password = !request.options.is_some_and(|options| options.no_password);
-    if has_password {
-        let password = std::mem::take(&mut request.password);
-        request.hashed_password = call.core.auth.passwords().hash(password).await?;
-    }
-    request.password.clear();
     let header = change(call, command::Request::AuthUserAdd(request)).await?;
     Ok(AuthUserAddResponse { header })
-}
-
-/// Answers UserChangePassword.
-pub(crate) async fn user_change_password(
-    call: Call,
-    mut request: AuthUserChangePasswordRequest,
-) -> Result<AuthUserChangePasswordResponse> {
-    // As in etcd, the request may hold a hash instead.
-    if !request.password.is_empty() {
-        let password = std::mem::take(&mut request.password);
-        request.hashed_password = call.core.auth.passwords().hash(password).await?;
-    }
-    let header = change(call, command::Request::AuthUserChangePassword(request)).await?;
-    Ok(AuthUserChangePasswordResponse { header })
 }
 
 /// Answers Authenticate.

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -36,6 +36,8 @@ use crate::member::context::MemberContext;
 const QUOTA_PERCENT: i64 = 95;
 /// Questions about leases at once.
 const LEASES_AT_ONCE: usize = 64;
+/// Time for which writes wait until a change of users or roles is copied.
+const USERS_WAIT: Duration = Duration::from_millis(500);
 /// TTL of leases that only their keys tell about, in seconds.
 const UNKNOWN_TTL: i64 = 60;
 
@@ -147,7 +149,7 @@ async fn open(
     let (revision, leases, users_are_current) = tokio::try_join!(
         copying,
         leases(member, ttls),
-        users::are_current(core, member)
+        users::become_current(core, member, USERS_WAIT)
     )?;
     if users_are_current == Some(false) {
         return Err(failed("users or roles have just changed: try again"));

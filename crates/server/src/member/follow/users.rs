@@ -4,6 +4,7 @@
 //! request by them, before it passes it on.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -16,6 +17,7 @@ use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, Code};
 use prost::Message;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::download;
 use super::old_cluster::{ANSWER_WAIT, refusal};
@@ -66,11 +68,28 @@ pub(super) async fn are_current(core: &MemberContext, client: &Client) -> Result
     }
 }
 
-/// Copies users and roles again.
-pub(super) async fn copy(core: &MemberContext, member: &Client) -> Result<()> {
+/// As [`are_current`], but gives the member that copies a change some time.
+pub(super) async fn become_current(
+    core: &MemberContext,
+    client: &Client,
+    patience: Duration,
+) -> Result<Option<bool>> {
+    let (mut changes, deadline) = (core.auth.changes(), Instant::now() + patience);
+    loop {
+        let verdict = are_current(core, client).await?;
+        if verdict != Some(false)
+            || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
+        {
+            return Ok(verdict);
+        }
+    }
+}
+
+/// Copies users and roles again. Returns false if this cluster has taken over before.
+pub(super) async fn copy(core: &MemberContext, member: &Client) -> Result<bool> {
     let users = download::read(core, member, read).await?;
     tracing::info!(revision = users.revision, "copying users and roles again");
-    propose_step(core, Step::Users(users)).await.map(drop)
+    propose_step(core, Step::Users(users)).await
 }
 
 /// Gives the leader a moment to copy users and roles that have just changed in the old cluster.
@@ -84,14 +103,9 @@ pub(crate) fn wait_for_users(core: &MemberContext) -> BoxFuture<'_, ()> {
         else {
             return;
         };
-        let mut changes = core.auth.changes();
-        let copying = async {
-            while matches!(are_current(core, &old.client).await, Ok(Some(false)))
-                && changes.changed().await.is_ok()
-            {}
-        };
-        // After that, the older ones decide.
-        let _late = tokio::time::timeout(ANSWER_WAIT, copying).await;
+        // Otherwise the older ones decide.
+        let current = become_current(core, &old.client, ANSWER_WAIT);
+        let _late = timeout(ANSWER_WAIT, current).await;
     })
 }
 

@@ -22,7 +22,9 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_api::pb::kvdcommandpb::{CopiedRecord, Follow, FollowCopy, FollowState, LeaseRecord};
+use kvd_api::pb::kvdcommandpb::{
+    CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+};
 use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
 use prost::Message;
 use tokio::sync::watch;
@@ -181,6 +183,7 @@ impl Following {
         let accepted = match follow.step {
             Some(Step::Copy(copy)) => self.copy(writer, store, &copy)?,
             Some(Step::Users(_)) if !self.is_active() => false,
+            Some(Step::Users(users)) if self.has_newer(auth, &users) => true,
             Some(Step::Users(users)) => {
                 auth::replace(writer, store, auth, users)?;
                 true
@@ -205,6 +208,11 @@ impl Following {
             }
         };
         Ok(Applied::Followed { accepted })
+    }
+
+    /// Returns true if a later snapshot's users were copied before these. Several members may copy at once.
+    fn has_newer(&self, auth: &Auth, users: &FollowUsers) -> bool {
+        self.phase() != Phase::Copying && auth.view().revision() > users.revision.max(1)
     }
 
     /// Returns true if `next` may follow the current state.

@@ -2,11 +2,14 @@
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
+use kvd_api::pb::authpb::Role;
 use kvd_api::pb::etcdserverpb::LeaseGrantRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_api::pb::kvdcommandpb::{CopiedRecord, Follow, FollowCopy, FollowState, LeaseRecord};
+use kvd_api::pb::kvdcommandpb::{
+    CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{RevKey, Revision};
 use prost::Message;
@@ -161,4 +164,30 @@ fn a_cluster_with_data_or_a_new_lease_follows_or_returns_no_more() {
         .request(Request::LeaseGrant(grant))
         .expect("granted");
     assert!(!become_next(&mut harness, 4, Phase::Lifting, 0));
+}
+
+#[test]
+fn users_of_an_older_snapshot_do_not_replace_newer_ones() {
+    let with_role = |revision: u64| {
+        let role = Role {
+            name: format!("r{revision}").into(),
+            ..Role::default()
+        };
+        let users = FollowUsers {
+            revision,
+            roles: vec![role],
+            ..FollowUsers::default()
+        };
+        Follow {
+            step: Some(Step::Users(users)),
+            ..Follow::default()
+        }
+    };
+    let mut harness = Harness::new();
+    assert!(become_next(&mut harness, 1, Phase::Copying, 0));
+    assert!(accepted(&mut harness, with_role(5)));
+    assert!(become_next(&mut harness, 2, Phase::Following, 0));
+    assert!(accepted(&mut harness, with_role(7)));
+    assert!(accepted(&mut harness, with_role(6)));
+    assert_eq!(harness.auth.view().role_names(), ["r7"]);
 }

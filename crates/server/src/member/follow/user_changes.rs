@@ -1,0 +1,120 @@
+//! Changes of users and roles while this cluster follows another one.
+//!
+//! The old cluster makes the change, and this one copies the result. The fence does not refuse such a change,
+//! so a take-over may come between the two. Then this cluster makes the change, too.
+
+use futures_util::future::BoxFuture;
+use kvd_api::error::WireError;
+use kvd_api::pb::authpb::permission::Type;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_client::Client;
+use tokio::time::timeout;
+
+use super::old_cluster::{ANSWER_WAIT, OldCluster, Passed, refusal};
+use super::{tokens, users};
+use crate::error::Result;
+use crate::member::context::MemberContext;
+use crate::state::auth::Caller;
+
+/// Has the old cluster change users or roles, and returns its revision. Passwords must not be hashed yet.
+///
+/// Errors: those of the old cluster; [`WireError::Timeout`] if the change may get lost in a take-over.
+pub(crate) fn change_users<'a>(
+    core: &'a MemberContext,
+    caller: Option<&'a Caller>,
+    request: &'a Request,
+) -> BoxFuture<'a, Result<Passed<i64>>> {
+    Box::pin(async move {
+        if !core.following.is_involved() || !is_following(core).await? {
+            return Ok(Passed::Here);
+        }
+        let old = OldCluster::of(core)?;
+        if old.is_read_only {
+            return Err(WireError::FollowsReadOnly.into());
+        }
+        users::check(core, &old.client, caller, request).await?;
+        let sending = tokens::as_caller(core, &old.client, caller, |client| send(client, request));
+        let Some(header) = sending.await.map_err(refusal)? else {
+            return Err(WireError::NotWhileFollowing.into());
+        };
+        match arrives(core, old).await {
+            Ok(true) => Ok(Passed::Answered(header.revision)),
+            Ok(false) => Ok(Passed::Here),
+            Err(error) => {
+                tracing::warn!(%error, "a change of users or roles is not copied yet");
+                Err(WireError::Timeout.into())
+            }
+        }
+    })
+}
+
+/// Waits for the outcome of a take-over that is under way. Returns true if the old cluster takes the writes.
+async fn is_following(core: &MemberContext) -> Result<bool> {
+    core.read_barrier().await?;
+    let mut states = core.following.subscribe();
+    let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
+    if timeout(core.request_timeout(), decided).await.is_err() {
+        return Err(WireError::Timeout.into());
+    }
+    core.following.check_whole()?;
+    Ok(core.following.is_active())
+}
+
+/// Copies users and roles after a change. Returns false if this cluster has taken over without the change.
+async fn arrives(core: &MemberContext, old: &OldCluster) -> Result<bool> {
+    let (member, _) = old.nearest_member().await?;
+    let copying = users::copy(core, member);
+    if users::are_current(core, member).await?.is_none() {
+        // With etcd 3.4, neither the leader nor a take-over would notice the change.
+        return copying.await;
+    }
+    match timeout(ANSWER_WAIT, copying).await {
+        Ok(Ok(true)) => Ok(true),
+        // The leader copies a large snapshot later, and a take-over does not begin without it.
+        _ => is_following(core).await,
+    }
+}
+
+/// Sends a change. Returns `None` for one that is not passed on: enabling or disabling could lock out the
+/// account of this cluster, and etcd 3.4 would take a hashed password for an empty one.
+async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<ResponseHeader>> {
+    let header = match request {
+        Request::AuthUserAdd(add) if add.options.is_some_and(|options| options.no_password) => {
+            client.user_add_without_password(&add.name).await?.header
+        }
+        Request::AuthUserAdd(add) => client.user_add(&add.name, &add.password).await?.header,
+        Request::AuthUserDelete(delete) => client.user_delete(&delete.name).await?.header,
+        Request::AuthUserChangePassword(change) if !change.password.is_empty() => {
+            let changing = client.user_change_password(&change.name, &change.password);
+            changing.await?.header
+        }
+        Request::AuthUserGrantRole(grant) => {
+            let granting = client.user_grant_role(&grant.user, &grant.role);
+            granting.await?.header
+        }
+        Request::AuthUserRevokeRole(revoke) => {
+            let revoking = client.user_revoke_role(&revoke.name, &revoke.role);
+            revoking.await?.header
+        }
+        Request::AuthRoleAdd(add) => client.role_add(&add.name).await?.header,
+        Request::AuthRoleDelete(delete) => client.role_delete(&delete.role).await?.header,
+        Request::AuthRoleGrantPermission(grant) => {
+            let permission = grant.perm.clone().unwrap_or_default();
+            let Ok(kind) = Type::try_from(permission.perm_type) else {
+                return Ok(None);
+            };
+            let (key, end) = (permission.key, permission.range_end);
+            let granting = client.role_grant_permission(&grant.name, kind, key, end);
+            granting.await?.header
+        }
+        Request::AuthRoleRevokePermission(revoke) => {
+            let (key, end) = (revoke.key.clone(), revoke.range_end.clone());
+            let revoking = client.role_revoke_permission(&revoke.role, key, end);
+            revoking.await?.header
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(header.unwrap_or_default()))
+}
