@@ -98,13 +98,13 @@ impl Client {
     }
 
     /// Makes a cluster that follows another one take over from it. `force` leaves out the checks, and
-    /// `is_old_lost` does without the other cluster. Returns JSON with its last `revision`.
-    pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<String> {
+    /// `is_old_lost` does without the other cluster. Returns its last revision.
+    pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {
         let request = TakeOverRequest { force, is_old_lost };
         let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
             OperationsClient::new(channel).take_over(request).await
         });
-        Ok(reply.await?.text)
+        Ok(reply.await?.revision)
     }
 
     /// Lets the cluster that was taken over from continue.

@@ -14,7 +14,7 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method};
 use kvd_api::error::internal;
-use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest};
+use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest, TakeOverResponse};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -49,11 +49,13 @@ pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Re
         force: is_set("force"),
         is_old_lost: is_set("old-cluster-lost"),
     };
-    post(&v1, request, "TakeOver", &message).await
+    let body = |TakeOverResponse { revision }| format!("{{\"revision\":{revision}}}\n");
+    post(&v1, request, "TakeOver", &message, body).await
 }
 
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    post(&v1, request, "GiveBack", &ReportRequest {}).await
+    let body = |report: Report| report.text;
+    post(&v1, request, "GiveBack", &ReportRequest {}, body).await
 }
 
 async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {
@@ -62,30 +64,38 @@ async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue)
     }
     // A report about following waits for two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
-    let text = report(v1, request, method, &ReportRequest {}, Some(deadline)).await;
-    text.map(|text| uncached(content_type, text))
+    let reply = call(v1, request, method, &ReportRequest {}, Some(deadline)).await;
+    reply
+        .map(|Report { text }| uncached(content_type, text))
         .into_response()
 }
 
 /// Answers without a time limit, because a take-over compares both stores.
-async fn post(v1: &V1, request: Request, method: &str, message: &impl Message) -> Response {
+async fn post<T: Message + Default>(
+    v1: &V1,
+    request: Request,
+    method: &str,
+    message: &impl Message,
+    body: fn(T) -> String,
+) -> Response {
     if request.method() != Method::POST {
         return Error::MethodNotAllowed.into_response();
     }
-    let text = report(v1, request, method, message, None).await;
-    text.map(|text| uncached(JSON, text)).into_response()
+    let reply = call(v1, request, method, message, None).await;
+    reply
+        .map(|reply| uncached(JSON, body(reply)))
+        .into_response()
 }
 
-async fn report(
+async fn call<T: Message + Default>(
     v1: &V1,
     request: Request,
     method: &str,
     message: &impl Message,
     deadline: Option<Instant>,
-) -> Result<String> {
+) -> Result<T> {
     let ((head, _), rpc) = (request.into_parts(), format!("/kvdpb.Operations/{method}"));
     let mut replies = v1.call(&head, &rpc, message, deadline).await?;
     let reply = replies.next().await?.unwrap_or_default();
-    let report = Report::decode(reply).map_err(|error| internal(error.to_string()))?;
-    Ok(report.text)
+    Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
 }

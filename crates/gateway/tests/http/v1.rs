@@ -9,7 +9,7 @@ use http::{HeaderMap, Request};
 use http_body_util::BodyExt;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
-use kvd_api::pb::kvdpb::{Report, TakeOverRequest};
+use kvd_api::pb::kvdpb::{Report, TakeOverRequest, TakeOverResponse};
 use kvd_gateway::{Messages, Options, Rpcs, client_router, metrics_router};
 use prost::Message;
 use serde_json::{Value, json};
@@ -22,7 +22,8 @@ use crate::fake::FakeMember;
 /// RPCs whose permission a path under `/v1` may need.
 const ASKED: [&str; 2] = ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.KV/Txn"];
 
-/// Accepts only the token `good`, and only for [`ASKED`] and kvd's own RPCs. These report their call.
+/// Accepts only the token `good`, and only for [`ASKED`] and kvd's own RPCs. These report their call;
+/// a take-over has its two options as the digits of its revision.
 struct Guarded;
 
 impl Rpcs for Guarded {
@@ -36,8 +37,13 @@ impl Rpcs for Guarded {
         let method = path.strip_prefix("/kvdpb.Operations/").map(str::to_owned);
         assert!(method.is_some() || ASKED.contains(&path), "{path}");
         let reports = messages.map(move |message| {
-            let text = format!("{method:?} {:?}", TakeOverRequest::decode(message?));
-            Ok(Report { text }.encode_to_vec().into())
+            let options = TakeOverRequest::decode(message?).expect("a request");
+            let revision = 10 * i64::from(options.force) + i64::from(options.is_old_lost);
+            let text = format!("{method:?}");
+            Ok(match method.as_deref() {
+                Some("TakeOver") => TakeOverResponse { revision }.encode_to_vec().into(),
+                _ => Report { text }.encode_to_vec().into(),
+            })
         });
         let token = metadata.get("authorization");
         let reply: Result<Messages, Status> = match token.map(|token| token.as_bytes()) {
@@ -200,8 +206,7 @@ async fn a_take_over_is_a_post_of_an_administrator() {
     let path = "/v1/follow/take-over?force=true";
     let (code, _, body) = send(port(), "POST", path, Some("good")).await;
     assert_eq!(code, 200);
-    assert!(body.contains("\"TakeOver\""), "{body}");
-    assert!(body.contains("force: true, is_old_lost: false"), "{body}");
+    assert_eq!(body, "{\"revision\":10}\n");
     for (method, path, token, refused) in [
         ("GET", path, Some("good"), 501),
         ("POST", path, Some("bad"), 401),

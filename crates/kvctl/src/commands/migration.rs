@@ -24,12 +24,6 @@ struct Status {
     failure: String,
 }
 
-/// The answer to a take-over.
-#[derive(Deserialize)]
-struct TakenOver {
-    revision: i64,
-}
-
 pub(super) async fn run(
     globals: &Globals,
     command: &FollowCommand,
@@ -66,8 +60,8 @@ async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -
         ..
     } = args;
     let sign = progress::busy("checking both clusters, then taking over".to_owned());
-    let report = client.take_over(*force, *old_cluster_lost).await;
-    let TakenOver { revision } = read_report(&report.map_err(refusal)?)?;
+    let taking = client.take_over(*force, *old_cluster_lost);
+    let revision = taking.await.map_err(refusal)?;
     drop(sign);
     writeln!(
         to.out,

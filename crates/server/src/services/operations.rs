@@ -1,8 +1,8 @@
-//! kvd's own service: reports for operators, and the take-over. Each answer is the body of an HTTP page.
+//! kvd's own service: reports for operators, and the take-over. A report is the body of an HTTP page.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest};
+use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest, TakeOverResponse};
 use serde_json::{Value, json};
 
 use super::call::Call;
@@ -47,9 +47,9 @@ pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
 }
 
 /// Answers TakeOver with the last revision of the old cluster.
-pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<Report> {
+pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<TakeOverResponse> {
     let revision = follow::take_over(call.core, request).await?;
-    Ok(report(&json!({ "revision": revision })))
+    Ok(TakeOverResponse { revision })
 }
 
 /// Answers GiveBack.

@@ -199,10 +199,10 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
     alice.times(report).await?;
     alice.backup(report).await?;
     for refused in [
-        alice.busiest(report).await,
-        alice.follow(report).await,
-        alice.take_over(take_over).await,
-        alice.give_back(report).await,
+        alice.busiest(report).await.map(drop),
+        alice.follow(report).await.map(drop),
+        alice.take_over(take_over).await.map(drop),
+        alice.give_back(report).await.map(drop),
     ] {
         ensure!(refused.is_err_and(|status| status.message() == DENIED));
     }
