@@ -191,7 +191,7 @@ wire_errors! {
     NoMemory => ResourceExhausted, "etcdserver: too many requests";
     /// Raised by: a range that is too long for a gRPC message. Only in kvd.
     AnswerTooLong => ResourceExhausted, "kvd: the answer is longer than 4 GiB: ask for pages, or use RangeStream";
-    /// Raised by: AuthEnable, AuthDisable or a change of the v2 tree while kvd follows another cluster. Only in kvd.
+    /// Raised by: AuthEnable, AuthDisable or a change of the v2 tree while following. Only in kvd.
     NotWhileFollowing => FailedPrecondition, "kvd: not possible while this cluster follows another one: make the change there";
     /// Raised by: a write with --follow-read-only. Only in kvd.
     FollowsReadOnly => FailedPrecondition, "kvd: this cluster only reads the one that it follows (--follow-read-only)";

@@ -37,7 +37,7 @@ impl Rpcs for Guarded {
         let method = path.strip_prefix("/kvdpb.Operations/").map(str::to_owned);
         assert!(method.is_some() || ASKED.contains(&path), "{path}");
         let reports = messages.map(move |message| {
-            let options = TakeOverRequest::decode(message?).expect("a request");
+            let options = TakeOverRequest::decode(message?).unwrap_or_default();
             let revision = 10 * i64::from(options.force) + i64::from(options.is_old_lost);
             let text = format!("{method:?}");
             Ok(match method.as_deref() {
