@@ -1,4 +1,5 @@
-/* Preloaded into kvd: while the file $KVD_TEST_STALL exists, writes and syncs of the log wait. */
+/* Preloaded into kvd: while the file $KVD_TEST_STALL exists, writes and syncs of the log wait.
+   The file gets a byte when one does. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <stdio.h>
@@ -15,6 +16,7 @@ static void wait_for_disk(int fd) {
         if (length < 0) return;
         path[length] = 0;
         if (!strstr(path, ".wal")) return;
+        if (truncate(flag, 1) != 0) return;
         usleep(5000);
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{shim, wait};
+use kvd_tests::{http, shim, wait};
 
 use crate::writers::{Writers, put};
 
@@ -109,5 +109,31 @@ async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result
     ensure!(took < Duration::from_secs(5), "only after {took:?}");
     writers.finish().await?;
     cluster.equal_hashes(AGREE).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_only_member_answers_new_connections_while_its_disk_stalls() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let switches = stalling_disks(&mut cluster)?;
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    let mut kv = member.kv().await?;
+    for _ in 0..10 {
+        kv.put(put("before", "1")).await?;
+    }
+    std::fs::write(&switches[0], "")?;
+    let stalled = tokio::spawn(async move { kv.put(put("during", "1")).await });
+    wait::until("the write stalls", AGREE, || async {
+        ensure!(std::fs::metadata(&switches[0])?.len() == 1);
+        Ok(())
+    })
+    .await?;
+    ensure!(http::get(&member.client_address(), "/livez")?.status == 200);
+    let read = member.kvctl(&["get", "before", "--consistency=s"])?;
+    ensure!(read.stdout == b"before\n1\n", "{read:?}");
+    ensure!(!stalled.is_finished());
+    std::fs::remove_file(&switches[0])?;
+    stalled.await??;
     Ok(())
 }

@@ -22,7 +22,7 @@ use super::listener::{Bound, Listener, SocketFile};
 use super::pending::Pending;
 use super::services::{Serve, Services};
 use super::stop::Stop;
-use super::workers::Workers;
+use super::workers::{Crew, Workers};
 
 /// Pause after a failed accept, so that a lack of descriptors does not keep a thread busy.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -82,8 +82,7 @@ impl Serving {
     }
 }
 
-/// Serves `listeners` with `services`. Accepts connections on the current runtime, and serves them on
-/// `workers`.
+/// Serves `listeners` with `services`, on the threads of `workers`.
 ///
 /// `limit` has a permit for each connection that may be open on all listeners that share it. Without a
 /// permit, clients wait in the kernel's queue.
@@ -101,6 +100,8 @@ pub fn start<G: Serve, H: Serve>(
     let connections = TaskTracker::new();
     let options = Arc::new(options);
     let pending = Pending::new(options.pending_max);
+    let crew = workers.crew();
+    let _entered = crew.acceptor().enter();
     let mut acceptors = Vec::new();
     let mut addresses = Vec::new();
     for listener in listeners {
@@ -120,7 +121,7 @@ pub fn start<G: Serve, H: Serve>(
                 context: Arc::new(context),
                 stop: stop.clone(),
                 connections: connections.clone(),
-                workers: workers.clone(),
+                crew: Arc::clone(&crew),
             },
         };
         acceptors.push(tokio::spawn(acceptor.run()));
@@ -177,7 +178,7 @@ struct Dispatcher<G, H> {
     context: Arc<ListenerContext>,
     stop: Stop,
     connections: TaskTracker,
-    workers: Arc<Workers>,
+    crew: Arc<Crew>,
 }
 
 struct Acceptor<G, H> {
@@ -251,7 +252,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
             }
             drop(permit);
         };
-        self.workers.serve(self.connections.track_future(serve));
+        self.crew.serve(self.connections.track_future(serve));
     }
 }
 

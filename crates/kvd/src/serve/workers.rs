@@ -4,6 +4,9 @@
 //! A put that arrives on another thread than that of consensus wakes several threads in turn before it is
 //! answered, which costs more than the put itself. So connections share the thread of consensus while the
 //! [`Load`] is low, and move away when it grows.
+//!
+//! The thread of consensus may hang in a sync. So another thread accepts connections, and they go to that of
+//! consensus only at a moment when it waits for work. Probes then get their answers while a disk stalls.
 
 use std::io;
 use std::pin::Pin;
@@ -80,9 +83,8 @@ impl Workers {
         self.crew.handles.len()
     }
 
-    /// Serves a connection until it ends.
-    pub(super) fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
-        Crew::serve(&self.crew, Box::pin(connection));
+    pub(super) fn crew(&self) -> Arc<Crew> {
+        Arc::clone(&self.crew)
     }
 }
 
@@ -111,7 +113,7 @@ enum ThreadKind {
 }
 
 /// The runtimes of the threads, as connections see them.
-struct Crew {
+pub(super) struct Crew {
     handles: Vec<Handle>,
     next: AtomicUsize,
     /// The thread of consensus.
@@ -129,28 +131,44 @@ impl Crew {
         }
     }
 
-    fn place(&self) -> ThreadKind {
+    /// Returns the runtime that accepts connections.
+    pub(super) fn acceptor(&self) -> &Handle {
+        &self.handles[0]
+    }
+
+    /// Serves a connection until it ends.
+    pub(super) fn serve(self: &Arc<Crew>, connection: impl Future<Output = ()> + Send + 'static) {
+        self.spawn(Box::pin(connection), self.place(ThreadKind::Own));
+    }
+
+    /// Returns the place for a connection that is at `current`.
+    fn place(&self, current: ThreadKind) -> ThreadKind {
+        let is_ready = |quiet| current == ThreadKind::Quiet || waits_for_work(quiet);
         match &self.quiet {
-            Some(_) if self.load.is_low() => ThreadKind::Quiet,
+            Some(quiet) if self.load.is_low() && is_ready(quiet) => ThreadKind::Quiet,
             _ => ThreadKind::Own,
         }
     }
 
-    fn serve(crew: &Arc<Crew>, connection: Served) {
-        let place = crew.place();
-        let runtime = match (&crew.quiet, place) {
+    fn spawn(self: &Arc<Crew>, connection: Served, place: ThreadKind) {
+        let runtime = match (&self.quiet, place) {
             (Some(runtime), ThreadKind::Quiet) => runtime,
             _ => {
-                let turn = crew.next.fetch_add(1, Ordering::Relaxed);
-                &crew.handles[turn % crew.handles.len()]
+                let turn = self.next.fetch_add(1, Ordering::Relaxed);
+                &self.handles[turn % self.handles.len()]
             }
         };
         runtime.spawn(Roaming {
             connection: Some(connection),
             place,
-            crew: Arc::clone(crew),
+            crew: Arc::clone(self),
         });
     }
+}
+
+fn waits_for_work(runtime: &Handle) -> bool {
+    let metrics = runtime.metrics();
+    (0..metrics.num_workers()).any(|thread| metrics.worker_park_unpark_count(thread) % 2 == 1)
 }
 
 /// A connection that is being served.
@@ -171,10 +189,11 @@ impl Future for Roaming {
         if let (Some(quiet), ThreadKind::Quiet) = (&self.crew.quiet, self.place) {
             self.crew.load.observe(quiet);
         }
-        if self.place != self.crew.place()
+        let place = self.crew.place(self.place);
+        if place != self.place
             && let Some(connection) = self.connection.take()
         {
-            Crew::serve(&self.crew, connection);
+            self.crew.spawn(connection, place);
         }
         match &mut self.connection {
             Some(connection) => connection.as_mut().poll(context),
