@@ -65,6 +65,7 @@ impl Clients {
             seed: random.random(),
             operations: 200,
             pause: Duration::from_millis(150),
+            patience: workload::SHORT_PATIENCE,
         };
         let watchers = (0..3)
             .map(|number| {

@@ -155,12 +155,12 @@ impl Run {
         }
         sleep(FAULT).await;
         self.calm.set(false);
-        let failed = clients.workload.failed();
+        let failures = clients.workload.failures();
         if self.random.random_ratio(1, 4) {
             self.command(0, Command::TakeOver).await??;
             sleep(FAULT).await;
             ensure!(
-                clients.workload.failed() == failed,
+                clients.workload.failures() == failures,
                 "a request failed in a take-over without faults"
             );
         } else {

@@ -109,7 +109,9 @@ impl Relay {
         let to = stream.local_addr()?;
         let sender = wait::until("its process", Duration::from_secs(10), || async {
             let processes = self.processes.borrow().clone();
-            owner(from, to, &processes).context("nobody has it")
+            // The table is long on a busy machine, and other connections must go on.
+            let looking = tokio::task::spawn_blocking(move || owner(from, to, &processes));
+            looking.await?.context("nobody has it")
         })
         .await?;
         let pair = (sender.min(self.to), sender.max(self.to));

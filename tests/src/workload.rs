@@ -16,14 +16,15 @@ use kvd_api::pb::etcdserverpb::{
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::history::{Input, Operation, Output};
 use crate::{linearizable, wait};
 
-/// Time after which a client stops waiting for an answer and records the outcome as unknown.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+/// The patience of a client that should soon try another member.
+pub const SHORT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Settings of a workload.
 #[derive(Clone, Debug)]
@@ -39,6 +40,8 @@ pub struct Options {
     pub operations: usize,
     /// Pause of a client between two operations.
     pub pause: Duration,
+    /// Time after which a client stops waiting for an answer and records the outcome as unknown.
+    pub patience: Duration,
 }
 
 /// A running workload.
@@ -46,7 +49,7 @@ pub struct Options {
 pub struct Workload {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
-    failed: Arc<AtomicU64>,
+    failures: watch::Sender<Vec<String>>,
     keys: usize,
     clients: Vec<tokio::task::JoinHandle<Vec<(usize, Operation)>>>,
 }
@@ -88,7 +91,7 @@ impl Workload {
     pub fn over(ways: &[Way], options: &Options) -> Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
-        let failed = Arc::new(AtomicU64::new(0));
+        let failures = watch::Sender::default();
         let values = Arc::new(AtomicU64::new(1));
         let places: Arc<[AtomicUsize]> = (0..options.keys).map(|_| AtomicUsize::new(0)).collect();
         let start = Instant::now();
@@ -104,7 +107,7 @@ impl Workload {
                     values: Arc::clone(&values),
                     places: Arc::clone(&places),
                     acknowledged: Arc::clone(&acknowledged),
-                    failed: Arc::clone(&failed),
+                    failures: failures.clone(),
                     start,
                 };
                 tokio::spawn(client.run(Arc::clone(&stop)))
@@ -113,7 +116,7 @@ impl Workload {
         Workload {
             stop,
             acknowledged,
-            failed,
+            failures,
             keys: options.keys,
             clients,
         }
@@ -136,9 +139,9 @@ impl Workload {
         .await
     }
 
-    /// Returns the number of operations so far that got an error or no answer, reads included.
-    pub fn failed(&self) -> u64 {
-        self.failed.load(Ordering::Relaxed)
+    /// Describes the operations so far that got an error or no answer, reads included.
+    pub fn failures(&self) -> Vec<String> {
+        self.failures.borrow().clone()
     }
 
     /// Stops the clients and returns their histories. `earlier` has the histories of an earlier
@@ -280,7 +283,7 @@ struct Client {
     /// Number of operations that were begun in the place of each key.
     places: Arc<[AtomicUsize]>,
     acknowledged: Arc<AtomicU64>,
-    failed: Arc<AtomicU64>,
+    failures: watch::Sender<Vec<String>>,
     start: Instant,
 }
 
@@ -298,21 +301,20 @@ impl Client {
             let key = self.key();
             let input = self.choose(last_values.get(&key).copied());
             let call = self.nanoseconds();
-            let answer = tokio::time::timeout(ANSWER_DEADLINE, ask(&mut kv, key, &input)).await;
+            let answer =
+                tokio::time::timeout(self.options.patience, ask(&mut kv, key, &input)).await;
             let now = self.nanoseconds();
             let output = match answer {
                 Ok(Ok(output)) => output,
                 Ok(Err(status)) => {
-                    self.failed.fetch_add(1, Ordering::Relaxed);
-                    self.next_member();
+                    self.fail(&input, status.message());
                     if certainly_not_done(&status) {
                         continue;
                     }
                     Output::Unknown
                 }
                 Err(_) => {
-                    self.failed.fetch_add(1, Ordering::Relaxed);
-                    self.next_member();
+                    self.fail(&input, "no answer in time");
                     Output::Unknown
                 }
             };
@@ -376,6 +378,12 @@ impl Client {
             }
         }
         self.connected.clone()
+    }
+
+    fn fail(&mut self, input: &Input, reason: &str) {
+        let failure = format!("{input:?} at member {}: {reason}", self.member);
+        self.failures.send_modify(|failures| failures.push(failure));
+        self.next_member();
     }
 
     fn next_member(&mut self) {

@@ -36,6 +36,7 @@ impl Checked {
             seed: 1,
             operations: 1_600,
             pause: Duration::from_millis(50),
+            patience: workload::SHORT_PATIENCE,
         };
         let mut checked = Checked {
             url,

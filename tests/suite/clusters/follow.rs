@@ -144,13 +144,15 @@ pub(super) fn options(seed: u64) -> Options {
         seed,
         operations: 1_500,
         pause: Duration::from_millis(2),
+        // That of etcdctl.
+        patience: Duration::from_secs(5),
     }
 }
 
 /// Checks that all requests were answered, and that the history is linearizable.
 async fn check_answers(running: Workload, earlier: &Histories, url: &str) -> Result<Histories> {
-    let failed = running.failed();
-    ensure!(failed == 0, "{failed} requests failed");
+    let failures = running.failures();
+    ensure!(failures.is_empty(), "requests failed: {failures:?}");
     let mut histories = running.finish(earlier).await?;
     workload::read_back(&mut histories, url).await?;
     workload::verify(&workload::continued(&histories, earlier))?;

@@ -145,7 +145,11 @@ async fn follow_through_faults(
     old: &mut Cluster,
     gate: &Gate,
 ) -> Result<Histories> {
-    let running = Workload::start(&cluster.client_urls(), &options(3))?;
+    let impatient = workload::Options {
+        patience: workload::SHORT_PATIENCE,
+        ..options(3)
+    };
+    let running = Workload::start(&cluster.client_urls(), &impatient)?;
     for index in 0..cluster.members.len() {
         running.progress(100).await?;
         cluster.members[index].kill()?;
@@ -238,8 +242,8 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<
     lockers.go_on().await?;
     lockers.finish().await?;
 
-    let failed = running.failed();
-    ensure!(failed == 0, "{failed} requests failed");
+    let failures = running.failures();
+    ensure!(failures.is_empty(), "requests failed: {failures:?}");
     let mut second = running.finish(&first).await?;
     workload::read_back(&mut second, &cluster.client_urls()[2]).await?;
     workload::verify(&workload::continued(&second, &first))?;

@@ -14,7 +14,7 @@ use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
 use kvd_tests::wait;
-use kvd_tests::workload::{Histories, Options, Workload, read_back, verify};
+use kvd_tests::workload::{Histories, Options, SHORT_PATIENCE, Workload, read_back, verify};
 use rustix::process::Signal;
 use tonic::{Code, Status};
 
@@ -133,6 +133,7 @@ async fn a_cluster_grows_to_five_and_shrinks_to_one_under_load_without_a_failed_
         seed: 5,
         operations: 1_000,
         pause: Duration::from_millis(5),
+        patience: SHORT_PATIENCE,
     };
     let workload = Workload::start(&urls, &options)?;
     let writers = Writers::start(urls, 4, Duration::from_secs(10));
@@ -232,6 +233,14 @@ async fn a_learner_is_added_serves_what_it_may_and_is_promoted() -> Result<()> {
         Ok(promote(&cluster.members[0], learner.id).await?)
     })
     .await?;
+    // The leader waits for the member to learn of its vote, but not for long.
+    if cluster.members[0].log().contains("has not caught up") {
+        wait::until("it has its vote", AGREE, || async {
+            ensure!(!cluster.members[1].status().await?.is_learner);
+            Ok(())
+        })
+        .await?;
+    }
     kv.range(request(false)).await?;
     let again = promote(&cluster.members[1], learner.id)
         .await
@@ -299,6 +308,7 @@ async fn a_member_whose_disk_is_gone_is_replaced_under_load() -> Result<()> {
             seed: 5,
             operations: 1_600,
             pause: Duration::from_millis(5),
+            patience: SHORT_PATIENCE,
         },
     )?;
     let id = id_of(&cluster.members[place]).await?;
