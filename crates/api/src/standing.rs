@@ -29,6 +29,8 @@ pub struct MemberStatus {
     pub passed_on: u64,
     /// The reason why it cannot copy that cluster, although it leads.
     pub follow_trouble: String,
+    /// True while it passes writes on to that cluster, or waits for an answer to one.
+    pub needs_old_cluster: bool,
     /// True if it could not upload what follows that state.
     pub backup_is_stuck: bool,
 }

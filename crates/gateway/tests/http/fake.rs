@@ -225,6 +225,7 @@ impl Member for FakeMember {
             can_follow: true,
             passed_on: 0,
             follow_trouble: String::new(),
+            needs_old_cluster: false,
             backup_is_stuck: false,
         };
         let mut follower = leader.clone();

@@ -1,5 +1,6 @@
 //! The connections to the old cluster, and the notes about its answers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -126,6 +127,8 @@ pub(crate) struct PassedOn {
     pub(super) revision: AtomicI64,
     /// Number of writes that changed something.
     pub(super) writes: AtomicU64,
+    /// Each write that is under way holds a clone.
+    pub(super) under_way: Arc<()>,
     /// Number of reads that have asked for the old cluster's revision.
     pub(super) reads: AtomicU64,
     /// The number of reads that the last answer is good for, and the answer.
@@ -140,6 +143,11 @@ impl PassedOn {
     /// Returns the number of passed on writes that changed something.
     pub(crate) fn writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if a write would fail if the old cluster stopped now.
+    pub(crate) fn awaits_answers(&self) -> bool {
+        Arc::strong_count(&self.under_way) > 1
     }
 
     /// Returns the reason why the copy is wrong or does not go on. It is empty if there is none.

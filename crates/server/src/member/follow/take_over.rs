@@ -20,7 +20,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::compare::compare;
 use super::old_cluster::{ANSWER_WAIT, OldCluster, revision_of};
@@ -29,7 +29,10 @@ use super::status::{count_writes, reaches_soon};
 use super::steps::{become_next, failed, give_up, propose_whole};
 use super::{fence, users};
 use crate::error::{Error, Result};
+use crate::limits;
 use crate::member::context::MemberContext;
+use crate::member::members;
+use crate::state::apply;
 
 /// Part of the old cluster's quota that may be used, in percent. An alarm for a full store would lift the
 /// fence in some releases of etcd.
@@ -53,7 +56,11 @@ pub async fn take_over(core: Arc<MemberContext>, request: TakeOverRequest) -> Re
             Phase::Following | Phase::Lifting if request.is_old_lost => {
                 open_alone(&core, old?, state).await
             }
-            Phase::Following => fence_and_open(&core, old?, state, request.force).await,
+            Phase::Following => {
+                let revision = fence_and_open(&core, old?, state, request.force).await?;
+                wait_for_members(&core).await?;
+                Ok(revision)
+            }
             Phase::None if old.is_ok() => Err(WireError::StillCopying.into()),
             Phase::None => Err(failed("this cluster follows no other one")),
             Phase::Copying => Err(WireError::StillCopying.into()),
@@ -69,6 +76,28 @@ pub async fn take_over(core: Arc<MemberContext>, request: TakeOverRequest) -> Re
     taking
         .await
         .map_err(|error| Error::Internal(error.to_string()))?
+}
+
+/// Waits until no member needs the old cluster, because the caller may stop it next. A member that does not
+/// answer cannot be waited for.
+async fn wait_for_members(core: &MemberContext) -> Result<()> {
+    let waits = apply::members(&core.store)?
+        .into_iter()
+        .map(|member| async move {
+            while members::ask(core, member.id)
+                .await
+                .is_ok_and(|it| it.needs_old_cluster)
+            {
+                sleep(limits::CHANGE_PAUSE).await;
+            }
+        });
+    if timeout(core.request_timeout(), join_all(waits))
+        .await
+        .is_err()
+    {
+        tracing::warn!("a member has not learned of the take-over yet");
+    }
+    Ok(())
 }
 
 /// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.

@@ -3,6 +3,8 @@
 //! The old cluster makes the change, and this one copies the result. The fence does not refuse such a change,
 //! so a take-over may come between the two. Then this cluster makes the change, too.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::authpb::permission::Type;
@@ -34,6 +36,7 @@ pub(crate) fn change_users<'a>(
         if old.is_read_only {
             return Err(WireError::FollowsReadOnly.into());
         }
+        let _under_way = Arc::clone(&core.passed_on.under_way);
         users::check(core, &old.client, caller, request).await?;
         let sending = tokens::as_caller(core, &old.client, caller, |client| send(client, request));
         let Some(header) = sending.await.map_err(refusal)? else {

@@ -3,6 +3,7 @@
 //! A write goes to the old cluster and is never sent twice. The fence of a take-over refuses it without
 //! effect, so it then waits for the outcome, and is applied here or sent again.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -76,6 +77,7 @@ pub(crate) async fn propose(
                     }
                     continue;
                 }
+                let _under_way = Arc::clone(&core.passed_on.under_way);
                 users::check(core, &old.client, caller.as_ref(), &request).await?;
                 match pass(core, &old.client, caller.as_ref(), &request).await {
                     Err(Error::Wire(WireError::NoLeader)) => sleep(REFUSED_PAUSE).await,

@@ -25,5 +25,5 @@ pub(crate) use change::change;
 pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
 pub use standing::Standings;
-pub(crate) use status::status;
 pub use status::{StandingService, standings};
+pub(crate) use status::{ask, status};

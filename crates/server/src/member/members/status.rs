@@ -89,55 +89,50 @@ async fn ask_all(core: &MemberContext) -> Result<Arc<[Standing]>> {
 /// Asks one member for its status.
 ///
 /// Errors: the reason why it did not answer.
-pub(super) async fn ask(
+pub(crate) async fn ask(
     core: &MemberContext,
     id: u64,
 ) -> std::result::Result<MemberStatus, String> {
-    if id == core.member_id {
-        let status = status(core).map_err(|error| error.to_string())?;
-        return Ok(MemberStatus {
-            status,
-            kvd_version: core.config.version.to_owned(),
-            received_percent: core.metrics.received_percent(),
-            backup_is_stuck: backup_is_stuck(core),
-            backup: backup(core),
-            can_follow: true,
-            passed_on: core.passed_on.writes(),
-            follow_trouble: core.passed_on.trouble(),
-        });
-    }
-    let Some(peer) = core.node.peer(id) else {
-        return Err("not known as a peer".to_owned());
+    let reply = match id == core.member_id {
+        true => own_reply(core).map_err(|error| error.to_string())?,
+        false => ask_peer(core, id).await?,
     };
+    Ok(MemberStatus {
+        status: reply.status.ok_or("it answered without a status")?,
+        kvd_version: reply.kvd_version,
+        received_percent: reply.received_percent,
+        backup: reply.backup,
+        can_follow: reply.can_follow,
+        passed_on: reply.passed_on,
+        follow_trouble: reply.follow_trouble,
+        needs_old_cluster: reply.needs_old_cluster,
+        backup_is_stuck: reply.backup_is_stuck,
+    })
+}
+
+async fn ask_peer(core: &MemberContext, id: u64) -> std::result::Result<StandingReply, String> {
+    let peer = core.node.peer(id).ok_or("not known as a peer")?;
     let mut client = StandingClient::new(peer.channel());
     let asking = client.tell(peer.request(StandingRequest {}));
     match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
-        Ok(Ok(reply)) => {
-            let StandingReply {
-                status,
-                kvd_version,
-                received_percent,
-                backup,
-                can_follow,
-                passed_on,
-                follow_trouble,
-                backup_is_stuck,
-            } = reply.into_inner();
-            let status = status.ok_or_else(|| "it answered without a status".to_owned())?;
-            Ok(MemberStatus {
-                status,
-                kvd_version,
-                received_percent,
-                backup,
-                can_follow,
-                passed_on,
-                follow_trouble,
-                backup_is_stuck,
-            })
-        }
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
         Err(_) => Err("no answer in time".to_owned()),
     }
+}
+
+fn own_reply(core: &MemberContext) -> Result<StandingReply> {
+    Ok(StandingReply {
+        status: Some(status(core)?),
+        kvd_version: core.config.version.to_owned(),
+        received_percent: core.metrics.received_percent(),
+        backup: backup(core),
+        can_follow: true,
+        passed_on: core.passed_on.writes(),
+        follow_trouble: core.passed_on.trouble(),
+        needs_old_cluster: core.following.is_active() || core.passed_on.awaits_answers(),
+        backup_is_stuck: backup_is_stuck(core),
+    })
 }
 
 /// Returns the state of the continuous backup that this member knows, or `None` if it takes no part.
@@ -179,15 +174,6 @@ impl standing_server::Standing for StandingService {
         request: Request<StandingRequest>,
     ) -> std::result::Result<Response<StandingReply>, Status> {
         self.core.node.check_sender(request.metadata())?;
-        Ok(Response::new(StandingReply {
-            status: Some(status(&self.core)?),
-            kvd_version: self.core.config.version.to_owned(),
-            received_percent: self.core.metrics.received_percent(),
-            backup: backup(&self.core),
-            can_follow: true,
-            passed_on: self.core.passed_on.writes(),
-            follow_trouble: self.core.passed_on.trouble(),
-            backup_is_stuck: backup_is_stuck(&self.core),
-        }))
+        Ok(Response::new(own_reply(&self.core)?))
     }
 }
