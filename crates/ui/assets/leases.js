@@ -126,8 +126,20 @@ class LeasesView {
   }
 
   async revoke(id) {
-    const row = this.rows.get(id);
-    const keys = row?.keys ?? [];
+    try {
+      // The keys in the row may be old, or not there yet.
+      const answer = await api.call('lease/timetolive', { ID: id, keys: true }, this.signal);
+      if (!(await this.agrees(id, (answer.keys ?? []).map(fromBase64)))) return;
+      await api.call('lease/revoke', { ID: id });
+      toast(`Lease ${idToHex(id)} was revoked.`, 'good');
+    } catch (error) {
+      if (api.isAborted(error)) return;
+      toast(api.explain(error), 'error');
+    }
+    this.load();
+  }
+
+  agrees(id, keys) {
     const body = [
       h('p', {}, 'Revoke lease ', h('span', { class: 'mono' }, idToHex(id)), '?'),
       h('p', {}, keys.length ? `${plural(keys.length, 'key')} will be deleted:` : 'It has no keys.'),
@@ -138,14 +150,7 @@ class LeasesView {
         keys.length > 10 ? h('li', {}, `… and ${count(keys.length - 10)} more`) : null,
       ),
     ];
-    if (!(await confirm('Revoke lease', keys.length ? body : body.slice(0, 2), 'Revoke'))) return;
-    try {
-      await api.call('lease/revoke', { ID: id });
-      toast(`Lease ${idToHex(id)} was revoked.`, 'good');
-    } catch (error) {
-      toast(api.explain(error), 'error');
-    }
-    this.load();
+    return confirm('Revoke lease', keys.length ? body : body.slice(0, 2), 'Revoke');
   }
 }
 

@@ -505,8 +505,12 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     call(address, "lease/revoke", &lease)?;
     browser.click("nav a", "Leases")?;
     browser.until_shown("1 lease").await?;
+    // The question names a key that the list does not have yet.
+    browser.until_shown("/services/b").await?;
+    let late = json!({ "key": encode("/services/c"), "lease": "74565" });
+    call(address, "kv/put", &late)?;
     browser.click("button", "Revoke…")?;
-    browser.until_shown("2 keys will be deleted:").await?;
+    browser.until_shown("3 keys will be deleted:").await?;
     look(browser, "lease-revoke")?;
     browser.click("button", "Revoke")?;
     browser.until_shown("There are no leases.").await?;
