@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
@@ -222,24 +222,28 @@ impl Browser {
         Ok(())
     }
 
-    /// Clicks the first element that matches the selector and has this text. If a dialog is open,
-    /// looks only in the top one.
+    /// Waits for an enabled element that matches the selector and has this text, and clicks the first. If a
+    /// dialog is open, looks only in the top one.
     ///
-    /// Errors: when there is no such element.
+    /// Errors: when there is no such element after [`PATIENCE`].
     pub fn click(&self, selector: &str, text: &str) -> Result<()> {
-        let clicked = self.eval(&format!(
+        let script = format!(
             "(() => {{
                 const dialogs = [...document.querySelectorAll('dialog[open]')];
                 const root = dialogs.at(-1) ?? document;
-                const all = [...root.querySelectorAll({})];
+                const all = [...root.querySelectorAll({})].filter((e) => !e.disabled);
                 const one = all.find((e) => e.textContent.trim() === {} && e.getClientRects().length);
                 one?.click();
                 return one !== undefined;
             }})()",
             json!(selector),
             json!(text)
-        ))?;
-        ensure!(clicked == json!(true), "there is no {selector} {text:?}");
+        );
+        let deadline = Instant::now() + PATIENCE;
+        while self.eval(&script)? != json!(true) {
+            ensure!(Instant::now() < deadline, "there is no {selector} {text:?}");
+            std::thread::sleep(wait::INTERVAL);
+        }
         Ok(())
     }
 
