@@ -126,7 +126,7 @@ impl Cloud {
         Error::Store {
             place: self.url.clone(),
             action,
-            problem: describe(error),
+            problem: with_remedy(&self.url, describe(error)),
         }
     }
 }
@@ -240,6 +240,20 @@ fn describe(error: &object_store::Error) -> String {
     }
 }
 
+/// Adds a remedy if the library has asked the machine for its identity, which is its last resort.
+fn with_remedy(url: &str, problem: String) -> String {
+    let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
+        .iter()
+        .any(|host| problem.contains(host));
+    let variables = match url.split_once("://") {
+        _ if !is_last_resort => return problem,
+        Some(("s3", _)) => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        Some(("gs", _)) => "GOOGLE_APPLICATION_CREDENTIALS",
+        _ => "AZURE_STORAGE_ACCOUNT_KEY",
+    };
+    format!("there are no credentials: set {variables}, or give the machine a role ({problem})")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -249,6 +263,17 @@ mod tests {
         let request = async { panic!("InvalidHeaderValue") };
         let error = caught::<()>(request).await.unwrap_err();
         assert!(describe(&error).contains("line break"), "{error}");
+    }
+
+    #[test]
+    fn missing_credentials_are_named() {
+        let problem = "Error performing PUT http://169.254.169.254/latest/api/token";
+        let text = with_remedy("s3://b", problem.to_owned());
+        assert!(
+            text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem),
+            "{text}"
+        );
+        assert_eq!(with_remedy("s3://b", "status 503".to_owned()), "status 503");
     }
 
     #[test]

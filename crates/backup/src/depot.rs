@@ -30,13 +30,15 @@ impl Location {
         let Some((scheme, rest)) = url.split_once("://") else {
             return Err(wrong(url, "it has no scheme"));
         };
+        let scheme = &*scheme.to_ascii_lowercase();
+        let location = Location(format!("{scheme}://{rest}"));
         if !["s3", "gs", "az", "file"].contains(&scheme) {
             return Err(wrong(scheme, "the scheme is unknown"));
         }
         let host = rest.split('/').next().unwrap_or_default();
         if scheme == "file" {
             return match rest.starts_with('/') {
-                true => Ok(Location(url.to_owned())),
+                true => Ok(location),
                 false => Err(wrong(url, "the folder must be an absolute path")),
             };
         }
@@ -46,7 +48,7 @@ impl Location {
         }
         match host.is_empty() {
             true => Err(wrong(url, "it names no bucket")),
-            false => Ok(Location(url.to_owned())),
+            false => Ok(location),
         }
     }
 
@@ -170,6 +172,7 @@ mod tests {
                 url.trim_end_matches('/')
             );
         }
+        assert_eq!(Location::parse("S3://b/P").unwrap().to_string(), "s3://b/P");
         for url in [
             "/mnt",
             "ftp://a/b",
