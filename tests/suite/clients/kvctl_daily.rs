@@ -189,6 +189,8 @@ async fn keys_are_found_copied_and_moved_and_an_emptied_file_is_no_value() -> Re
         "history app/",
         "find RED",
         "cp app/color old/",
+        "history app",
+        "mv app apps",
         "mv app/ apps/",
         "mv apps/ old/",
         "export",
@@ -208,6 +210,14 @@ app/color: red
 1 key at revision 4
 $ kvctl cp app/color old/
 copied 1 key
+$ kvctl history app
+Error: app: no changes
+The name of the folder ends with a slash: app/
+exit Some(1)
+$ kvctl mv app apps
+Error: app is not there
+The name of the folder ends with a slash: app/
+exit Some(1)
 $ kvctl mv app/ apps/
 moved 2 keys
 $ kvctl mv apps/ old/

@@ -8,7 +8,7 @@ use kvd_client::pb::AlarmType;
 use kvd_client::{Client, Error, GetOptions};
 use tokio::task::JoinSet;
 
-use super::Session;
+use super::{Session, progress};
 use crate::args::{EndpointArgs, EndpointCommand, Globals, HashKvArgs};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::{EndpointHashKv, EndpointHealth, EndpointStatus, Streams};
@@ -128,7 +128,8 @@ async fn hashkv(
     let mut all = Vec::new();
     let mut last_error = None;
     for endpoint in endpoints(&session, cluster).await? {
-        match session.client.hash_kv(&endpoint, args.rev).await {
+        let hashing = session.client.hash_kv(&endpoint, args.rev);
+        match progress::during("hashing", hashing).await {
             Ok(hash) => all.push(EndpointHashKv { endpoint, hash }),
             Err(err) => last_error = Some(missed(to, "hash", &endpoint, err)?),
         }

@@ -1,10 +1,14 @@
 //! Signs of life for requests that take long. They are drawn on a terminal alone, and vanish at the end.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use tokio::time::timeout;
 
 const TICK: Duration = Duration::from_millis(100);
+/// Time for which [`during`] shows nothing, so that a quick command does not flicker.
+const QUICK: Duration = Duration::from_millis(300);
 
 /// Shows how many of `total` bytes are done.
 pub(super) fn of_bytes(total: u64) -> ProgressBar {
@@ -16,7 +20,12 @@ pub(super) fn of_bytes(total: u64) -> ProgressBar {
 
 /// Shows how many keys are done.
 pub(super) fn of_keys() -> ProgressBar {
-    styled(ProgressBar::new_spinner(), "{human_pos} keys, {per_sec}")
+    let bar = styled(
+        ProgressBar::new_spinner(),
+        "{spinner} {human_pos} keys, {elapsed}",
+    );
+    bar.enable_steady_tick(TICK);
+    bar
 }
 
 /// Shows for how long something is under way.
@@ -24,6 +33,16 @@ pub(super) fn busy(what: String) -> ProgressBar {
     let bar = styled(ProgressBar::new_spinner(), "{spinner} {msg} {elapsed}");
     bar.enable_steady_tick(TICK);
     bar.with_message(what)
+}
+
+/// Shows for how long `work` is under way, if it takes long. It must print nothing.
+pub(super) async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    if let Ok(done) = timeout(QUICK, &mut work).await {
+        return done;
+    }
+    let _sign = busy(what.to_owned());
+    work.await
 }
 
 fn styled(bar: ProgressBar, template: &str) -> ProgressBar {

@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 
 use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_client::{Client, Event, EventType, GetOptions, KeyValue};
 use serde_json::json;
 use similar::TextDiff;
@@ -13,8 +14,12 @@ use super::{
     wants_json,
 };
 use crate::args::{DiffArgs, Globals};
+use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
+
+/// Number of keys whose values are read at the same time.
+const READS_AT_ONCE: usize = 32;
 
 /// A key that differs between two revisions. At least one of the two is there.
 pub(super) struct Change {
@@ -54,8 +59,25 @@ impl Keys {
     }
 }
 
-/// Compares the keys below a prefix. Reads no values: pairs with the same revision are the same.
-pub(super) async fn between(
+/// Compares the keys below a prefix at two revisions.
+pub(super) async fn compare(
+    client: &Client,
+    prefix: &[u8],
+    (from, to): (i64, i64),
+    with_values: bool,
+) -> Result<Differences, Failure> {
+    let comparing = async {
+        let differences = between(client, prefix, from, to).await?;
+        match with_values {
+            true => differences.with_values(client).await,
+            false => Ok(differences),
+        }
+    };
+    progress::during("comparing", comparing).await
+}
+
+/// Reads no values: pairs with the same revision are the same.
+async fn between(
     client: &Client,
     prefix: &[u8],
     from: i64,
@@ -98,21 +120,20 @@ pub(super) async fn between(
 
 impl Differences {
     /// Reads the values, and drops the keys that have the same one at both revisions.
-    pub(super) async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
-        let mut changes = Vec::with_capacity(self.changes.len());
-        for mut change in self.changes {
+    async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
+        let reads = stream::iter(self.changes).map(|mut change| async move {
             if change.before.is_some() {
                 change.before = Some(value_at(client, &change.key, self.from).await?);
             }
             if change.after.is_some() {
                 change.after = Some(value_at(client, &change.key, self.to).await?);
             }
-            let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
-            if value(&change.before) != value(&change.after) {
-                changes.push(change);
-            }
-        }
-        self.changes = changes;
+            Ok::<_, Failure>(change)
+        });
+        self.changes = reads.buffered(READS_AT_ONCE).try_collect().await?;
+        let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
+        self.changes
+            .retain(|change| value(&change.before) != value(&change.after));
         Ok(self)
     }
 }
@@ -142,11 +163,8 @@ pub(in super::super) async fn diff(
         past_revision(client, &args.from).await?,
         revision(client, &args.to).await?,
     );
-    let mut difference = between(client, &prefix, from, until).await?;
     let with_values = !args.keys_only;
-    if with_values {
-        difference = difference.with_values(client).await?;
-    }
+    let difference = compare(client, &prefix, (from, until), with_values).await?;
     for change in &difference.changes {
         if json {
             let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| as_json(&kv.value));

@@ -8,8 +8,9 @@ use kvd_client::{
 };
 
 use super::pages::Pages;
-use super::{Session, bytes, counted, in_a_line};
+use super::{Session, bytes, counted, folder_hint, in_a_line};
 use crate::args::{CopyArgs, Globals};
+use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -34,9 +35,10 @@ pub(in super::super) async fn copy(
     let (from, into) = names(bytes(from), bytes(into)).map_err(Failure::bad_args)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let (pairs, revision) = read(client, &from).await?;
+    let (pairs, revision) = progress::during("reading the keys", read(client, &from)).await?;
     if pairs.is_empty() {
-        return Err(Failure::error(format!("{} is not there", in_a_line(&from))));
+        let missing = Failure::error(format!("{} is not there", in_a_line(&from)));
+        return Err(missing.with_details(folder_hint(client, &from).await));
     }
     let job = Job {
         from: &from,
@@ -46,28 +48,7 @@ pub(in super::super) async fn copy(
         overwrite: args.overwrite,
     };
     let parts = parts(&pairs);
-    let is_whole = parts.len() == 1;
-    for (number, part) in parts.iter().enumerate() {
-        let txn = job.copy(part, is_whole, number == 0);
-        if !client.txn(txn).await?.succeeded {
-            let done = match number {
-                0 => "nothing was written".to_owned(),
-                _ => format!("{number} of {} parts are copied", parts.len()),
-            };
-            let message = format!(
-                "{} is there already, or a key was changed meanwhile: {done}",
-                in_a_line(&into)
-            );
-            let hint = "--overwrite replaces keys.\n";
-            return Err(Failure::error(message).with_details(hint));
-        }
-    }
-    for part in parts.iter().filter(|_| is_move && !is_whole) {
-        if !client.txn(Job::delete(part)).await?.succeeded {
-            let message = "a key was changed meanwhile: all are copied, and some old ones are left";
-            return Err(Failure::error(message));
-        }
-    }
+    progress::during("writing the keys", job.run(client, &parts)).await?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
     let how = match parts.len() {
@@ -139,6 +120,33 @@ struct Job<'j> {
 }
 
 impl Job<'_> {
+    async fn run(&self, client: &Client, parts: &[&[KeyValue]]) -> Outcome {
+        let is_whole = parts.len() == 1;
+        for (number, part) in parts.iter().enumerate() {
+            let txn = self.copy(part, is_whole, number == 0);
+            if !client.txn(txn).await?.succeeded {
+                let done = match number {
+                    0 => "nothing was written".to_owned(),
+                    _ => format!("{number} of {} parts are copied", parts.len()),
+                };
+                let message = format!(
+                    "{} is there already, or a key was changed meanwhile: {done}",
+                    in_a_line(self.into)
+                );
+                let hint = "--overwrite replaces keys.\n";
+                return Err(Failure::error(message).with_details(hint));
+            }
+        }
+        for part in parts.iter().filter(|_| self.is_move && !is_whole) {
+            if !client.txn(Job::delete(part)).await?.succeeded {
+                let message =
+                    "a key was changed meanwhile: all are copied, and some old ones are left";
+                return Err(Failure::error(message));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the transaction that copies a part. If that is everything, it also deletes the old keys.
     fn copy(&self, part: &[KeyValue], is_whole: bool, is_first: bool) -> Txn {
         let mut conditions = unchanged(part);

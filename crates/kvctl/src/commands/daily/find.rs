@@ -1,5 +1,6 @@
 //! find: the keys that contain a text in their name or their value.
 
+use kvd_client::KeyValue;
 use serde_json::json;
 
 use super::pages::Pages;
@@ -31,24 +32,7 @@ pub(in super::super) async fn find(
             break;
         }
         bar.inc(page.len() as u64);
-        for kv in page {
-            let line = line_with(&kv.value, &text);
-            if line.is_none() && line_with(&kv.key, &text).is_none() {
-                continue;
-            }
-            count += 1;
-            bar.suspend(|| match (json, line) {
-                (true, _) => {
-                    let (key, value) = (as_json(&kv.key), as_json(&kv.value));
-                    writeln!(to.out, "{}", json!({ "key": key, "value": value }))
-                }
-                (false, Some(line)) => {
-                    writeln!(to.out, "{}: {}", in_a_line(&kv.key), in_a_line(line))
-                }
-                (false, None) => writeln!(to.out, "{}", in_a_line(&kv.key)),
-            })?;
-        }
-        to.out.flush()?;
+        count += bar.suspend(|| write_matches(&page, &text, json, to))?;
     }
     drop(bar);
     let keys = counted(count, "key");
@@ -57,6 +41,30 @@ pub(in super::super) async fn find(
         0 => Err(Failure::silent(crate::failure::ERROR)),
         _ => Ok(()),
     }
+}
+
+/// Writes the pairs that contain `text`, and returns their number.
+fn write_matches(
+    page: &[KeyValue],
+    text: &[u8],
+    json: bool,
+    to: &mut Streams<'_>,
+) -> Result<u64, Failure> {
+    let mut count = 0;
+    for kv in page {
+        match line_with(&kv.value, text) {
+            None if line_with(&kv.key, text).is_none() => continue,
+            _ if json => {
+                let (key, value) = (as_json(&kv.key), as_json(&kv.value));
+                writeln!(to.out, "{}", json!({ "key": key, "value": value }))?;
+            }
+            Some(line) => writeln!(to.out, "{}: {}", in_a_line(&kv.key), in_a_line(line))?,
+            None => writeln!(to.out, "{}", in_a_line(&kv.key))?,
+        }
+        count += 1;
+    }
+    to.out.flush()?;
+    Ok(count)
 }
 
 /// Returns the first line that contains a text in small letters, without the spaces around it.

@@ -8,6 +8,7 @@ use tokio::runtime::Handle;
 use super::say;
 use super::times::Times;
 use crate::args::HistoryArgs;
+use crate::commands::progress;
 use crate::failure::Failure;
 use crate::print::Streams;
 
@@ -40,7 +41,10 @@ pub(super) async fn changes(
     let place = Location::parse(url).and_then(|place| place.open());
     let depot = Depot::new(place.map_err(failed)?, key);
     let name = args.backup_history.as_deref();
-    let history = History::open(&depot, name, None).await.map_err(failed)?;
+    let listing = History::open(&depot, name, None);
+    let history = progress::during("listing the backup", listing)
+        .await
+        .map_err(failed)?;
     let stretches = history.survey.restorable();
     for pair in stretches.windows(2) {
         let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
@@ -52,6 +56,7 @@ pub(super) async fn changes(
     let nodes = history.survey.all_records();
     let mut pages = Pages::new(&depot, &history.name, nodes, Handle::current());
     let (mut events, mut times, mut last) = (Vec::new(), Vec::new(), Vec::new());
+    let _sign = progress::busy("reading the backup".to_owned());
     while let Some(entries) = pages.next().await.map_err(failed)? {
         for entry in entries {
             match entry {

@@ -9,8 +9,9 @@ use super::changes::write_difference;
 use super::from_backup::{self, Changes};
 use super::replay::{replay, span};
 use super::times::Times;
-use super::{Session, as_json, bytes, in_a_line, say, size, wants_json};
+use super::{Session, as_json, bytes, folder_hint, in_a_line, say, size, wants_json};
 use crate::args::{Globals, HistoryArgs};
+use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -43,16 +44,7 @@ pub(in super::super) async fn history(
                 |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
             from_backup::changes(url, args, is_wanted, to).await?
         }
-        None => {
-            let session = Session::open(globals, to).await?;
-            let (events, compacted) = events(&session.client, &key).await?;
-            let times = Times::of(&session.client).await;
-            Changes {
-                events,
-                compacted,
-                times,
-            }
-        }
+        None => from_server(&Session::open(globals, to).await?.client, &key).await?,
     };
     // The values of the keys so far.
     let mut values = HashMap::new();
@@ -71,9 +63,7 @@ pub(in super::super) async fn history(
         });
     }
     if changes.is_empty() {
-        let since = compacted.map_or_else(String::new, |at| format!(" since revision {at}"));
-        let message = format!("{}: no changes{since}", in_a_line(&key));
-        return Err(Failure::error(message));
+        return Err(no_changes(&key, compacted));
     }
     let most = usize::try_from(args.limit).unwrap_or(0);
     let count = if most == 0 { changes.len() } else { most };
@@ -87,6 +77,23 @@ pub(in super::super) async fn history(
         Some(at) => say(to, &format!("Changes before revision {at} are compacted.")),
         None => Ok(()),
     }
+}
+
+fn no_changes(key: &[u8], compacted: Option<i64>) -> Failure {
+    let since = compacted.map_or_else(String::new, |at| format!(" since revision {at}"));
+    Failure::error(format!("{}: no changes{since}", in_a_line(key)))
+}
+
+async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
+    let (events, compacted) = progress::during("reading the history", events(client, key)).await?;
+    if events.is_empty() {
+        return Err(no_changes(key, compacted).with_details(folder_hint(client, key).await));
+    }
+    Ok(Changes {
+        events,
+        compacted,
+        times: Times::of(client).await,
+    })
 }
 
 /// Returns the events of a key or folder in order, and the compacted revision. The first events may be

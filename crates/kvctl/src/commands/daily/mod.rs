@@ -27,6 +27,7 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 
 use super::{Session, bytes};
@@ -71,6 +72,22 @@ fn prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
         [] => Ok(Vec::new()),
         [prefix] => Ok(bytes(prefix)),
         _ => Err(Failure::bad_args("only one prefix can be given")),
+    }
+}
+
+/// Returns a hint if a key that is not there is the name of a folder without its slash.
+async fn folder_hint(client: &Client, key: &[u8]) -> String {
+    let folder = [key, b"/"].concat();
+    let options = GetOptions::new().prefix().count_only();
+    match client.get(&folder, options).await {
+        Ok(response) if response.count > 0 => {
+            format!(
+                "The name of the folder ends with a slash: {}\n",
+                in_a_line(&folder)
+            )
+        }
+        // The caller has an error to report already.
+        _ => String::new(),
     }
 }
 

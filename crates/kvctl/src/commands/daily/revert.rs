@@ -5,9 +5,10 @@
 
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 
-use super::changes::{Change, Differences, between, summary};
+use super::changes::{Change, Differences, compare, summary};
 use super::{Session, agrees, counted, in_a_line, past_revision, prefix};
 use crate::args::{Globals, RevertArgs};
+use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -33,10 +34,7 @@ pub(in super::super) async fn revert(
     // From now to then: an added key is one that was removed since.
     let client = &session.client;
     let then = past_revision(client, &args.to).await?;
-    let difference = between(client, &prefix, then, 0)
-        .await?
-        .with_values(client)
-        .await?;
+    let difference = compare(client, &prefix, (then, 0), true).await?;
     if difference.changes.is_empty() {
         writeln!(to.err, "Nothing has changed since revision {then}.")?;
         return Ok(());
@@ -68,7 +66,7 @@ pub(in super::super) async fn revert(
             "nothing was written; --yes answers the question",
         ));
     }
-    let written = write(client, difference).await?;
+    let written = progress::during("writing the keys", write(client, difference)).await?;
     writeln!(to.out, "reverted {}", counted(written as u64, "key"))?;
     Ok(())
 }

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::pages::Pages;
 use super::{Session, as_json, counted, in_a_line, prefix, say, size, wants_json};
 use crate::args::{Globals, TreeArgs};
+use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
@@ -52,14 +53,17 @@ pub(in super::super) async fn tree(
     let session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(PATIENCE);
     let client = session.client.with_timeout(patience);
+    let counting = async {
+        match counted_by_server(&client, &scope).await? {
+            Some(folders) => Ok(folders),
+            None => read(&client, &scope).await,
+        }
+    };
     let Folders {
         mut folders,
         revision,
         ..
-    } = match counted_by_server(&client, &scope).await? {
-        Some(folders) => folders,
-        None => read(&client, &scope).await?,
-    };
+    } = progress::during("counting", counting).await?;
     match &args.by[..] {
         "keys" => folders.sort_by_key(|folder| Reverse(folder.keys)),
         "size" => folders.sort_by_key(|folder| Reverse(folder.history_bytes)),
