@@ -1,6 +1,6 @@
 //! Members whose disks stop answering for a time.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -22,6 +22,14 @@ fn stalling_disks(cluster: &mut Cluster) -> Result<Vec<PathBuf>> {
         switches.push(switch);
     }
     Ok(switches)
+}
+
+async fn until_a_write_waits(switch: &Path) -> Result<()> {
+    wait::until("a write that waits", AGREE, || async {
+        ensure!(std::fs::metadata(switch)?.len() == 1);
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]
@@ -89,6 +97,9 @@ async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result
     let writers = Writers::start(vec![url], 2, Duration::from_secs(20));
     let mut kv = cluster.members[leader].kv().await?;
     kv.put(put("before", "1")).await?;
+    // The leader's disk comes first. If the others held up all writers, it would have nothing to write.
+    std::fs::write(&switches[leader], "")?;
+    until_a_write_waits(&switches[leader]).await?;
     for switch in &switches {
         std::fs::write(switch, "")?;
     }
@@ -124,11 +135,7 @@ async fn an_only_member_answers_new_connections_while_its_disk_stalls() -> Resul
     }
     std::fs::write(&switches[0], "")?;
     let stalled = tokio::spawn(async move { kv.put(put("during", "1")).await });
-    wait::until("the write stalls", AGREE, || async {
-        ensure!(std::fs::metadata(&switches[0])?.len() == 1);
-        Ok(())
-    })
-    .await?;
+    until_a_write_waits(&switches[0]).await?;
     ensure!(http::get(&member.client_address(), "/livez")?.status == 200);
     let read = member.kvctl(&["get", "before", "--consistency=s"])?;
     ensure!(read.stdout == b"before\n1\n", "{read:?}");
