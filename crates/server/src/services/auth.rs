@@ -18,7 +18,7 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 use super::call::Call;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
-use crate::member::follow::{self, Passed};
+use crate::member::follow::{self, ChangedBy};
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 
@@ -41,18 +41,25 @@ async fn read(core: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>
 
 /// Proposes a change. Returns the header of the answer.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
-    let passed = follow::change_users(&call.core, call.caller.as_ref(), &change).await?;
-    if let Passed::Answered(revision) = passed {
-        return Ok(Some(call.core.header(revision)));
+    let core = &call.core;
+    let changed_by = follow::change_users(core, call.caller.as_ref(), &change).await?;
+    if let ChangedBy::Old(revision) = changed_by {
+        return Ok(Some(core.header(revision)));
     }
-    hash_password(&call.core, &mut change).await?;
-    let Reply { revision, applied } = call.core.propose_for(call.caller, change).await?;
-    match applied {
-        Applied::AuthChanged => Ok(Some(call.core.header(revision))),
-        other => Err(Error::Internal(format!(
-            "a change of users and roles was answered with {other:?}"
-        ))),
-    }
+    hash_password(core, &mut change).await?;
+    let revision = match core.propose_for(call.caller, change).await {
+        Ok(Reply {
+            revision,
+            applied: Applied::AuthChanged,
+        }) => revision,
+        Ok(other) => {
+            let text = format!("a change of users and roles was answered with {other:?}");
+            return Err(Error::Internal(text));
+        }
+        Err(error) if changed_by.explains(&error) => core.store.current_revision(),
+        Err(error) => return Err(error),
+    };
+    Ok(Some(core.header(revision)))
 }
 
 /// Replaces the password in a change by its hash, so that it never gets into the log.

@@ -42,6 +42,6 @@ pub(crate) use reads::{catch_up, settle};
 pub(crate) use status::status;
 pub use take_over::{give_back, take_over};
 pub(crate) use tokens::{check_range, check_reads, log_in};
-pub(crate) use user_changes::change_users;
+pub(crate) use user_changes::{ChangedBy, change_users};
 pub(crate) use users::wait_for_users;
 pub(crate) use writes::{is_passed, propose};

@@ -14,23 +14,53 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::old_cluster::{ANSWER_WAIT, OldCluster, Passed, refusal};
+use super::old_cluster::{ANSWER_WAIT, OldCluster, refusal};
 use super::{tokens, users};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
 use crate::state::auth::Caller;
 
-/// Has the old cluster change users or roles, and returns its revision. Passwords must not be hashed yet.
+/// The cluster that makes a change.
+pub(crate) enum ChangedBy {
+    /// This cluster must make it.
+    New,
+    /// The old cluster has made it, at this revision.
+    Old(i64),
+    /// The old cluster has made it during the take-over, so the copy may lack it.
+    Both,
+}
+
+impl ChangedBy {
+    /// Returns true if this cluster has refused the change because the copy has it already.
+    pub(crate) fn explains(&self, error: &Error) -> bool {
+        matches!(
+            (self, error),
+            (
+                ChangedBy::Both,
+                Error::Wire(
+                    WireError::UserNameAlreadyExists
+                        | WireError::UserNameNotFound
+                        | WireError::RoleNameAlreadyExists
+                        | WireError::RoleNameNotFound
+                        | WireError::RoleIsNotGrantedToTheUser
+                        | WireError::PermissionIsNotGrantedToTheRole
+                )
+            )
+        )
+    }
+}
+
+/// Has the old cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
 ///
 /// Errors: those of the old cluster; [`WireError::Timeout`] if the change may get lost in a take-over.
 pub(crate) fn change_users<'a>(
     core: &'a MemberContext,
     caller: Option<&'a Caller>,
     request: &'a Request,
-) -> BoxFuture<'a, Result<Passed<i64>>> {
+) -> BoxFuture<'a, Result<ChangedBy>> {
     Box::pin(async move {
         if !core.following.is_involved() || !is_following(core).await? {
-            return Ok(Passed::Here);
+            return Ok(ChangedBy::New);
         }
         let old = OldCluster::of(core)?;
         if old.is_read_only {
@@ -43,8 +73,8 @@ pub(crate) fn change_users<'a>(
             return Err(WireError::NotWhileFollowing.into());
         };
         match arrives(core, old).await {
-            Ok(true) => Ok(Passed::Answered(header.revision)),
-            Ok(false) => Ok(Passed::Here),
+            Ok(true) => Ok(ChangedBy::Old(header.revision)),
+            Ok(false) => Ok(ChangedBy::Both),
             Err(error) => {
                 tracing::warn!(%error, "a change of users or roles is not copied yet");
                 Err(WireError::Timeout.into())
@@ -65,7 +95,7 @@ async fn is_following(core: &MemberContext) -> Result<bool> {
     Ok(core.following.is_active())
 }
 
-/// Copies users and roles after a change. Returns false if this cluster has taken over without the change.
+/// Copies users and roles after a change. Returns false if this cluster has taken over before.
 async fn arrives(core: &MemberContext, old: &OldCluster) -> Result<bool> {
     let (member, _) = old.nearest_member().await?;
     let copying = users::copy(core, member);
