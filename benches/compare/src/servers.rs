@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use kvd_api::pb::etcdserverpb::{RangeRequest, StatusRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
@@ -136,6 +137,7 @@ impl Cluster {
         };
         cluster.spawn()?;
         cluster.wait_ready().await?;
+        cluster.put_leader_last().await?;
         let address = cluster.address(0);
         cluster.setup.make_users(&address).await?;
         // Every member must know the users before the first load.
@@ -188,6 +190,21 @@ impl Cluster {
                     }
                     _ => tokio::time::sleep(Duration::from_millis(2)).await,
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Orders the members so that a single client always talks to a follower. A write through the leader is
+    /// cheaper, and the election would decide which server gets that advantage.
+    async fn put_leader_last(&mut self) -> Result<()> {
+        let last = self.ports.len() - 1;
+        for number in 0..last {
+            let mut maintenance = MaintenanceClient::new(self.connect(number).await?);
+            let status = maintenance.status(StatusRequest {}).await?.into_inner();
+            if status.header.map(|header| header.member_id) == Some(status.leader) {
+                self.ports.swap(number, last);
+                break;
             }
         }
         Ok(())
