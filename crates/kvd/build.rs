@@ -1,5 +1,6 @@
 //! Passes the versions of the compiler and of the source to the binary.
 
+use std::path::Path;
 use std::process::Command;
 
 fn main() {
@@ -15,6 +16,13 @@ fn main() {
         && let Some(sha) = first_line("git", &["rev-parse", "--short", "HEAD"])
     {
         println!("cargo::rustc-env=KVD_GIT_SHA={sha}");
+        // Only optimised builds follow each commit, so that a commit does not rebuild the tests.
+        if std::env::var("PROFILE").is_ok_and(|profile| profile == "release")
+            && let Some(moves) = first_line("git", &["rev-parse", "--git-path", "logs/HEAD"])
+            && Path::new(&moves).exists()
+        {
+            println!("cargo::rerun-if-changed={moves}");
+        }
     }
 }
 
