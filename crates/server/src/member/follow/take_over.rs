@@ -20,7 +20,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::compare::compare;
 use super::old_cluster::{ANSWER_WAIT, OldCluster, revision_of};
@@ -29,7 +29,6 @@ use super::status::{count_writes, reaches_soon};
 use super::steps::{become_next, failed, give_up, propose_whole};
 use super::{fence, users};
 use crate::error::{Error, Result};
-use crate::limits;
 use crate::member::context::MemberContext;
 use crate::member::members;
 use crate::state::apply;
@@ -81,16 +80,11 @@ pub async fn take_over(core: Arc<MemberContext>, request: TakeOverRequest) -> Re
 /// Waits until no member needs the old cluster, because the caller may stop it next. A member that does not
 /// answer cannot be waited for.
 async fn wait_for_members(core: &MemberContext) -> Result<()> {
-    let waits = apply::members(&core.store)?
-        .into_iter()
-        .map(|member| async move {
-            while members::ask(core, member.id)
-                .await
-                .is_ok_and(|it| it.needs_old_cluster)
-            {
-                sleep(limits::CHANGE_PAUSE).await;
-            }
-        });
+    let waits = apply::members(&core.store)?.into_iter().map(|member| {
+        members::ask_until(core, member.id, |it| {
+            it.is_none_or(|it| !it.needs_old_cluster)
+        })
+    });
     if timeout(core.request_timeout(), join_all(waits))
         .await
         .is_err()

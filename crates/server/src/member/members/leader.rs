@@ -191,14 +191,7 @@ async fn leave(core: &MemberContext) -> Result<Done> {
 /// Waits until a promoted member knows that it has a vote, because the caller may send it a request next.
 /// The member is in sync, so this takes a moment.
 async fn wait_for_vote(core: &MemberContext, id: u64) {
-    let is_voter = async {
-        while !status::ask(core, id)
-            .await
-            .is_ok_and(|it| !it.status.is_learner)
-        {
-            sleep(limits::CHANGE_PAUSE).await;
-        }
-    };
+    let is_voter = status::ask_until(core, id, |it| it.is_some_and(|it| !it.status.is_learner));
     if timeout(VOTE_PATIENCE, is_voter).await.is_err() {
         tracing::warn!(
             member = format!("{id:x}"),

@@ -26,4 +26,4 @@ pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
 pub use standing::Standings;
 pub use status::{StandingService, standings};
-pub(crate) use status::{ask, status};
+pub(crate) use status::{ask_until, status};

@@ -86,13 +86,21 @@ async fn ask_all(core: &MemberContext) -> Result<Arc<[Standing]>> {
     Ok(futures_util::future::join_all(standings).await.into())
 }
 
+/// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
+pub(crate) async fn ask_until(
+    core: &MemberContext,
+    id: u64,
+    is_reached: impl Fn(Option<MemberStatus>) -> bool,
+) {
+    while !is_reached(ask(core, id).await.ok()) {
+        tokio::time::sleep(limits::CHANGE_PAUSE).await;
+    }
+}
+
 /// Asks one member for its status.
 ///
 /// Errors: the reason why it did not answer.
-pub(crate) async fn ask(
-    core: &MemberContext,
-    id: u64,
-) -> std::result::Result<MemberStatus, String> {
+async fn ask(core: &MemberContext, id: u64) -> std::result::Result<MemberStatus, String> {
     let reply = match id == core.member_id {
         true => own_reply(core).map_err(|error| error.to_string())?,
         false => ask_peer(core, id).await?,
