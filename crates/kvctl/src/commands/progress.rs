@@ -20,19 +20,12 @@ pub(super) fn of_bytes(total: u64) -> ProgressBar {
 
 /// Shows how many keys are done.
 pub(super) fn of_keys() -> ProgressBar {
-    let bar = styled(
-        ProgressBar::new_spinner(),
-        "{spinner} {human_pos} keys, {elapsed}",
-    );
-    bar.enable_steady_tick(TICK);
-    bar
+    spinner("{spinner} {human_pos} keys, {elapsed}")
 }
 
 /// Shows for how long something is under way.
 pub(super) fn busy(what: String) -> ProgressBar {
-    let bar = styled(ProgressBar::new_spinner(), "{spinner} {msg} {elapsed}");
-    bar.enable_steady_tick(TICK);
-    bar.with_message(what)
+    spinner("{spinner} {msg} {elapsed}").with_message(what)
 }
 
 /// Shows for how long `work` is under way, if it takes long. It must print nothing.
@@ -43,6 +36,12 @@ pub(super) async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
     }
     let _sign = busy(what.to_owned());
     work.await
+}
+
+fn spinner(template: &str) -> ProgressBar {
+    let bar = styled(ProgressBar::new_spinner(), template);
+    bar.enable_steady_tick(TICK);
+    bar
 }
 
 fn styled(bar: ProgressBar, template: &str) -> ProgressBar {

@@ -63,7 +63,8 @@ impl Keys {
 pub(super) async fn compare(
     client: &Client,
     prefix: &[u8],
-    (from, to): (i64, i64),
+    from: i64,
+    to: i64,
     with_values: bool,
 ) -> Result<Differences, Failure> {
     let comparing = async {
@@ -164,7 +165,7 @@ pub(in super::super) async fn diff(
         revision(client, &args.to).await?,
     );
     let with_values = !args.keys_only;
-    let difference = compare(client, &prefix, (from, until), with_values).await?;
+    let difference = compare(client, &prefix, from, until, with_values).await?;
     for change in &difference.changes {
         if json {
             let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| as_json(&kv.value));
