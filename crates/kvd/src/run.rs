@@ -85,8 +85,8 @@ pub fn run(settings: &Settings) -> anyhow::Result<()> {
         .build()
         .context("starting threads")?;
     let workers = Workers::start(settings.worker_threads, Some(runtime.handle().clone()));
-    let workers = Arc::new(workers.context("starting threads")?);
-    let peer_workers = Arc::new(Workers::of(runtime.handle().clone()));
+    let workers = workers.context("starting threads")?;
+    let peer_workers = Workers::of(runtime.handle().clone());
     let outcome = runtime.block_on(
         Run {
             settings,
@@ -112,8 +112,8 @@ struct First {
 
 struct Run<'a> {
     settings: &'a Settings,
-    workers: Arc<Workers>,
-    peer_workers: Arc<Workers>,
+    workers: Workers,
+    peer_workers: Workers,
     connections: limits::Connections,
     metrics: Arc<Metrics>,
     security: Security,

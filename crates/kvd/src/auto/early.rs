@@ -18,7 +18,7 @@ pub struct Ports<'a> {
     /// For each kind of port.
     pub security: &'a Security,
     /// The threads that serve.
-    pub workers: &'a Arc<Workers>,
+    pub workers: &'a Workers,
     /// The limit of open connections.
     pub connections: &'a limits::Connections,
 }

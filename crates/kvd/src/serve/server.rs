@@ -92,7 +92,7 @@ pub fn start<G: Serve, H: Serve>(
     listeners: Vec<Listener>,
     services: &Services<G, H>,
     options: Options,
-    workers: &Arc<Workers>,
+    workers: &Workers,
     limit: &Connections,
 ) -> io::Result<Serving> {
     let accepting = CancellationToken::new();

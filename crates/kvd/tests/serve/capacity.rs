@@ -49,7 +49,7 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
         .build()
         .expect("a runtime");
     let workers = Workers::start(Some(1), Some(quiet.handle().clone()));
-    let workers = Arc::new(workers.expect("workers"));
+    let workers = workers.expect("workers");
     let limit = Arc::new(Semaphore::new(10));
     let listeners = vec![listen("http://127.0.0.1:0")];
     let services = services(&Gate::default());
@@ -98,8 +98,7 @@ async fn beyond_the_limit_clients_wait_for_a_place() {
     let gate = Gate::default();
     let (serving, _cores) = serve("http://127.0.0.1:0", Options::default(), &gate, 1);
     let address = serving.addresses()[0];
-    let first = tokio::task::spawn_blocking(move || get_once(address, "/slow"));
-    gate.entered.notified().await;
+    let first = gate.hold_request(address).await;
     let second = tokio::task::spawn_blocking(move || get_once(address, "/hello"));
     assert!(!second.is_finished());
     gate.open.notify_one();

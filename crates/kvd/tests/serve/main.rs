@@ -16,6 +16,7 @@ use axum::routing::{get, post};
 use kvd::serve::{Listener, Options, Services, Serving, Workers, start};
 use kvd::urls::Url;
 use tokio::sync::{Notify, Semaphore};
+use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
@@ -28,6 +29,15 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct Gate {
     entered: Arc<Notify>,
     open: Arc<Notify>,
+}
+
+impl Gate {
+    /// Asks for `/slow`, and returns when the request waits at the gate.
+    async fn hold_request(&self, address: SocketAddr) -> JoinHandle<String> {
+        let request = tokio::task::spawn_blocking(move || get_once(address, "/slow"));
+        self.entered.notified().await;
+        request
+    }
 }
 
 fn services(gate: &Gate) -> Services<Routes, Router> {
@@ -67,8 +77,8 @@ fn listen(url: &str) -> Listener {
     Listener::bind(&url, "listen-client-urls", false).expect("bind")
 }
 
-fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, Arc<Workers>) {
-    let workers = Arc::new(Workers::start(Some(2), None).expect("workers"));
+fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, Workers) {
+    let workers = Workers::start(Some(2), None).expect("workers");
     let limit = Arc::new(Semaphore::new(permits));
     let serving = start(
         vec![listen(url)],
@@ -81,7 +91,7 @@ fn serve(url: &str, options: Options, gate: &Gate, permits: usize) -> (Serving, 
     (serving, workers)
 }
 
-fn serve_here(options: Options) -> (Serving, Arc<Workers>, SocketAddr) {
+fn serve_here(options: Options) -> (Serving, Workers, SocketAddr) {
     let (serving, workers) = serve("http://127.0.0.1:0", options, &Gate::default(), 1000);
     let address = serving.addresses()[0];
     (serving, workers, address)

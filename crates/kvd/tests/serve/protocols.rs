@@ -176,7 +176,7 @@ async fn short_calls_are_grpc() {
             protocols,
             ..Options::default()
         };
-        let workers = Arc::new(Workers::start(Some(1), None).expect("workers"));
+        let workers = Workers::start(Some(1), None).expect("workers");
         let limit = Arc::new(Semaphore::new(10));
         let listeners = vec![listen("http://127.0.0.1:0")];
         let serving = start(listeners, &services, options, &workers, &limit).expect("start");

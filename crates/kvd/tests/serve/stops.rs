@@ -7,7 +7,7 @@ use kvd::serve::Options;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::{Gate, PATIENCE, ask, blocking, get_once, serve, serve_here, until};
+use super::{Gate, PATIENCE, ask, blocking, serve, serve_here, until};
 
 /// A request that was sent before the client could know of the stop.
 #[tokio::test(flavor = "multi_thread")]
@@ -29,8 +29,7 @@ async fn stopping_finishes_what_is_in_flight_and_takes_no_more() {
     let gate = Gate::default();
     let (serving, _cores) = serve("http://127.0.0.1:0", Options::default(), &gate, 100);
     let address = serving.addresses()[0];
-    let request = tokio::task::spawn_blocking(move || get_once(address, "/slow"));
-    gate.entered.notified().await;
+    let request = gate.hold_request(address).await;
     let stopping = tokio::spawn(serving.stop(PATIENCE));
     until("the end of listening", || {
         TcpStream::connect(address).is_err()
@@ -47,8 +46,7 @@ async fn stopping_cuts_what_does_not_finish_in_time() {
     let gate = Gate::default();
     let (serving, _cores) = serve("http://127.0.0.1:0", Options::default(), &gate, 100);
     let address = serving.addresses()[0];
-    let request = tokio::task::spawn_blocking(move || get_once(address, "/slow"));
-    gate.entered.notified().await;
+    let request = gate.hold_request(address).await;
     let before = Instant::now();
     assert_eq!(serving.stop(Duration::from_millis(100)).await, 1);
     assert!(
