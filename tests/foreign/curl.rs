@@ -16,7 +16,7 @@ fn curl(arguments: &[&str]) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn puts_and_gets_by_json_over_http_1_and_2() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let url = cluster.members[0].client_url();
@@ -66,7 +66,7 @@ impl Drop for Stream {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn streams_are_a_line_a_message() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let url = cluster.members[0].client_url();

@@ -57,7 +57,7 @@ impl Etcdctl {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn keys_transactions_and_compaction() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
@@ -92,7 +92,7 @@ async fn keys_transactions_and_compaction() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn members_endpoints_and_alarms() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
@@ -154,7 +154,7 @@ impl Drop for Running {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn watches_print_events_as_they_come() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
@@ -170,7 +170,7 @@ async fn watches_print_events_as_they_come() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn leases_locks_and_elections() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
@@ -209,7 +209,7 @@ async fn leases_locks_and_elections() -> Result<()> {
 
 /// Runs with etcdctl up to 3.5 only. Newer ones lack API 2 and would use API 3.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn the_commands_of_api_2() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);

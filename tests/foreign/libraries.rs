@@ -38,13 +38,13 @@ async fn passes(folder: &str, program: &str, arguments: &[&str]) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn clientv3_works_against_three_members() -> Result<()> {
     passes("go", "go", &["test", "-count=1", "./..."]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn etcd_client_works_against_three_members() -> Result<()> {
     let one_by_one = ["test", "--locked", "--", "--test-threads=1"];
     passes("rust", "cargo", &one_by_one).await
@@ -52,7 +52,7 @@ async fn etcd_client_works_against_three_members() -> Result<()> {
 
 /// Netty sends frames for streams that it has reset already.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn jetcd_keeps_a_watch_while_it_cancels_others() -> Result<()> {
     let run = [
         "-q",
@@ -66,7 +66,7 @@ async fn jetcd_keeps_a_watch_while_it_cancels_others() -> Result<()> {
 
 /// gRPC's C core, at least up to this version, resets streams that it has not opened.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn grpcio_keeps_a_watch_while_it_cancels_calls() -> Result<()> {
     let run = "export PYTHONPATH=$CARGO_TARGET_DIR/grpcio
         python3 -c 'import grpc' || python3 -m pip install -q --only-binary :all: \
@@ -88,7 +88,7 @@ const FORGIVEN: [&str; 5] = [
 const RUNS: usize = 3;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run by make foreign"]
+#[ignore = "needs programs beside Rust: make foreign"]
 async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let address = cluster.members[0].client_address();

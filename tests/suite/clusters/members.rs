@@ -76,6 +76,18 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     members.into_iter().map(entry).collect::<Vec<_>>().join(",")
 }
 
+/// Starts the first three members as a cluster. Returns their `--initial-cluster`.
+async fn start_first_three(cluster: &mut Cluster) -> Result<String> {
+    let initial = names(&cluster.members[..3]);
+    for member in &mut cluster.members[..3] {
+        member.start(&initial)?;
+    }
+    for member in &mut cluster.members[..3] {
+        member.wait_ready(READY_DEADLINE).await?;
+    }
+    Ok(initial)
+}
+
 /// Adds member `place`, which does not run, through member `at`. Then starts it.
 async fn grow(cluster: &mut Cluster, at: usize, place: usize) -> Result<()> {
     let url = cluster.members[place].peer_url();
@@ -366,13 +378,7 @@ async fn a_member_that_was_down_when_it_was_removed_learns_of_it_and_does_not_co
 #[tokio::test]
 async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     let mut cluster = Cluster::prepare(4, &LENIENT)?;
-    let initial = names(&cluster.members[..3]);
-    for member in &mut cluster.members[..3] {
-        member.start(&initial)?;
-    }
-    for member in &mut cluster.members[..3] {
-        member.wait_ready(READY_DEADLINE).await?;
-    }
+    let initial = start_first_three(&mut cluster).await?;
     let refused = async |member: &mut Member, initial: &str, text: &str| -> Result<()> {
         member.start(initial)?;
         let status = member.wait_exit(AGREE).await?;
@@ -452,13 +458,7 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
 async fn a_member_joins_although_the_first_of_the_others_is_silent() -> Result<()> {
     let mut cluster = Cluster::prepare(4, &LENIENT)?;
     cluster.members.sort_by_key(Member::peer_url);
-    let initial = names(&cluster.members[..3]);
-    for member in &mut cluster.members[..3] {
-        member.start(&initial)?;
-    }
-    for member in &mut cluster.members[..3] {
-        member.wait_ready(READY_DEADLINE).await?;
-    }
+    start_first_three(&mut cluster).await?;
     add(&cluster.members[1], &cluster.members[3].peer_url(), true).await?;
     cluster.members[0].signal(Signal::STOP)?;
     let all = names(&cluster.members);
