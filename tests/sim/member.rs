@@ -12,13 +12,13 @@ use hyper_util::service::TowerToHyperService;
 use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Connection, Dialer, Dialing, Role};
-use kvd_server::member::config::{AutoCompaction, Config};
-use kvd_server::member::corruption::IntegrityService;
-use kvd_server::member::follow::OldCluster;
-use kvd_server::member::lease::LessorService;
-use kvd_server::member::members::{MembersService, StandingService};
-use kvd_server::metrics::{Level, Metrics};
+use kvd_server::cluster::corruption::IntegrityService;
+use kvd_server::cluster::lease::LessorService;
+use kvd_server::cluster::members::{MembersService, StandingService};
+use kvd_server::config::{AutoCompaction, Config};
+use kvd_server::features::migration::OldCluster;
 use kvd_server::serve::ClientPort;
+use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::{Server, limits};
 use kvd_tests::member::copy_dir;
 use tonic::service::Routes;
@@ -306,22 +306,22 @@ fn run(start: Start) -> Result<String> {
     runtime.block_on(async move {
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
         let server = Server::start(start.config, metrics).await?;
-        let core = server.core();
-        *lock(&start.report.ids) = Some((core.cluster_id, core.member_id));
+        let member = server.member();
+        *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));
         let peers = Routes::new(server.node().peer_service())
-            .add_service(MembersService::server(Arc::clone(core)))
-            .add_service(LessorService::server(Arc::clone(core)))
-            .add_service(IntegrityService::server(Arc::clone(core)))
-            .add_service(StandingService::server(Arc::clone(core)))
+            .add_service(MembersService::server(Arc::clone(member)))
+            .add_service(LessorService::server(Arc::clone(member)))
+            .add_service(IntegrityService::server(Arc::clone(member)))
+            .add_service(StandingService::server(Arc::clone(member)))
             .prepare();
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));
         tokio::spawn(serve(peer_port, peers, Some(PEER_KEEPALIVE)));
         let operator_port = start
             .net
             .listen(OPERATOR_PORTS + start.number, Arc::clone(&start.card));
-        tokio::spawn(operator::serve(operator_port, Arc::clone(core)));
+        tokio::spawn(operator::serve(operator_port, Arc::clone(member)));
         let mut status = server.node().status();
-        let (ledger, id) = (start.ledger, core.member_id);
+        let (ledger, id) = (start.ledger, member.member_id);
         tokio::spawn(async move {
             while status.changed().await.is_ok() {
                 let now = status.borrow_and_update().clone();
@@ -331,7 +331,7 @@ fn run(start: Start) -> Result<String> {
             }
         });
         let (net, card, place) = (start.net, start.card, CLIENT_PORTS + start.number);
-        let clients = ClientPort::new(core, None)?;
+        let clients = ClientPort::new(member, None)?;
         tokio::select! {
             () = async {
                 server.ready().await;

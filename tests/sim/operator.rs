@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
 use kvd_api::pb::kvdpb::TakeOverRequest;
-use kvd_server::member::context::MemberContext;
-use kvd_server::member::follow;
+use kvd_server::features::migration;
+use kvd_server::replica::context::MemberContext;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::{Listener, Socket};
@@ -42,12 +42,12 @@ pub async fn send(mut socket: Socket, command: Command) -> Result<Standing> {
 }
 
 /// Answers commands forever.
-pub async fn serve(listener: Arc<Listener>, core: Arc<MemberContext>) {
+pub async fn serve(listener: Arc<Listener>, member: Arc<MemberContext>) {
     loop {
-        let (mut socket, core) = (listener.accept().await, Arc::clone(&core));
+        let (mut socket, member) = (listener.accept().await, Arc::clone(&member));
         tokio::spawn(async move {
             let command = COMMANDS[usize::from(socket.read_u8().await?)];
-            let outcome = carry_out(&core, command)
+            let outcome = carry_out(&member, command)
                 .await
                 .map_err(|error| error.to_string());
             socket.write_all(&serde_json::to_vec(&outcome)?).await
@@ -55,19 +55,19 @@ pub async fn serve(listener: Arc<Listener>, core: Arc<MemberContext>) {
     }
 }
 
-async fn carry_out(core: &Arc<MemberContext>, command: Command) -> Result<Standing> {
+async fn carry_out(member: &Arc<MemberContext>, command: Command) -> Result<Standing> {
     match command {
-        Command::Look => core.read_barrier().await?,
-        Command::GiveBack => follow::give_back(core).await?,
+        Command::Look => member.read_barrier().await?,
+        Command::GiveBack => migration::give_back(member).await?,
         Command::TakeOver | Command::Force => {
             let force = matches!(command, Command::Force);
             let request = TakeOverRequest {
                 force,
                 is_old_lost: false,
             };
-            follow::take_over(Arc::clone(core), request).await?;
+            migration::take_over(Arc::clone(member), request).await?;
         }
     }
-    let state = core.following.state();
+    let state = member.following.state();
     Ok((state.phase, state.revision))
 }

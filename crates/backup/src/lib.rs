@@ -43,7 +43,7 @@
 //! another one. A full copy has all revisions since the compacted one, so only those between the end of the
 //! chain and that revision are lost. [`Survey::plan`] names them.
 //!
-//! This crate does not know the store. `kvd_server::member::backup` fills and reads it.
+//! This crate does not know the store. `kvd_server::features::backup` fills and reads it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

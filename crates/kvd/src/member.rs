@@ -13,9 +13,10 @@ use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
 use kvd_gateway::{Check, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
-use kvd_server::member::context::MemberContext;
-use kvd_server::member::v2::{V2Keys, Watch, Wish};
-use kvd_server::member::{folders, members};
+use kvd_server::cluster::members;
+use kvd_server::features::v2::{V2Keys, Watch, Wish};
+use kvd_server::replica::context::MemberContext;
+use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
 
 use crate::auto;
@@ -31,16 +32,20 @@ const FUTURE: &str = "mvcc: required revision is a future revision";
 
 /// The member behind the HTTP endpoints.
 pub struct ServedMember {
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
     v2: V2Keys,
     opening: Arc<Opening>,
 }
 
 impl ServedMember {
-    /// Answers for the member of `core`. `opening`: the progress of its start.
-    pub fn new(core: Arc<MemberContext>, opening: Arc<Opening>) -> ServedMember {
-        let v2 = V2Keys::new(Arc::clone(&core));
-        ServedMember { core, v2, opening }
+    /// Answers for `member`. `opening`: the progress of its start.
+    pub fn new(member: Arc<MemberContext>, opening: Arc<Opening>) -> ServedMember {
+        let v2 = V2Keys::new(Arc::clone(&member));
+        ServedMember {
+            member,
+            v2,
+            opening,
+        }
     }
 
     fn read(&self) -> Result<(), String> {
@@ -49,7 +54,7 @@ impl ServedMember {
             keys_only: true,
             ..RangeOptions::default()
         };
-        match self.core.store.range(PROBED_KEY, &[], &options) {
+        match self.member.store.range(PROBED_KEY, &[], &options) {
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
         }
@@ -60,13 +65,13 @@ impl Member for ServedMember {
     fn versions(&self) -> Versions {
         Versions {
             server: ETCD_VERSION.to_owned(),
-            cluster: apply::cluster_version(&self.core.store),
+            cluster: apply::cluster_version(&self.member.store),
             storage: Some(STORAGE_VERSION.to_owned()),
         }
     }
 
     fn alarms(&self) -> Vec<AlarmType> {
-        let alarms = self.core.active_alarms();
+        let alarms = self.member.active_alarms();
         alarms
             .iter()
             .filter_map(|alarm| AlarmType::try_from(alarm.alarm).ok())
@@ -74,24 +79,24 @@ impl Member for ServedMember {
     }
 
     fn id(&self) -> u64 {
-        self.core.member_id
+        self.member.member_id
     }
 
     fn leader(&self) -> u64 {
-        self.core.leader()
+        self.member.leader()
     }
 
     fn is_learner(&self) -> bool {
-        self.core.is_learner()
+        self.member.is_learner()
     }
 
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            self.core
+            self.member
                 .read_barrier()
                 .await
                 .map_err(|error| error.to_string())?;
-            let is_whole = self.core.following.check_whole();
+            let is_whole = self.member.following.check_whole();
             is_whole.map_err(|error| error.to_string())?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
             self.opening.ready().await;
@@ -104,44 +109,44 @@ impl Member for ServedMember {
     }
 
     fn metrics_text(&self) -> String {
-        self.core.metrics_text()
+        self.member.metrics_text()
     }
 
     fn count_health(&self, healthy: bool) {
-        self.core.metrics.health(healthy);
+        self.member.metrics.health(healthy);
     }
 
     fn count_check(&self, probe: Probe, check: Check, ok: bool) {
-        self.core
+        self.member
             .metrics
             .health_check(probe.name(), check.name(), ok);
     }
 
     fn members(&self) -> Vec<etcdserverpb::Member> {
-        apply::members(&self.core.store).unwrap_or_else(|error| {
+        apply::members(&self.member.store).unwrap_or_else(|error| {
             tracing::error!(%error, "the member records cannot be read");
             Vec::new()
         })
     }
 
     fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>> {
-        Box::pin(async { members::standings(&self.core).await.map_err(text) })
+        Box::pin(async { members::standings(&self.member).await.map_err(text) })
     }
 
     fn cluster_id(&self) -> u64 {
-        self.core.cluster_id
+        self.member.cluster_id
     }
 
     fn is_removed(&self, id: u64) -> bool {
-        apply::is_removed(&self.core.store, id)
+        apply::is_removed(&self.member.store, id)
     }
 
     fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
-        Box::pin(async { Ok(folders::folders(&self.core, query).await?) })
+        Box::pin(async { Ok(folders::folders(&self.member, query).await?) })
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
-        let store = self.core.store.clone();
+        let store = self.member.store.clone();
         Box::pin(async move {
             let hashed = tokio::task::spawn_blocking(move || store.hash_kv(revision)).await;
             let hash = match hashed {
@@ -152,7 +157,7 @@ impl Member for ServedMember {
                 Err(error) => return Err(error.to_string()),
             };
             Ok(HashKvResponse {
-                header: Some(self.core.header(hash.current_revision)),
+                header: Some(self.member.header(hash.current_revision)),
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
                 hash_revision: hash.revision,
@@ -162,7 +167,7 @@ impl Member for ServedMember {
 
     fn autopilot(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
-            let status = auto::report::status(&self.core).await;
+            let status = auto::report::status(&self.member).await;
             serde_json::to_string(&status).unwrap_or_else(|error| {
                 tracing::error!(%error, "the status of autopilot cannot be encoded");
                 "{}".to_owned()
@@ -172,18 +177,18 @@ impl Member for ServedMember {
 
     fn downgrade_enabled(&self) -> BoxFuture<'_, Result<bool, String>> {
         Box::pin(async {
-            self.core.read_barrier().await.map_err(text)?;
-            let downgrade = apply::downgrade(&self.core.store).map_err(text)?;
+            self.member.read_barrier().await.map_err(text)?;
+            let downgrade = apply::downgrade(&self.member.store).map_err(text)?;
             Ok(downgrade.enabled)
         })
     }
 
     fn auth_enabled(&self) -> bool {
-        self.core.auth.is_enabled()
+        self.member.auth.is_enabled()
     }
 
     fn process_stats(&self) -> ProcessStats {
-        let stats = self.core.metrics.process_stats();
+        let stats = self.member.metrics.process_stats();
         ProcessStats {
             fd_limit: stats.max_fds,
             resident_bytes: stats.resident_bytes,
@@ -192,7 +197,7 @@ impl Member for ServedMember {
     }
 
     fn request_timeout(&self) -> Duration {
-        self.core.request_timeout()
+        self.member.request_timeout()
     }
 }
 
@@ -242,7 +247,7 @@ impl V2 for ServedMember {
     }
 
     fn is_removed(&self, member_id: u64) -> bool {
-        apply::is_removed(&self.core.store, member_id)
+        apply::is_removed(&self.member.store, member_id)
     }
 
     fn store_stats(&self) -> String {

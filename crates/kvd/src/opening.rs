@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kvd_server::member::context::MemberContext;
+use kvd_server::replica::context::MemberContext;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 use tracing::warn;
@@ -48,11 +48,11 @@ impl Opening {
         self.ready.wait().await;
     }
 
-    /// Opens if the member of `core` finds no leader; never returns. A member without data stays
+    /// Opens if `member` finds no leader; never returns. A member without data stays
     /// closed, because its reads would return nothing.
-    pub async fn open_without_leader(&self, core: &MemberContext) -> Infallible {
-        let mut status = core.node.status();
-        while !self.is_open() && core.store.applied().is_some() {
+    pub async fn open_without_leader(&self, member: &MemberContext) -> Infallible {
+        let mut status = member.node.status();
+        while !self.is_open() && member.store.applied().is_some() {
             // An error means that the member stops.
             if status.wait_for(|now| now.leader.is_none()).await.is_err() {
                 break;

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kvd_gateway::V2;
-use kvd_server::member::autopilot;
-use kvd_server::member::config::Join;
-use kvd_server::member::corruption::IntegrityService;
-use kvd_server::member::identity;
-use kvd_server::member::lease::LessorService;
-use kvd_server::member::log_place;
-use kvd_server::member::members::{MembersService, StandingService};
-use kvd_server::member::traces::Tracer;
-use kvd_server::metrics::{Level, Metrics};
+use kvd_server::cluster::corruption::IntegrityService;
+use kvd_server::cluster::lease::LessorService;
+use kvd_server::cluster::members::{MembersService, StandingService};
+use kvd_server::config::Join;
+use kvd_server::datadir::identity;
+use kvd_server::datadir::log_location;
+use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
+use kvd_server::telemetry::metrics::{Level, Metrics};
+use kvd_server::telemetry::traces::Tracer;
 use kvd_server::{Config, Ending, Server, limits as server_limits};
 use tonic::service::Routes;
 use tracing::{info, warn};
@@ -163,7 +163,7 @@ impl Run<'_> {
             () = server.ready() => None,
             ending = server.ended() => Some(ending),
             ending = self.removed_early(&server) => Some(ending),
-            never = self.opening.open_without_leader(server.core()) => match never {},
+            never = self.opening.open_without_leader(server.member()) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
                 return stop(server, clients, peers, false).await;
@@ -208,7 +208,7 @@ impl Run<'_> {
 
     /// Returns if the cluster removed this member before any leader contacted it.
     async fn removed_early(&self, server: &Server) -> Ending {
-        let config = &server.core().config;
+        let config = &server.member().config;
         let others = config
             .initial_cluster
             .iter()
@@ -220,10 +220,10 @@ impl Run<'_> {
             Err(error) => warn!(%error, "the others of the cluster that was joined are not known"),
         }
         urls.retain(|url| !config.peer_urls.contains(url));
-        let (cluster_id, member_id) = (server.core().cluster_id, server.core().member_id);
+        let (cluster_id, member_id) = (server.member().cluster_id, server.member().member_id);
         // A first member of a new cluster knows the others from its own log.
         let is_blank = || {
-            let status = server.core().status();
+            let status = server.member().status();
             status.voters.is_empty() && status.learners.is_empty()
         };
         let dialer = self.security.dialer();
@@ -282,7 +282,7 @@ impl Run<'_> {
         let log = config.wal_path().read_dir();
         self.settings.discovery != Discovery::Off
             && !has_joined
-            && !log_place::has_begun(config)
+            && !log_location::has_begun(config)
             && log.map_or(true, |files| !files.flatten().any(is_log))
     }
 
@@ -299,13 +299,13 @@ impl Run<'_> {
 
     fn serve_peers(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
         let member = self.served_member(server);
-        let autopilot = Arc::new(MemberPeer::new(Arc::clone(server.core())));
+        let autopilot = Arc::new(MemberPeer::new(Arc::clone(server.member())));
         let services = Services {
             grpc: Routes::new(server.node().peer_service())
-                .add_service(MembersService::server(Arc::clone(server.core())))
-                .add_service(LessorService::server(Arc::clone(server.core())))
-                .add_service(IntegrityService::server(Arc::clone(server.core())))
-                .add_service(StandingService::server(Arc::clone(server.core())))
+                .add_service(MembersService::server(Arc::clone(server.member())))
+                .add_service(LessorService::server(Arc::clone(server.member())))
+                .add_service(IntegrityService::server(Arc::clone(server.member())))
+                .add_service(StandingService::server(Arc::clone(server.member())))
                 .prepare(),
             http: kvd_gateway::peer_router(member)
                 .merge(kvd_gateway::autopilot_peer_router(autopilot)),
@@ -338,7 +338,7 @@ impl Run<'_> {
     ) -> anyhow::Result<Serving> {
         let traces = self.settings.monitoring.traces.as_ref();
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
-        let grpc = ClientPort::new(server.core(), tracer.clone())?;
+        let grpc = ClientPort::new(server.member(), tracer.clone())?;
         let member = self.served_member(server);
         let gateway = kvd_gateway::Options {
             gateway_enabled: self.settings.grpc_gateway,
@@ -398,8 +398,8 @@ impl Run<'_> {
     }
 
     fn served_member(&self, server: &Server) -> Arc<ServedMember> {
-        let (core, opening) = (Arc::clone(server.core()), Arc::clone(&self.opening));
-        Arc::new(ServedMember::new(core, opening))
+        let (member, opening) = (Arc::clone(server.member()), Arc::clone(&self.opening));
+        Arc::new(ServedMember::new(member, opening))
     }
 
     fn through_gateway(&self, port: &ClientPort) -> Arc<ThroughGateway> {
@@ -411,7 +411,7 @@ impl Run<'_> {
 
     fn serve_metrics(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
         let member = self.served_member(server);
-        let grpc = ClientPort::new(server.core(), None)?;
+        let grpc = ClientPort::new(server.member(), None)?;
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::alike(http);
@@ -478,7 +478,7 @@ async fn stop(
         serving.stop_accepting().await;
     }
     server.end_watches();
-    let has_led = server.core().is_leader();
+    let has_led = server.member().is_leader();
     if in_order {
         server.hand_over().await;
     }
@@ -491,13 +491,13 @@ async fn stop(
             );
         }
     }
-    if in_order && has_led && !server.core().is_leader() {
+    if in_order && has_led && !server.member().is_leader() {
         tokio::time::sleep(AFTER_HANDOVER).await;
     }
     if in_order {
         // Autopilot decides about leaving after the last request, when the wanted number of members
         // is final.
-        autopilot::leave(server.core()).await;
+        autopilot::leave(server.member()).await;
     }
     logging::stopping();
     let stopped = server.stop().await;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_mvcc::{EngineKind, Options, Position, Store, Table, Writer};
 use kvd_raft::Member;
-use kvd_server::member::backup;
+use kvd_server::datadir::snapshot;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -142,7 +142,7 @@ impl Source {
             .truncate(true)
             .open(path)
             .unwrap();
-        let (mut file, length) = backup::export(self.store.content().unwrap(), file).unwrap();
+        let (mut file, length) = snapshot::export(self.store.content().unwrap(), file).unwrap();
         let mut content = Vec::new();
         file.seek(SeekFrom::Start(0)).unwrap();
         file.read_to_end(&mut content).unwrap();

@@ -34,16 +34,20 @@
 //! member::waiters::Waiters ── wakes the waiting service
 //! ```
 
+pub mod cluster;
+pub mod config;
+pub mod datadir;
 pub mod error;
+pub mod features;
 pub mod limits;
-pub mod member;
-pub mod metrics;
+pub mod replica;
 pub mod serve;
 pub mod server;
 pub mod services;
 pub mod state;
+pub mod telemetry;
 pub use kvd_api::urls;
 
+pub use config::Config;
 pub use error::{Error, Result};
-pub use member::config::Config;
 pub use server::{Ending, Server};

@@ -12,31 +12,31 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::cluster::compactor;
+use crate::cluster::corruption;
+use crate::cluster::lease::{LeaseLink, expiry_loop};
+use crate::cluster::members::Standings;
+use crate::cluster::no_space;
+use crate::cluster::removal::{outdated, removed};
+use crate::config::Config;
+use crate::datadir::directories;
+use crate::datadir::identity::{self, Resolved};
+use crate::datadir::log_location;
+use crate::datadir::space::Space;
 use crate::error::{Error, Result};
+use crate::features::autopilot::{self, Autopilot};
+use crate::features::backup;
+use crate::features::migration::{self, PassedOn};
 use crate::limits;
-use crate::member::audit::Audit;
-use crate::member::autopilot::{self, Autopilot};
-use crate::member::backup;
-use crate::member::budget::Budget;
-use crate::member::compactor;
-use crate::member::config::Config;
-use crate::member::context::{MemberContext, Requests};
-use crate::member::corruption;
-use crate::member::directories;
-use crate::member::follow::{self, PassedOn};
-use crate::member::identity::{self, Resolved};
-use crate::member::leaderless::Leaderless;
-use crate::member::lease::{LeaseLink, expiry_loop};
-use crate::member::log_place;
-use crate::member::members::Standings;
-use crate::member::no_space;
-use crate::member::removal::{outdated, removed};
-use crate::member::space::Space;
-use crate::member::waiters::Waiters;
-use crate::metrics::{self, Metrics};
+use crate::replica::budget::Budget;
+use crate::replica::context::{MemberContext, Requests};
+use crate::replica::leaderless::Leaderless;
+use crate::replica::waiters::Waiters;
 use crate::state::apply::{self, Alarms, Applier, Following, STORAGE_VERSION};
 use crate::state::auth::Auth;
 use crate::state::leases::Leases;
+use crate::telemetry::audit::Audit;
+use crate::telemetry::metrics::{self, Metrics};
 
 /// Time between two tries to publish this member.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -58,7 +58,7 @@ pub enum Ending {
 
 /// A running member.
 pub struct Server {
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
     ended: watch::Receiver<Option<Ending>>,
     ends: Arc<watch::Sender<Option<Ending>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -89,7 +89,7 @@ impl Server {
         let (applied_sender, applied) = watch::channel(0);
         let alarms = Arc::new(Alarms::restore(&store)?);
         let following = Arc::new(Following::restore(&store, config.follow.is_some())?);
-        follow::check_start(&config, &following, &store)?;
+        migration::check_start(&config, &following, &store)?;
         let leases = Arc::new(Leases::restore(&store)?);
         let audit = Audit::open(&config.audit)?;
         let auth = Arc::new(Auth::restore(&store, &config.auth)?);
@@ -109,8 +109,8 @@ impl Server {
         });
         let options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
         let node = Node::start(options, applier, bootstrap).await?;
-        log_place::record_start(&config);
-        let core = Arc::new(MemberContext {
+        log_location::record_start(&config);
+        let member = Arc::new(MemberContext {
             requests: Requests::new(&node, applied, waiters, &metrics),
             budget: Budget::new(config.memory_limit, metrics::private_bytes),
             autopilot: Autopilot::new(config.autopilot.clone()),
@@ -134,10 +134,10 @@ impl Server {
             space,
             metrics,
         });
-        check_at_start(&core).await?;
-        let tasks = tasks(&core, Arc::clone(&ended_sender));
+        check_at_start(&member).await?;
+        let tasks = tasks(&member, Arc::clone(&ended_sender));
         Ok(Server {
-            core,
+            member,
             ended,
             ends: ended_sender,
             tasks: Mutex::new(tasks),
@@ -145,13 +145,13 @@ impl Server {
     }
 
     /// The context that services share.
-    pub fn core(&self) -> &Arc<MemberContext> {
-        &self.core
+    pub fn member(&self) -> &Arc<MemberContext> {
+        &self.member
     }
 
     /// Consensus. The peer port serves its `peer_service`.
     pub fn node(&self) -> &Node {
-        &self.core.node
+        &self.member.node
     }
 
     /// Waits until the cluster knows this member's name and URLs, and the member has its vote if it
@@ -165,11 +165,11 @@ impl Server {
 
     /// Waits until this member votes, if the member records say that it does.
     async fn vote(&self) {
-        let mut status = self.core.follow_status();
-        let id = self.core.member_id;
+        let mut status = self.member.subscribe_raft_status();
+        let id = self.member.member_id;
         loop {
             let votes = status.borrow_and_update().voters.contains(&id);
-            let record = apply::member(&self.core.store, id);
+            let record = apply::member(&self.member.store, id);
             // A damaged record must not prevent this member from serving.
             if votes || record.ok().flatten().is_none_or(|record| record.is_learner) {
                 return;
@@ -182,7 +182,7 @@ impl Server {
     }
 
     async fn publish(&self) {
-        let config = &self.core.config;
+        let config = &self.member.config;
         let mut last_logged = Instant::now();
         loop {
             match self.publish_once().await {
@@ -193,14 +193,14 @@ impl Server {
                     return std::future::pending().await;
                 }
                 // The log has the progress, and nothing is wrong.
-                Err(_) if self.core.metrics.received_percent().is_some() => {
+                Err(_) if self.member.metrics.received_percent().is_some() => {
                     last_logged = Instant::now();
                 }
                 Err(error) if last_logged.elapsed() >= WAITING_LOG_INTERVAL => {
                     last_logged = Instant::now();
                     tracing::warn!(
                         %error,
-                        leader = format!("{:x}", self.core.leader()),
+                        leader = format!("{:x}", self.member.leader()),
                         "cannot publish this member yet: no quorum of the members answers; \
                          check that the others run and that --initial-cluster names them"
                     );
@@ -212,14 +212,14 @@ impl Server {
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
         // Clients must be able to read everything that was acknowledged before a restart.
-        while let Err(error) = self.core.read_barrier().await {
+        while let Err(error) = self.member.read_barrier().await {
             tracing::debug!(%error, "no read index yet");
             // The barrier of a stopping member fails at once, and this loop must yield to be
             // cancelled.
             tokio::time::sleep(PUBLISH_RETRY).await;
         }
         tracing::info!(
-            local_member_id = format!("{:x}", self.core.member_id),
+            local_member_id = format!("{:x}", self.member.member_id),
             name = config.name,
             "published local member to cluster through raft"
         );
@@ -229,15 +229,15 @@ impl Server {
     async fn publish_once(&self) -> Result<()> {
         // After a crash the store may lack changes of the members that are in the log. The barrier
         // applies them.
-        self.core.read_barrier().await?;
-        let (core, config) = (&self.core, &self.core.config);
-        identity::check_place(config, core.member_id, &apply::members(&core.store)?)?;
+        self.member.read_barrier().await?;
+        let (member, config) = (&self.member, &self.member.config);
+        identity::check_place(config, member.member_id, &apply::members(&member.store)?)?;
         let request = Request::PublishMember(PublishMember {
-            member_id: core.member_id,
+            member_id: member.member_id,
             name: config.name.clone(),
             client_urls: config.client_urls.clone(),
         });
-        core.propose(request).await.map(drop)
+        member.propose(request).await.map(drop)
     }
 
     /// Waits until the member must stop. Returns the reason.
@@ -257,12 +257,12 @@ impl Server {
     /// Hands leadership over if this member leads and has other voters. Pending requests go on and
     /// are forwarded to the new leader.
     pub async fn hand_over(&self) {
-        self.core.end_streams();
-        let status = self.core.status();
+        self.member.end_streams();
+        let status = self.member.status();
         if status.role != Role::Leader || status.voters.len() < 2 {
             return;
         }
-        let transfer = self.core.node.transfer_leadership(None);
+        let transfer = self.member.node.transfer_leadership(None);
         match tokio::time::timeout(TRANSFER_DEADLINE, transfer).await {
             Ok(Ok(leader)) => {
                 tracing::info!(new_leader = format!("{leader:x}"), "leadership handed over");
@@ -274,7 +274,7 @@ impl Server {
 
     /// Ends all watch streams, because they have no end of their own. Other requests go on.
     pub fn end_watches(&self) {
-        self.core.store.stop_watches();
+        self.member.store.stop_watches();
     }
 
     /// Stops consensus, writes the store back and closes the files.
@@ -283,31 +283,31 @@ impl Server {
     /// log has it.
     pub fn stop(self) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
-            self.core.stop_accepting();
+            self.member.stop_accepting();
             for task in self.tasks.lock().drain(..) {
                 task.abort();
             }
-            stop_parts(&self.core).await
+            stop_parts(&self.member).await
         })
     }
 }
 
 /// Compares this member's data with that of its peers, if the settings want it. Stops the member if
 /// the data differs.
-async fn check_at_start(core: &MemberContext) -> Result<()> {
-    if core.config.initial_corrupt_check
-        && let Err(error) = corruption::initial(core).await
+async fn check_at_start(member: &MemberContext) -> Result<()> {
+    if member.config.initial_corrupt_check
+        && let Err(error) = corruption::initial(member).await
     {
-        stop_parts(core).await?;
+        stop_parts(member).await?;
         return Err(error);
     }
     Ok(())
 }
 
 /// Stops consensus and then closes the store, also if the log failed.
-async fn stop_parts(core: &MemberContext) -> Result<()> {
-    let stopped = core.node.shutdown().await;
-    let store = core.store.clone();
+async fn stop_parts(member: &MemberContext) -> Result<()> {
+    let stopped = member.node.shutdown().await;
+    let store = member.store.clone();
     let closing = tokio::task::spawn_blocking(move || store.close());
     match tokio::time::timeout(CLOSE_DEADLINE, closing).await {
         Ok(closed) => {
@@ -324,68 +324,71 @@ async fn stop_parts(core: &MemberContext) -> Result<()> {
 
 /// Starts the background tasks.
 fn tasks(
-    core: &Arc<MemberContext>,
+    member: &Arc<MemberContext>,
     ended: Arc<watch::Sender<Option<Ending>>>,
 ) -> Vec<JoinHandle<()>> {
     vec![
-        tokio::spawn(compactor::run(Arc::clone(core))),
-        tokio::spawn(autopilot::run(Arc::clone(core))),
-        tokio::spawn(expiry_loop::run(Arc::clone(core))),
-        tokio::spawn(follow::copy::run(Arc::clone(core))),
-        tokio::spawn(no_space::run(Arc::clone(core))),
-        tokio::spawn(corruption::periodic(Arc::clone(core))),
-        tokio::spawn(corruption::compaction(Arc::clone(core))),
-        tokio::spawn(backup::run(Arc::clone(core))),
-        tokio::spawn(sweep_tokens(Arc::clone(core))),
-        tokio::spawn(watch_status(Arc::clone(core), ended)),
+        tokio::spawn(compactor::run(Arc::clone(member))),
+        tokio::spawn(autopilot::run(Arc::clone(member))),
+        tokio::spawn(expiry_loop::run(Arc::clone(member))),
+        tokio::spawn(migration::copy::run(Arc::clone(member))),
+        tokio::spawn(no_space::run(Arc::clone(member))),
+        tokio::spawn(corruption::periodic(Arc::clone(member))),
+        tokio::spawn(corruption::compaction(Arc::clone(member))),
+        tokio::spawn(backup::run(Arc::clone(member))),
+        tokio::spawn(sweep_tokens(Arc::clone(member))),
+        tokio::spawn(watch_status(Arc::clone(member), ended)),
     ]
 }
 
 /// Removes expired tokens, so that they take no memory.
-async fn sweep_tokens(core: Arc<MemberContext>) {
+async fn sweep_tokens(member: Arc<MemberContext>) {
     let mut ticks = tokio::time::interval(limits::TOKEN_SWEEP);
     loop {
         ticks.tick().await;
-        core.auth.sweep();
+        member.auth.sweep();
     }
 }
 
 /// Follows Raft's status. Reports faults and changes of the leader, and sets the cluster version
 /// once.
-async fn watch_status(core: Arc<MemberContext>, ended: Arc<watch::Sender<Option<Ending>>>) {
-    let mut status = core.node.status();
+async fn watch_status(member: Arc<MemberContext>, ended: Arc<watch::Sender<Option<Ending>>>) {
+    let mut status = member.node.status();
     let mut leader = None;
     let mut setting = JoinSet::new();
     loop {
         let now = status.borrow_and_update().clone();
-        core.metrics.raft_status(&now, core.member_id);
+        member.metrics.raft_status(&now, member.member_id);
         if let Some(fault) = &now.fault {
             ended.send_replace(Some(Ending::Failed(format!("consensus failed: {fault}"))));
             return;
         }
         if now.removed {
-            removed(&core).await;
+            removed(&member).await;
             ended.send_replace(Some(Ending::Removed));
             return;
         }
         if let Some(lost) = &now.outdated {
-            let why = outdated(&core, lost).await;
+            let why = outdated(&member, lost).await;
             ended.send_replace(Some(Ending::Failed(why)));
             return;
         }
         // While a member installs the store of its leader, it does not hear the leader.
-        let is_deaf = now.leader.is_none() && core.metrics.received_percent().is_some();
+        let is_deaf = now.leader.is_none() && member.metrics.received_percent().is_some();
         if now.leader != leader && !is_deaf {
-            core.metrics.v2.leads(now.leader.unwrap_or(0));
-            tracing::info!("{}", election(core.member_id, leader, now.leader, now.term));
+            member.metrics.v2.leads(now.leader.unwrap_or(0));
+            tracing::info!(
+                "{}",
+                election(member.member_id, leader, now.leader, now.term)
+            );
             leader = now.leader;
-            core.leaderless.note(leader.is_some());
+            member.leaderless.note(leader.is_some());
         }
-        let must_set = now.role == Role::Leader && apply::cluster_version(&core.store).is_none();
+        let must_set = now.role == Role::Leader && apply::cluster_version(&member.store).is_none();
         while setting.try_join_next().is_some() {}
         if must_set && setting.is_empty() {
             // A separate task, because the answer may take seconds and this loop must see faults.
-            setting.spawn(set_cluster_version(Arc::clone(&core)));
+            setting.spawn(set_cluster_version(Arc::clone(&member)));
         }
         let changed = match is_deaf {
             // The transfer may end without a further change.
@@ -418,14 +421,14 @@ fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> St
 }
 
 /// Sets the cluster version. Gives up if this member no longer leads.
-async fn set_cluster_version(core: Arc<MemberContext>) {
-    while core.is_leader() && apply::cluster_version(&core.store).is_none() {
+async fn set_cluster_version(member: Arc<MemberContext>) {
+    while member.is_leader() && apply::cluster_version(&member.store).is_none() {
         let version = STORAGE_VERSION.to_owned();
         let request = Request::SetClusterVersion(SetClusterVersion {
             version,
             backup: None,
         });
-        match core.propose(request).await {
+        match member.propose(request).await {
             // A stopping member refuses all further proposals.
             Ok(_) | Err(Error::Wire(WireError::ServerStopped)) => return,
             Err(error) => {
@@ -484,7 +487,7 @@ async fn open_store(
         // A compaction that waits for the backup goes on at once if the backup has everything.
         store.note_backup(state.index, state.revision);
     }
-    log_place::check(config, store.applied().map(|position| position.index))?;
+    log_location::check(config, store.applied().map(|position| position.index))?;
     directories::create(&[&config.wal_path()], false)?;
     defragment_at_start(config, &store).await?;
     Ok((store, writer))

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use kvd_autopilot::bootstrap::PeerIdentity;
 use kvd_autopilot::status::{Phase, Seen, Status};
 use kvd_gateway::{AutopilotPeer, Waiting};
-use kvd_server::member::autopilot::Reading;
+use kvd_server::features::autopilot::Reading;
 use parking_lot::Mutex;
 
 /// The answers for the ports, written by the search for a cluster.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::StatusCode;
 use kvd_raft::{Dialer, PlainDialer};
-use kvd_server::member::autopilot::DesiredSource;
+use kvd_server::features::autopilot::DesiredSource;
 use serde_json::Value;
 
 use super::kubernetes::StatefulSet;

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use http::StatusCode;
 use http::header::AUTHORIZATION;
 use kvd_raft::{Connection, Dialing};
-use kvd_server::member::autopilot::DesiredSource;
+use kvd_server::features::autopilot::DesiredSource;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::Value;

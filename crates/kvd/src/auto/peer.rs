@@ -6,18 +6,18 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_autopilot::bootstrap::JoinRequest;
 use kvd_gateway::AutopilotPeer;
-use kvd_server::member::autopilot;
-use kvd_server::member::context::MemberContext;
+use kvd_server::features::autopilot;
+use kvd_server::replica::context::MemberContext;
 
 /// A running member on its peer port.
 pub struct MemberPeer {
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
 }
 
 impl MemberPeer {
-    /// Answers for the member of `core`.
-    pub fn new(core: Arc<MemberContext>) -> MemberPeer {
-        MemberPeer { core }
+    /// Answers for `member`.
+    pub fn new(member: Arc<MemberContext>) -> MemberPeer {
+        MemberPeer { member }
     }
 }
 
@@ -30,18 +30,18 @@ fn json(value: &impl serde::Serialize) -> String {
 
 impl AutopilotPeer for MemberPeer {
     fn identity(&self) -> String {
-        json(&autopilot::identity(&self.core))
+        json(&autopilot::identity(&self.member))
     }
 
     fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             let request: JoinRequest = serde_json::from_slice(&request)
                 .map_err(|error| format!("the request cannot be read: {error}"))?;
-            Ok(json(&autopilot::join(&self.core, &request).await))
+            Ok(json(&autopilot::join(&self.member, &request).await))
         })
     }
 
     fn status(&self) -> String {
-        json(&autopilot::report(&self.core))
+        json(&autopilot::report(&self.member))
     }
 }

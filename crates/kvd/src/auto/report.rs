@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use kvd_autopilot::status::Status;
-use kvd_server::member::autopilot;
-use kvd_server::member::context::MemberContext;
+use kvd_server::features::autopilot;
+use kvd_server::replica::context::MemberContext;
 
 use super::exchange;
 use crate::request::Request;
@@ -13,9 +13,9 @@ use crate::request::Request;
 /// Most time for the leader's answer.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// Returns the answer of `GET /v1/autopilot` on the member of `core`.
-pub async fn status(core: &MemberContext) -> Status {
-    let here = autopilot::report(core);
+/// Returns the answer of `GET /v1/autopilot` on `member`.
+pub async fn status(member: &MemberContext) -> Status {
+    let here = autopilot::report(member);
     if here.from_leader || here.leader.is_empty() {
         return here;
     }
@@ -24,7 +24,7 @@ pub async fn status(core: &MemberContext) -> Status {
         .map(|leader| leader.peer_urls.clone())
         .unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
-    let dialing = core.config.dialer.dial(core.leader(), urls);
+    let dialing = member.config.dialer.dial(member.leader(), urls);
     let request = Request::get(&url, "/autopilot/status");
     match exchange::json::<Status>(dialing, request, PATIENCE).await {
         // If the leadership has just moved, the other member's view is no better than this one's.

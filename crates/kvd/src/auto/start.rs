@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use kvd_autopilot::plan::Policy;
 use kvd_server::Config;
-use kvd_server::member::autopilot::{self, Desired};
-use kvd_server::member::config::Join;
-use kvd_server::member::identity;
+use kvd_server::config::Join;
+use kvd_server::datadir::identity;
+use kvd_server::features::autopilot::{self, Desired};
 
 use super::begin::{self, Began, Beginner};
 use super::desired;

@@ -36,7 +36,7 @@ pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Me
         .iter()
         .map(Url::to_string)
         .collect();
-    let id = kvd_server::member::identity::member_id(&urls, &registry.token);
+    let id = kvd_server::datadir::identity::member_id(&urls, &registry.token);
     let folder = format!("/_etcd/registry/{}", registry.token);
     let registration = Registration {
         client: client(registry).map_err(refused)?,

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use futures_util::future::join_all;
 use kvd_raft::Dialer;
-use kvd_server::member::config::Join;
-use kvd_server::member::identity;
+use kvd_server::config::Join;
+use kvd_server::datadir::identity;
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -1,7 +1,7 @@
 //! The flags of the continuous backup.
 
 use kvd_backup::{Depot, Key, Location};
-use kvd_server::member::backup::Settings;
+use kvd_server::features::backup::Settings;
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};

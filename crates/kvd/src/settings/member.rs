@@ -11,10 +11,11 @@ use kvd_mvcc::EngineKind;
 use kvd_raft::PlainDialer;
 use kvd_raft::disk::RealDisk;
 use kvd_raft::wal::StallLimits;
+use kvd_server::config::{AutoCompaction, Config};
+use kvd_server::features::autopilot;
 use kvd_server::limits;
-use kvd_server::member::config::{AutoCompaction, Config};
-use kvd_server::member::{audit, autopilot};
 use kvd_server::state::auth;
+use kvd_server::telemetry::audit;
 
 use super::follow;
 use super::reader::{Reader, not_positive};

@@ -6,7 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_server::member::{audit, traces};
+use kvd_server::telemetry::audit;
+use kvd_server::telemetry::traces;
 use tracing::{info, warn};
 
 use super::addresses::Addresses;

@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use kvd_raft::wal::{self, Inspection};
-use kvd_server::member::identity::{self, Identity};
+use kvd_server::datadir::identity::{self, Identity};
 
 use super::scratch::Scratch;
 use crate::failure::{Failure, Outcome};

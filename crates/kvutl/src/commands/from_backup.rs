@@ -8,7 +8,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kvd_backup::{Depot, History, Key, Location, Plan, Target, read_date, time};
-use kvd_server::member::backup::{Notes, Point, Restore};
+use kvd_server::datadir::snapshot::Restore;
+use kvd_server::features::backup::{Notes, Point};
 use tokio::runtime::Runtime;
 
 use super::restore::{bump, new_member};

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use kvd_mvcc::{Store, Table};
 use kvd_server::Error;
-use kvd_server::member::backup;
+use kvd_server::datadir::snapshot;
 
 use super::restore::{data_dir, new_member};
 use crate::args::Migrate;
@@ -34,7 +34,7 @@ pub(crate) fn run(args: &Migrate, timeout: Duration, out: &mut dyn Write) -> Out
     let source = Directory::open(&args.from, args.from_wal_dir.as_deref(), timeout)?;
     let entries = source.entries()?;
     let mut cluster = source.database.cluster.clone();
-    let restore = backup::Restore {
+    let restore = snapshot::Restore {
         // Only snapshot files have a hash.
         skip_hash_check: true,
         ..new_member(&source.database.path, &args.member)?

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use kvd_server::member::backup;
+use kvd_server::datadir::snapshot;
 use kvd_server::urls;
 
 use crate::args::{Bump, NewMember, Restore};
@@ -15,7 +15,7 @@ use crate::failure::{BAD_ARGS, Failure, Outcome};
 type Cluster = BTreeMap<String, Vec<String>>;
 
 pub(crate) fn run(file: &Path, args: &Restore) -> Outcome {
-    let restore = backup::Restore {
+    let restore = snapshot::Restore {
         skip_hash_check: args.skip_hash_check,
         bump_revision: bump(&args.bump)?,
         ..new_member(file, &args.member)?
@@ -43,7 +43,7 @@ pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
 /// Returns the restore of `database` to the data directory of `member`.
 ///
 /// Errors: the member's name, URLs and cluster contradict one another.
-pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<backup::Restore> {
+pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<snapshot::Restore> {
     let advertised_urls = peer_urls(&member.initial_advertise_peer_urls)?;
     let initial_cluster = cluster(&member.initial_cluster)?;
     verify(&member.name, &advertised_urls, &initial_cluster)?;
@@ -56,7 +56,7 @@ pub(super) fn new_member(database: &Path, member: &NewMember) -> Outcome<backup:
         data_dir = %data_dir.display(),
         "restoring snapshot"
     );
-    Ok(backup::Restore {
+    Ok(snapshot::Restore {
         snapshot: database.to_owned(),
         skip_hash_check: false,
         data_dir,

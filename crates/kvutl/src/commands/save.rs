@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kvd_raft::wal;
-use kvd_server::member::backup;
-use kvd_server::member::identity;
+use kvd_server::datadir::identity;
+use kvd_server::datadir::snapshot;
 use sha2::{Digest, Sha256};
 
 use super::store;
@@ -103,7 +103,7 @@ fn create(part: &Path) -> Outcome<File> {
 /// Writes the database and its hash to `file`. Errors name it `part`.
 fn write(store: &kvd_mvcc::Store, file: File, part: &Path) -> Outcome<File> {
     let named = || part.display().to_string();
-    let (mut file, length) = backup::export(store.content()?, file)?;
+    let (mut file, length) = snapshot::export(store.content()?, file)?;
     file.rewind().with_context(named)?;
     let mut hash = Sha256::new();
     let mut reader = io::BufReader::with_capacity(1 << 20, &file);

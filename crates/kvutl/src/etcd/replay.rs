@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use kvd_mvcc::{EngineKind, Position, Store, Writer};
 use kvd_raft::{Commands, Committed, Payload, StateMachine};
-use kvd_server::metrics::{Level, Metrics};
 use kvd_server::state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
 use kvd_server::state::auth::{Auth, Settings};
 use kvd_server::state::leases::Leases;
+use kvd_server::telemetry::metrics::{Level, Metrics};
 use prost::Message;
 
 use super::cluster::Cluster;

@@ -17,7 +17,7 @@ use tonic::Status;
 
 use super::count::Count;
 use super::head::{Head, On};
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 use crate::services::call::Call;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
@@ -28,18 +28,18 @@ impl Head {
     /// Errors: see the module.
     pub(super) async fn admit(
         &self,
-        core: &Arc<MemberContext>,
+        member: &Arc<MemberContext>,
         peer: PeerInfo,
         count: &mut Count,
     ) -> Result<Call, Status> {
-        if self.rpc.on == On::Voters && core.is_learner() {
+        if self.rpc.on == On::Voters && member.is_learner() {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
-        if self.wants_leader && core.leader() == 0 {
-            Box::pin(leader_check::led(core)).await?;
+        if self.wants_leader && member.leader() == 0 {
+            Box::pin(leader_check::led(member)).await?;
         }
-        let auth = &core.auth;
+        let auth = &member.auth;
         let credentials = Credentials {
             token: self.token.clone(),
             common_name: Credentials::name(&peer, auth.by_certificate()),
@@ -48,13 +48,13 @@ impl Head {
         if auth.is_enabled() {
             let rule = self.rpc.rule;
             if !matches!(rule, Rule::Open | Rule::Messages) {
-                caller = core.identify(&credentials).await?;
+                caller = member.identify(&credentials).await?;
                 count.called_by(caller.as_ref());
             }
             rule.check(&auth.view(), caller.as_ref())?;
         }
         Ok(Call {
-            core: Arc::clone(core),
+            member: Arc::clone(member),
             rpc: self.rpc.path,
             caller,
             credentials,

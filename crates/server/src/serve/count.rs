@@ -9,12 +9,12 @@ use prost::Message;
 use tonic::Code;
 
 use super::head::{Head, Host};
-use crate::member::audit::{Describe, Pending};
-use crate::member::busiest::{Client, Visit};
-use crate::member::traces::Span;
-use crate::metrics::OpenCall;
 use crate::services::call::Call;
 use crate::state::auth::Caller;
+use crate::telemetry::audit::{Describe, Pending};
+use crate::telemetry::busiest::{Client, Visit};
+use crate::telemetry::metrics::OpenCall;
+use crate::telemetry::traces::Span;
 
 /// A call that is under way. It counts as cancelled if it is dropped before its end.
 pub(super) struct Count {
@@ -33,7 +33,7 @@ impl Count {
         let span = tracer.and_then(|it| it.call(rpc.path, head.traceparent.as_ref()));
         Count {
             open: rpc.counters.begin(peer.address),
-            line: Pending::begin(&host.core.audit, rpc.path, peer),
+            line: Pending::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             visit: None,
         }
@@ -48,7 +48,7 @@ impl Count {
 
     /// Adds the content of the message.
     pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
-        let busiest = &call.core.busiest;
+        let busiest = &call.member.busiest;
         if self.line.is_none() && !busiest.is_on() {
             return;
         }

@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use crate::member::context::MemberContext;
-use crate::member::traces::Tracer;
-use crate::metrics::Method;
+use crate::replica::context::MemberContext;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
+use crate::telemetry::metrics::Method;
+use crate::telemetry::traces::Tracer;
 
 /// The member that answers the calls.
 pub(super) struct Host {
-    pub(super) core: Arc<MemberContext>,
+    pub(super) member: Arc<MemberContext>,
     /// Exports a span for each call that is sampled.
     pub(super) tracer: Option<Tracer>,
 }
@@ -60,7 +60,7 @@ pub(super) struct Head {
 
 impl Head {
     /// Reads the headers of a call to `rpc`.
-    pub(super) fn new(core: &MemberContext, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
+    pub(super) fn new(member: &MemberContext, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
         let version = headers
             .get("client-api-version")
             .and_then(|version| version.to_str().ok());
@@ -79,7 +79,7 @@ impl Head {
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),
-            requests: core.metrics.client_requests(rpc.path, version),
+            requests: member.metrics.client_requests(rpc.path, version),
         }
     }
 

@@ -22,11 +22,11 @@ use super::rpcs::Rpcs;
 use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
 use crate::error::{Error, Result};
-use crate::member::audit::Pending;
-use crate::member::context::MemberContext;
-use crate::member::traces::Tracer;
+use crate::replica::context::MemberContext;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
+use crate::telemetry::audit::Pending;
+use crate::telemetry::traces::Tracer;
 
 /// The RPCs of the client port, for all connections.
 struct Port {
@@ -47,7 +47,7 @@ impl ClientPort {
     /// Makes the services of a member.
     ///
     /// Errors: [`Error::Internal`] if the built-in descriptors cannot be decoded.
-    pub fn new(core: &Arc<MemberContext>, tracer: Option<Tracer>) -> Result<ClientPort> {
+    pub fn new(member: &Arc<MemberContext>, tracer: Option<Tracer>) -> Result<ClientPort> {
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -62,10 +62,10 @@ impl ClientPort {
             .add_service(reflection().build_v1alpha().map_err(unreadable)?);
         Ok(ClientPort(Arc::new(Port {
             host: Arc::new(Host {
-                core: Arc::clone(core),
+                member: Arc::clone(member),
                 tracer,
             }),
-            rpcs: Rpcs::new(&core.metrics),
+            rpcs: Rpcs::new(&member.metrics),
             others: others.routes().prepare(),
         })))
     }
@@ -98,7 +98,7 @@ impl ClientPort {
         let (rpc, handler) = self.0.rpcs.unary.get(path)?;
         Some(Route {
             host: Arc::clone(&self.0.host),
-            head: Head::new(&self.0.host.core, rpc, headers),
+            head: Head::new(&self.0.host.member, rpc, headers),
             handler: Arc::clone(handler),
         })
     }
@@ -112,7 +112,7 @@ impl ClientPort {
         let (rpc, handler) = self.0.rpcs.streams.get(path)?;
         let opening = Opening {
             host: Arc::clone(&self.0.host),
-            head: Head::new(&self.0.host.core, rpc, headers),
+            head: Head::new(&self.0.host.member, rpc, headers),
             peer,
         };
         Some((opening, handler))
@@ -162,7 +162,7 @@ where
             let response = (handler.respond)(opening, Body::new(request.into_body()));
             return Box::pin(response.map(Ok));
         }
-        let mut line = Pending::begin(&self.0.host.core.audit, path.to_owned(), &peer);
+        let mut line = Pending::begin(&self.0.host.member.audit, path.to_owned(), &peer);
         let response = self.0.others.clone().call(request);
         Box::pin(async move {
             let response = response.await?;

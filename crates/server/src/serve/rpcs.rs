@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use super::head::{On, Rpc};
 use super::{streams, unary};
-use crate::metrics::Metrics;
 use crate::services::{
     auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, snapshot,
     watch,
 };
 use crate::state::auth::Rule;
+use crate::telemetry::metrics::Metrics;
 
 /// RPCs by path, with their handlers.
 type Table<H> = HashMap<&'static str, (Arc<Rpc>, Arc<H>)>;
@@ -140,7 +140,7 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     use super::*;
-    use crate::metrics::Level;
+    use crate::telemetry::metrics::Level;
 
     #[test]
     fn every_rpc_has_a_row_and_every_row_an_rpc() {

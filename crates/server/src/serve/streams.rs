@@ -21,10 +21,10 @@ use tonic::{Code, Status};
 use super::count::Count;
 use super::head::{Head, Host};
 use super::unary::{only, response};
-use crate::member::audit::Describe;
-use crate::metrics::Method;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
+use crate::telemetry::audit::Describe;
+use crate::telemetry::metrics::Method;
 
 /// A call that begins.
 pub(super) struct Opening {
@@ -127,7 +127,7 @@ where
 impl Opening {
     /// Returns the messages in the body of a request.
     fn requests<T: Message + Default + 'static>(&self, body: Body) -> Requests<T> {
-        let limit = self.host.core.config.message_bytes_max();
+        let limit = self.host.member.config.message_bytes_max();
         let messages = Messages::new(&self.head.rpc.counters);
         let requests = Streaming::new_request(messages, body, self.head.encoding, Some(limit))
             .map_err(move |status| in_words_of_go(status, limit));
@@ -151,7 +151,7 @@ impl Opening {
         let opening = async {
             head.check_encoding()?;
             let request = request.await?;
-            let call = head.admit(&host.core, peer, &mut count).await?;
+            let call = head.admit(&host.member, peer, &mut count).await?;
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =
                 count.trace(opening).await.map_err(Into::into);

@@ -25,10 +25,10 @@ use tonic::{Code, Status};
 
 use super::count::Count;
 use super::head::{Head, Host};
-use crate::member::audit::Describe;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
 use crate::services::long::{Answer, Pieces};
+use crate::telemetry::audit::Describe;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -137,7 +137,7 @@ impl Route {
     }
 
     fn limit(&self) -> usize {
-        self.host.core.config.message_bytes_max()
+        self.host.member.config.message_bytes_max()
     }
 
     /// Answers a call.
@@ -160,7 +160,7 @@ impl Route {
                     Incoming::Reading(reading) => reading.await?,
                 };
                 head.rpc.counters.received(message.len());
-                let call = head.admit(&host.core, peer, &mut count).await?;
+                let call = head.admit(&host.member, peer, &mut count).await?;
                 let answering = handler(call, message, &mut count)?;
                 count.trace(answering).await
             });

@@ -17,37 +17,37 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 
 use super::call::Call;
 use crate::error::{Error, Result};
-use crate::member::context::MemberContext;
-use crate::member::follow::{self, ChangedBy};
+use crate::features::migration::{self, ChangedBy};
+use crate::replica::context::MemberContext;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 
 /// Returns the current users and roles, with the header of a revision at which they were current.
 ///
 /// Errors: those of [`MemberContext::read_barrier`].
-async fn read(core: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
-    core.read_barrier().await?;
-    follow::wait_for_users(core).await;
-    let auth = &core.auth;
+async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
+    member.read_barrier().await?;
+    migration::wait_for_users(member).await;
+    let auth = &member.auth;
     loop {
         let view = Arc::clone(&auth.view());
-        let revision = core.store.current_revision();
+        let revision = member.store.current_revision();
         // Tries again if a change came in between, which is rare.
         if Arc::ptr_eq(&view, &auth.view()) {
-            return Ok((view, Some(core.header(revision))));
+            return Ok((view, Some(member.header(revision))));
         }
     }
 }
 
 /// Proposes a change. Returns the header of the answer.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
-    let core = &call.core;
-    let changed_by = follow::change_users(core, call.caller.as_ref(), &change).await?;
+    let member = &call.member;
+    let changed_by = migration::change_users(member, call.caller.as_ref(), &change).await?;
     if let ChangedBy::Old(revision) = changed_by {
-        return Ok(Some(core.header(revision)));
+        return Ok(Some(member.header(revision)));
     }
-    hash_password(core, &mut change).await?;
-    let revision = match core.propose_for(call.caller, change).await {
+    hash_password(member, &mut change).await?;
+    let revision = match member.propose_for(call.caller, change).await {
         Ok(Reply {
             revision,
             applied: Applied::AuthChanged,
@@ -56,14 +56,14 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
             let text = format!("a change of users and roles was answered with {other:?}");
             return Err(Error::Internal(text));
         }
-        Err(error) if changed_by.explains(&error) => core.store.current_revision(),
+        Err(error) if changed_by.explains(&error) => member.store.current_revision(),
         Err(error) => return Err(error),
     };
-    Ok(Some(core.header(revision)))
+    Ok(Some(member.header(revision)))
 }
 
 /// Replaces the password in a change by its hash, so that it never gets into the log.
-async fn hash_password(core: &MemberContext, change: &mut command::Request) -> Result<()> {
+async fn hash_password(member: &MemberContext, change: &mut command::Request) -> Result<()> {
     let (password, hash) = match change {
         command::Request::AuthUserAdd(add) if add.options.is_some_and(|it| it.no_password) => {
             add.password.clear();
@@ -76,7 +76,11 @@ async fn hash_password(core: &MemberContext, change: &mut command::Request) -> R
         }
         _ => return Ok(()),
     };
-    *hash = core.auth.passwords().hash(std::mem::take(password)).await?;
+    *hash = member
+        .auth
+        .passwords()
+        .hash(std::mem::take(password))
+        .await?;
     Ok(())
 }
 
@@ -130,9 +134,9 @@ pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    let (token, revision) = new_token(&call.core, request).await?;
+    let (token, revision) = new_token(&call.member, request).await?;
     Ok(AuthenticateResponse {
-        header: Some(call.core.header(revision)),
+        header: Some(call.member.header(revision)),
         token,
     })
 }
@@ -141,12 +145,12 @@ pub(crate) async fn authenticate(
 ///
 /// The error does not show if the name or the password is wrong. Differs from etcd, which has a
 /// separate error for a user without a password.
-async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result<(String, i64)> {
-    core.read_barrier().await?;
+async fn new_token(member: &MemberContext, request: AuthenticateRequest) -> Result<(String, i64)> {
+    member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
-    let mut adopted = follow::log_in(core, &name, &password).await?;
-    let auth = &core.auth;
-    let give_up = Instant::now() + core.request_timeout();
+    let mut adopted = migration::log_in(member, &name, &password).await?;
+    let auth = &member.auth;
+    let give_up = Instant::now() + member.request_timeout();
     // The hash that the password matched.
     let mut checked: Option<Bytes> = None;
     while Instant::now() < give_up {
@@ -172,7 +176,7 @@ async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result
         }
         if !replicated {
             let token = auth.sign(&name, revision)?;
-            let at = core.store.current_revision();
+            let at = member.store.current_revision();
             if auth.view().revision() == revision {
                 return Ok((token, at));
             }
@@ -186,9 +190,9 @@ async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result
             auth_revision: revision,
             is_adopted: adopted.is_some(),
         });
-        match core.propose(request).await {
+        match member.propose(request).await {
             // After the take-over, members wait only for tokens of their own.
-            Ok(_) if adopted.is_some() && !core.following.is_active() => adopted = None,
+            Ok(_) if adopted.is_some() && !member.following.is_active() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply {
                 revision,
@@ -208,7 +212,7 @@ async fn new_token(core: &MemberContext, request: AuthenticateRequest) -> Result
 
 /// Answers AuthStatus.
 pub(crate) async fn status(call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
-    let (view, header) = read(&call.core).await?;
+    let (view, header) = read(&call.member).await?;
     Ok(AuthStatusResponse {
         header,
         enabled: view.is_enabled(),
@@ -221,7 +225,7 @@ pub(crate) async fn user_get(
     call: Call,
     request: AuthUserGetRequest,
 ) -> Result<AuthUserGetResponse> {
-    let (view, header) = read(&call.core).await?;
+    let (view, header) = read(&call.member).await?;
     Ok(AuthUserGetResponse {
         header,
         roles: roles_of_user(&view, call.caller.as_ref(), &request.name)?,
@@ -230,7 +234,7 @@ pub(crate) async fn user_get(
 
 /// Answers UserList.
 pub(crate) async fn user_list(call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
-    let (view, header) = read(&call.core).await?;
+    let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;
     Ok(AuthUserListResponse {
         header,
@@ -243,7 +247,7 @@ pub(crate) async fn role_get(
     call: Call,
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse> {
-    let (view, header) = read(&call.core).await?;
+    let (view, header) = read(&call.member).await?;
     Ok(AuthRoleGetResponse {
         header,
         perm: permissions_of(&view, call.caller.as_ref(), &request.role)?,
@@ -252,7 +256,7 @@ pub(crate) async fn role_get(
 
 /// Answers RoleList.
 pub(crate) async fn role_list(call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
-    let (view, header) = read(&call.core).await?;
+    let (view, header) = read(&call.member).await?;
     view.admin(call.caller.as_ref())?;
     Ok(AuthRoleListResponse {
         header,

@@ -6,14 +6,14 @@ use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use tonic::Status;
 
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 use crate::state::auth::{Caller, Credentials};
 
 /// A call that was admitted.
 #[derive(Clone)]
 pub struct Call {
     /// The member that answers.
-    pub core: Arc<MemberContext>,
+    pub member: Arc<MemberContext>,
     /// `/pkg.Service/Method`.
     pub rpc: &'static str,
     /// The user. `None` if auth is disabled, or if each message of the stream is checked by itself.

@@ -1,4 +1,4 @@
-//! etcd's Cluster service. The work is in [`crate::member::members`].
+//! etcd's Cluster service. The work is in [`crate::cluster::members`].
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
@@ -9,24 +9,24 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_raft::Change;
 
 use super::call::Call;
+use crate::cluster::members::change::{added, change};
 use crate::error::Result;
-use crate::member::members::change::{added, change};
 use crate::state::apply;
 use crate::urls;
 
 /// Makes the header of a reply. As in etcd, it has no revision.
 fn header(call: &Call) -> Option<ResponseHeader> {
-    Some(call.core.header(0))
+    Some(call.member.header(0))
 }
 
 /// Answers MemberList.
 pub(crate) async fn list(call: Call, request: MemberListRequest) -> Result<MemberListResponse> {
     if request.linearizable {
-        call.core.read_barrier().await?;
+        call.member.read_barrier().await?;
     }
     Ok(MemberListResponse {
         header: header(&call),
-        members: apply::members(&call.core.store)?,
+        members: apply::members(&call.member.store)?,
     })
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn add(call: Call, request: MemberAddRequest) -> Result<MemberA
         WireError::MemberBadUrls
     })?;
     let member = added(urls, !request.is_learner);
-    let members = change(&call.core, Change::Add(member.clone())).await?;
+    let members = change(&call.member, Change::Add(member.clone())).await?;
     Ok(MemberAddResponse {
         header: header(&call),
         member: Some(Member {
@@ -55,7 +55,7 @@ pub(crate) async fn remove(
     call: Call,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse> {
-    let members = change(&call.core, Change::Remove(request.id)).await?;
+    let members = change(&call.member, Change::Remove(request.id)).await?;
     Ok(MemberRemoveResponse {
         header: header(&call),
         members,
@@ -71,7 +71,7 @@ pub(crate) async fn update(
         id: request.id,
         peer_urls: request.peer_ur_ls,
     };
-    let members = change(&call.core, update).await?;
+    let members = change(&call.member, update).await?;
     Ok(MemberUpdateResponse {
         header: header(&call),
         members,
@@ -83,7 +83,7 @@ pub(crate) async fn promote(
     call: Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse> {
-    let members = change(&call.core, Change::Promote(request.id)).await?;
+    let members = change(&call.member, Change::Promote(request.id)).await?;
     Ok(MemberPromoteResponse {
         header: header(&call),
         members,

@@ -10,7 +10,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 
 use super::call::Call;
 use crate::error::Result;
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 use crate::state::apply;
 
 /// A version without its patch number.
@@ -43,24 +43,24 @@ impl Version {
 
 /// Answers Downgrade.
 pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<DowngradeResponse> {
-    let core = &call.core;
+    let member = &call.member;
     // The answer has the version before the job, because etcd changes it some seconds later.
-    let before = cluster_version(core);
+    let before = cluster_version(member);
     let mut revision = None;
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate) => {
-            validate(core, &request.version).await?;
+            validate(member, &request.version).await?;
         }
         Ok(DowngradeAction::Enable) => {
-            let Version { major, minor } = validate(core, &request.version)
+            let Version { major, minor } = validate(member, &request.version)
                 .await
                 .inspect_err(|error| tracing::warn!(%error, "reject downgrade request"))?;
-            revision = Some(set(core, true, format!("{major}.{minor}.0")).await?);
+            revision = Some(set(member, true, format!("{major}.{minor}.0")).await?);
         }
         Ok(DowngradeAction::Cancel) => {
-            core.read_barrier().await?;
-            if apply::downgrade(&core.store)?.enabled {
-                revision = Some(set(core, false, String::new()).await?);
+            member.read_barrier().await?;
+            if apply::downgrade(&member.store)?.enabled {
+                revision = Some(set(member, false, String::new()).await?);
             } else {
                 // etcd answers as if there had been a job.
                 let error = WireError::NoInflightDowngrade.message();
@@ -71,18 +71,18 @@ pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<D
     }
     let Version { major, minor } = before?;
     Ok(DowngradeResponse {
-        header: Some(core.header(revision.unwrap_or_else(|| core.store.current_revision()))),
+        header: Some(member.header(revision.unwrap_or_else(|| member.store.current_revision()))),
         version: format!("{major}.{minor}"),
     })
 }
 
 /// Checks that `target` is one minor version below the current one and that there is no job.
-async fn validate(core: &MemberContext, target: &str) -> Result<Version> {
+async fn validate(member: &MemberContext, target: &str) -> Result<Version> {
     let target = Version::parse(target).ok_or(WireError::WrongDowngradeTargetVersionFormat)?;
-    cluster_version(core)?;
+    cluster_version(member)?;
     // Another member may have started a job just now.
-    core.read_barrier().await?;
-    let current = cluster_version(core)?;
+    member.read_barrier().await?;
+    let current = cluster_version(member)?;
     let allowed = current.minor.checked_sub(1).map(|minor| Version {
         major: current.major,
         minor,
@@ -90,21 +90,22 @@ async fn validate(core: &MemberContext, target: &str) -> Result<Version> {
     if allowed != Some(target) {
         return Err(WireError::InvalidDowngradeTargetVersion.into());
     }
-    if apply::downgrade(&core.store)?.enabled {
+    if apply::downgrade(&member.store)?.enabled {
         return Err(WireError::DowngradeInProcess.into());
     }
     Ok(target)
 }
 
-fn cluster_version(core: &MemberContext) -> Result<Version> {
-    let version = apply::cluster_version(&core.store).and_then(|version| Version::parse(&version));
+fn cluster_version(member: &MemberContext) -> Result<Version> {
+    let version =
+        apply::cluster_version(&member.store).and_then(|version| Version::parse(&version));
     Ok(version.ok_or(WireError::ClusterVersionUnavailable)?)
 }
 
 /// Starts or ends a job. Returns the store's revision.
-async fn set(core: &MemberContext, enabled: bool, version: String) -> Result<i64> {
+async fn set(member: &MemberContext, enabled: bool, version: String) -> Result<i64> {
     let request = DowngradeInfoSet { enabled, version };
-    let reply = core.propose(Request::DowngradeInfoSet(request)).await?;
+    let reply = member.propose(Request::DowngradeInfoSet(request)).await?;
     Ok(reply.revision)
 }
 

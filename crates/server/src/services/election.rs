@@ -209,7 +209,7 @@ impl Observation {
 
     fn tell(&mut self, revision: i64, kv: KeyValue) {
         self.ready.push_back(LeaderResponse {
-            header: Some(self.caller.core().header(revision)),
+            header: Some(self.caller.member().header(revision)),
             kv: Some(kv),
         });
     }
@@ -221,7 +221,7 @@ fn watch(
     range_end: Bytes,
     start_revision: i64,
 ) -> Result<WatchStream, Status> {
-    let mut watches = caller.core().store.watch_stream();
+    let mut watches = caller.member().store.watch_stream();
     let options = WatchOptions {
         key,
         range_end,
@@ -241,7 +241,7 @@ async fn next_events(
     loop {
         let delivery = tokio::select! {
             delivery = watches.next() => delivery,
-            () = caller.core().stopped() => None,
+            () = caller.member().stopped() => None,
         };
         match delivery {
             Some(Delivery::Events {

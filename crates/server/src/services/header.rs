@@ -7,13 +7,13 @@
 
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 
 /// Completes `header`. Without a revision it gets the current one.
-pub fn fill(header: &mut Option<ResponseHeader>, core: &MemberContext) {
+pub fn fill(header: &mut Option<ResponseHeader>, member: &MemberContext) {
     let revision = match header {
         Some(ResponseHeader { revision, .. }) if *revision != 0 => *revision,
-        _ => core.store.current_revision(),
+        _ => member.store.current_revision(),
     };
-    *header = Some(core.header(revision));
+    *header = Some(member.header(revision));
 }

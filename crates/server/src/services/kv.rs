@@ -25,55 +25,58 @@ use super::leader_check::Replies;
 use super::long::{self, Answer};
 use super::{header, range_stream, validate};
 use crate::error::{Error, Result};
+use crate::features::migration;
 use crate::limits;
-use crate::member::budget::Share;
-use crate::member::context::MemberContext;
-use crate::member::follow;
-use crate::member::off_thread::{off_thread, read_off_thread};
-use crate::member::traces;
+use crate::replica::budget::Share;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::{off_thread, read_off_thread};
 use crate::state::apply::{self, Applied, v2};
 use crate::state::auth::{Caller, View};
 use crate::state::quota;
+use crate::telemetry::traces;
 
 /// Answers Range.
 pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
     validate::range(&request)?;
-    let core = Arc::clone(&call.core);
+    let member = Arc::clone(&call.member);
     let started = Instant::now();
     let result = read_range(call, request).await;
-    let durations = &core.metrics.reads.range_request;
+    let durations = &member.metrics.reads.range_request;
     durations.observe(result.is_ok(), started.elapsed());
     result
 }
 
 async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
     let Call {
-        core, caller, peer, ..
+        member,
+        caller,
+        peer,
+        ..
     } = call;
-    settle(&core, !request.serializable).await?;
-    if core.following.is_active() && !request.serializable {
-        follow::check_range(&core, caller.as_ref(), &request).await?;
+    settle(&member, !request.serializable).await?;
+    if member.following.is_active() && !request.serializable {
+        migration::check_range(&member, caller.as_ref(), &request).await?;
     }
-    let reading = core.auth.reading(caller, |view, caller| {
+    let reading = member.auth.reading(caller, |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
     let started = Instant::now();
-    let result = local_range(&core, request, peer.gateway).await;
-    let durations = &core.metrics.reads.range;
+    let result = local_range(&member, request, peer.gateway).await;
+    let durations = &member.metrics.reads.range;
     durations.observe(result.is_ok(), started.elapsed());
-    reading.finish(&core.auth)?;
+    reading.finish(&member.auth)?;
     result
 }
 
 async fn local_range(
-    core: &MemberContext,
+    member: &MemberContext,
     mut request: RangeRequest,
     for_gateway: bool,
 ) -> Result<Answer<RangeResponse>> {
     let _span = traces::span("storage.range");
-    hide_v2(core, &mut request);
-    core.metrics.mvcc_range.inc();
-    let store = &core.store;
+    hide_v2(member, &mut request);
+    member.metrics.mvcc_range.inc();
+    let store = &member.store;
     if apply::reads_few_keys(store, &request) {
         let bounds = RangeOptions {
             bytes_max: limits::INLINE_RANGE_BYTES,
@@ -83,20 +86,20 @@ async fn local_range(
             Err(kvd_mvcc::Error::TooLong) => {}
             response => {
                 let mut response = response?;
-                header::fill(&mut response.header, core);
+                header::fill(&mut response.header, member);
                 return Ok(Answer::Short(response));
             }
         }
     }
-    let share = memory_for(core, &request).await?;
+    let share = memory_for(member, &request).await?;
     let (mut response, long) = read_off_thread(store, move |store| list(store, &request)).await?;
-    header::fill(&mut response.header, core);
+    header::fill(&mut response.header, member);
     let mut answer = match long {
         Some(long) => long::long_range(store, response, long),
         None => long::range(store, response),
     }?;
     if let Some(share) = share {
-        answer.hold(core, share, for_gateway).await?;
+        answer.hold(member, share, for_gateway).await?;
     }
     Ok(answer)
 }
@@ -104,11 +107,11 @@ async fn local_range(
 /// Waits for the memory that the answer takes. Counts and short answers need none of their own.
 ///
 /// Errors: [`WireError::NoMemory`].
-async fn memory_for(core: &MemberContext, request: &RangeRequest) -> Result<Option<Share>> {
+async fn memory_for(member: &MemberContext, request: &RangeRequest) -> Result<Option<Share>> {
     if request.count_only {
         return Ok(None);
     }
-    let (store, budget) = (&core.store, &core.budget);
+    let (store, budget) = (&member.store, &member.budget);
     let is_page = (1..=limits::INLINE_RANGE_KEYS as i64).contains(&request.limit);
     let bytes = match (apply::is_plain(request), is_page) {
         (true, true) => long::memory_for(store, request)?,
@@ -140,25 +143,25 @@ pub(crate) async fn range_stream(
     mut request: RangeRequest,
 ) -> Result<Replies<RangeStreamResponse>> {
     validate::range_stream(&request)?;
-    let Call { core, caller, .. } = call;
-    settle(&core, !request.serializable).await?;
-    if core.following.is_active() && !request.serializable {
-        follow::check_range(&core, caller.as_ref(), &request).await?;
+    let Call { member, caller, .. } = call;
+    settle(&member, !request.serializable).await?;
+    if member.following.is_active() && !request.serializable {
+        migration::check_range(&member, caller.as_ref(), &request).await?;
     }
     // Each chunk is checked; this is for the status of the call itself.
-    let reading = core.auth.reading(caller.clone(), |view, caller| {
+    let reading = member.auth.reading(caller.clone(), |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
-    reading.finish(&core.auth)?;
-    hide_v2(&core, &mut request);
-    Ok(range_stream::stream(core, caller, request))
+    reading.finish(&member.auth)?;
+    hide_v2(&member, &mut request);
+    Ok(range_stream::stream(member, caller, request))
 }
 
 /// Answers Put.
 pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse> {
-    let Call { core, caller, .. } = call;
-    let check = |view: &View| view.put(caller.as_ref(), &request, &*core.leases);
-    let permitted = core.authorize(check).await;
+    let Call { member, caller, .. } = call;
+    let check = |view: &View| view.put(caller.as_ref(), &request, &*member.leases);
+    let permitted = member.authorize(check).await;
     if permitted.is_err() {
         // As in etcd, a malformed request gets that error first.
         validate::put(&request)?;
@@ -166,13 +169,13 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse> 
     // Checked before the quota, so that a caller without permission cannot raise the alarm.
     permitted?;
     let cost = quota::put_cost(&request);
-    core.check_quota(cost).await?;
+    member.check_quota(cost).await?;
     validate::put(&request)?;
-    core.check_alarms(cost)?;
+    member.check_alarms(cost)?;
     let request = command::Request::Put(request);
-    match core.propose_for(caller, request).await?.applied {
+    match member.propose_for(caller, request).await?.applied {
         Applied::Put(mut response) => {
-            header::fill(&mut response.header, &core);
+            header::fill(&mut response.header, &member);
             Ok(response)
         }
         other => Err(mismatch("put", &other)),
@@ -185,13 +188,13 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
     validate::delete_range(&request)?;
-    let Call { core, caller, .. } = call;
+    let Call { member, caller, .. } = call;
     let check = |view: &View| view.delete_range(caller.as_ref(), &request);
-    core.authorize(check).await?;
+    member.authorize(check).await?;
     let request = command::Request::DeleteRange(request);
-    match core.propose_for(caller, request).await?.applied {
+    match member.propose_for(caller, request).await?.applied {
         Applied::DeleteRange(mut response) => {
-            header::fill(&mut response.header, &core);
+            header::fill(&mut response.header, &member);
             Ok(response)
         }
         other => Err(mismatch("delete", &other)),
@@ -200,48 +203,48 @@ pub(crate) async fn delete_range(
 
 /// Answers Txn.
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnResponse>> {
-    let Call { core, caller, .. } = call;
-    let check = |view: &View| view.txn(caller.as_ref(), &request, &*core.leases);
-    let permitted = core.authorize(check).await;
+    let Call { member, caller, .. } = call;
+    let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
+    let permitted = member.authorize(check).await;
     if permitted.is_err() {
-        validate::txn(&request, core.config.txn_ops_max)?;
+        validate::txn(&request, member.config.txn_ops_max)?;
     }
     permitted?;
     let cost = quota::txn_cost(&request);
-    core.check_quota(cost).await?;
-    validate::txn(&request, core.config.txn_ops_max)?;
-    core.check_alarms(cost)?;
+    member.check_quota(cost).await?;
+    validate::txn(&request, member.config.txn_ops_max)?;
+    member.check_alarms(cost)?;
     let mut response = if apply::is_read_only(&request) {
         let started = Instant::now();
-        let result = read_only_txn(&core, caller, request).await;
-        let durations = &core.metrics.reads.read_only_txn_request;
+        let result = read_only_txn(&member, caller, request).await;
+        let durations = &member.metrics.reads.read_only_txn_request;
         durations.observe(result.is_ok(), started.elapsed());
         result?
     } else {
         let request = command::Request::Txn(request);
-        match core.propose_for(caller, request).await?.applied {
+        match member.propose_for(caller, request).await?.applied {
             Applied::Txn(response) => response,
             other => return Err(mismatch("transaction", &other)),
         }
     };
-    header::fill(&mut response.header, &core);
-    long::txn(&core.store, response).await
+    header::fill(&mut response.header, &member);
+    long::txn(&member.store, response).await
 }
 
 async fn read_only_txn(
-    core: &MemberContext,
+    member: &MemberContext,
     caller: Option<Caller>,
     request: TxnRequest,
 ) -> Result<TxnResponse> {
     let is_linearizable = !apply::is_serializable(&request);
-    settle(core, is_linearizable).await?;
-    if core.following.is_active() && is_linearizable {
-        follow::check_reads(core, caller.as_ref(), request.clone()).await?;
+    settle(member, is_linearizable).await?;
+    if member.following.is_active() && is_linearizable {
+        migration::check_reads(member, caller.as_ref(), request.clone()).await?;
     }
-    let reading = core.auth.reading(caller, |view, caller| {
-        view.txn(caller, &request, &*core.leases)
+    let reading = member.auth.reading(caller, |view, caller| {
+        view.txn(caller, &request, &*member.leases)
     })?;
-    let store = &core.store;
+    let store = &member.store;
     let small = apply::txn_is_small(store, &request)
         .then(|| apply::read_only_txn_within(store, &request, limits::INLINE_RANGE_BYTES));
     let response = match small {
@@ -253,18 +256,18 @@ async fn read_only_txn(
         }
         Some(response) => response?,
     };
-    let ranges = &core.metrics.mvcc_range;
+    let ranges = &member.metrics.mvcc_range;
     ranges.inc_by(response.responses.len() as u64);
-    reading.finish(&core.auth)?;
+    reading.finish(&member.auth)?;
     Ok(response)
 }
 
 /// Answers Compact.
 pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<CompactionResponse> {
-    let Call { core, caller, .. } = call;
+    let Call { member, caller, .. } = call;
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
-    let result = core.propose_for(caller, request).await;
+    let result = member.propose_for(caller, request).await;
     // As in etcd, who asks again for a compaction that is under way waits for it, too, before
     // being told that the revision is compacted.
     let scrubbed = match &result {
@@ -273,7 +276,7 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
         Err(_) => None,
     };
     if let Some(revision) = scrubbed.filter(|_| physical) {
-        off_thread(&core.store, move |store| {
+        off_thread(&member.store, move |store| {
             store.wait_compacted(revision);
             // After a crash the compaction must not run again: its hash was reported.
             Ok(store.flush()?)
@@ -282,15 +285,15 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
     }
     match result?.applied {
         Applied::Compacted { revision } => Ok(CompactionResponse {
-            header: Some(core.header(revision)),
+            header: Some(member.header(revision)),
         }),
         other => Err(mismatch("compaction", &other)),
     }
 }
 
 /// Cuts the v2 tree off a range, unless a flag shows it.
-fn hide_v2(core: &MemberContext, request: &mut RangeRequest) {
-    if !core.config.v2_keys_visible {
+fn hide_v2(member: &MemberContext, request: &mut RangeRequest) {
+    if !member.config.v2_keys_visible {
         v2::hide(&request.key, &mut request.range_end);
     }
 }
@@ -299,14 +302,14 @@ fn hide_v2(core: &MemberContext, request: &mut RangeRequest) {
 /// acknowledged before the call.
 ///
 /// Errors: those of [`MemberContext::linearize`]; [`WireError::NotSupportedForLearner`] on a learner.
-async fn settle(core: &MemberContext, is_linearizable: bool) -> Result<()> {
+async fn settle(member: &MemberContext, is_linearizable: bool) -> Result<()> {
     if !is_linearizable {
-        return follow::settle(core).await;
+        return migration::settle(member).await;
     }
-    if core.is_learner() {
+    if member.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
-    core.linearize().await
+    member.linearize().await
 }
 
 /// Reads a range of any length. Returns the answer and, if they do not fit into memory, its pairs.

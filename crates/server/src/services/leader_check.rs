@@ -20,7 +20,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, tim
 use tonic::Status;
 
 use super::call::Call;
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 
 /// Election timeouts without a leader after which a call that asked for one ends.
 const NO_LEADER_MAX: u32 = 3;
@@ -35,13 +35,13 @@ pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {
 /// Errors: [`WireError::NoLeader`] if there was none for too long. A member that stops answers
 /// [`WireError::ServerStopped`] instead, because clients then go on at another one. Kubernetes lists all
 /// objects again after "no leader".
-pub(crate) async fn led(core: &MemberContext) -> Result<(), WireError> {
-    let election = core.config.election_timeout;
-    let until = core.leaderless.since() + NO_LEADER_MAX * election;
-    let mut status = core.node.status();
+pub(crate) async fn led(member: &MemberContext) -> Result<(), WireError> {
+    let election = member.config.election_timeout;
+    let until = member.leaderless.since() + NO_LEADER_MAX * election;
+    let mut status = member.node.status();
     let has_leader = status.wait_for(|status| status.leader.is_some());
     // A leader that stops hands over first, and knows no leader for a moment.
-    let stopped = core.stopped().then(|()| sleep(election));
+    let stopped = member.stopped().then(|()| sleep(election));
     tokio::select! {
         waited = timeout_at(until, has_leader) => match waited {
             Ok(Ok(_)) => Ok(()),
@@ -54,7 +54,7 @@ pub(crate) async fn led(core: &MemberContext) -> Result<(), WireError> {
 
 /// Counts the election timeouts without a leader.
 pub(super) struct LeaderCheck {
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
     ticks: Interval,
     missed: u32,
 }
@@ -63,8 +63,8 @@ impl LeaderCheck {
     /// Makes the check for a call. Returns `None` if the client does not want one.
     pub(super) fn wanted(call: &Call) -> Option<LeaderCheck> {
         call.wants_leader.then(|| LeaderCheck {
-            core: Arc::clone(&call.core),
-            ticks: every(call.core.config.election_timeout),
+            member: Arc::clone(&call.member),
+            ticks: every(call.member.config.election_timeout),
             missed: 0,
         })
     }
@@ -73,7 +73,7 @@ impl LeaderCheck {
     pub(super) async fn lost(mut self) {
         while self.missed < NO_LEADER_MAX {
             self.ticks.tick().await;
-            self.missed = match self.core.leader() {
+            self.missed = match self.member.leader() {
                 0 => self.missed + 1,
                 _ => 0,
             };

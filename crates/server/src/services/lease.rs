@@ -15,11 +15,11 @@ use kvd_api::pb::kvdcommandpb::command;
 
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
+use crate::cluster::lease;
 use crate::error::{Error, Result};
+use crate::features::migration::{self, Passed};
 use crate::limits;
-use crate::member::context::MemberContext;
-use crate::member::follow::{self, Passed};
-use crate::member::lease;
+use crate::replica::context::MemberContext;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Access, Credentials, LeaseKeys, View};
 use crate::state::leases::TimeToLive;
@@ -30,23 +30,23 @@ pub(crate) async fn grant(
     call: Call,
     mut request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
-    let Call { core, caller, .. } = call;
-    core.check_quota(quota::LEASE_COST).await?;
+    let Call { member, caller, .. } = call;
+    member.check_quota(quota::LEASE_COST).await?;
     let chooses = request.id == 0;
     // Raised here, as members may be started with different timeouts.
-    request.ttl = request.ttl.max(core.config.lease_ttl_min_seconds());
+    request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
     loop {
         if chooses {
-            request.id = core.new_lease_id();
+            request.id = member.new_lease_id();
         }
         let grant = command::Request::LeaseGrant(request);
-        match core.propose_for(caller.clone(), grant).await {
+        match member.propose_for(caller.clone(), grant).await {
             Ok(Reply {
                 revision,
                 applied: Applied::LeaseGranted { id, ttl },
             }) => {
                 return Ok(LeaseGrantResponse {
-                    header: Some(core.header(revision)),
+                    header: Some(member.header(revision)),
                     id,
                     ttl,
                     error: String::new(),
@@ -61,14 +61,14 @@ pub(crate) async fn grant(
 
 /// Answers LeaseRevoke.
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-    let Call { core, caller, .. } = call;
-    let check = |view: &View| view.lease(caller.as_ref(), request.id, &*core.leases);
-    core.authorize(check).await?;
+    let Call { member, caller, .. } = call;
+    let check = |view: &View| view.lease(caller.as_ref(), request.id, &*member.leases);
+    member.authorize(check).await?;
     let request = command::Request::LeaseRevoke(request);
-    let Reply { revision, applied } = core.propose_for(caller, request).await?;
+    let Reply { revision, applied } = member.propose_for(caller, request).await?;
     match applied {
         Applied::LeaseRevoked => Ok(LeaseRevokeResponse {
-            header: Some(core.header(revision)),
+            header: Some(member.header(revision)),
         }),
         other => Err(mismatch("lease revoke", &other)),
     }
@@ -79,9 +79,9 @@ pub(crate) async fn time_to_live(
     call: Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
-    let Call { core, caller, .. } = call;
+    let Call { member, caller, .. } = call;
     let LeaseTimeToLiveRequest { id, keys } = request;
-    let (ttl, granted_ttl, keys) = match lease::time_to_live(&core, id, keys).await? {
+    let (ttl, granted_ttl, keys) = match lease::time_to_live(&member, id, keys).await? {
         TimeToLive::Known {
             ttl,
             granted_ttl,
@@ -91,9 +91,9 @@ pub(crate) async fn time_to_live(
     };
     // These are the leader's keys, which may be more than this member knows.
     let check = |view: &View| view.each_key(caller.as_ref(), Access::Read, &keys);
-    core.authorize(check).await?;
+    member.authorize(check).await?;
     Ok(LeaseTimeToLiveResponse {
-        header: header(&core),
+        header: header(&member),
         id,
         ttl,
         granted_ttl,
@@ -103,24 +103,24 @@ pub(crate) async fn time_to_live(
 
 /// Answers LeaseLeases.
 pub(crate) async fn leases(call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
-    let Call { core, caller, .. } = call;
-    let (ids, has_keys) = match follow::leases(&core).await? {
+    let Call { member, caller, .. } = call;
+    let (ids, has_keys) = match migration::leases(&member).await? {
         Passed::Answered(ids) => (ids, false),
-        Passed::Here => (core.leases.ids(), true),
+        Passed::Here => (member.leases.ids(), true),
     };
-    let reading = core.auth.reading(caller, |view, caller| {
+    let reading = member.auth.reading(caller, |view, caller| {
         if view.admin(caller).is_ok() {
             return Ok(());
         }
         if !has_keys {
             return Err(WireError::PermissionDenied);
         }
-        let mut keys = ids.iter().map(|id| core.leases.lease_keys(*id));
+        let mut keys = ids.iter().map(|id| member.leases.lease_keys(*id));
         keys.try_for_each(|keys| view.each_key(caller, Access::Read, &keys))
     })?;
-    reading.finish(&core.auth)?;
+    reading.finish(&member.auth)?;
     Ok(LeaseLeasesResponse {
-        header: header(&core),
+        header: header(&member),
         leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
     })
 }
@@ -132,14 +132,16 @@ pub(crate) async fn keep_alive(
 ) -> Result<Replies<LeaseKeepAliveResponse>> {
     let leader = LeaderCheck::wanted(&call);
     let Call {
-        core, credentials, ..
+        member,
+        credentials,
+        ..
     } = call;
-    let stopping = Arc::clone(&core);
+    let stopping = Arc::clone(&member);
     // The replies come as they are ready, because a lease that has run out is answered only when
     // it is revoked. An error is the last item: the client opens another stream.
     let replies = requests.map(move |request| {
-        let (core, credentials) = (Arc::clone(&core), credentials.clone());
-        async move { Ok(renew(&core, &credentials, request?.id).await?) }
+        let (member, credentials) = (Arc::clone(&member), credentials.clone());
+        async move { Ok(renew(&member, &credentials, request?.id).await?) }
     });
     let replies = replies.buffer_unordered(limits::RENEWALS_AT_ONCE);
     let stopped = async move {
@@ -153,19 +155,19 @@ pub(crate) async fn keep_alive(
 /// Renews one lease. The header is taken before: a client must not see a keep-alive succeed at a
 /// revision at which the lease was revoked already.
 async fn renew(
-    core: &Arc<MemberContext>,
+    member: &Arc<MemberContext>,
     credentials: &Credentials,
     id: i64,
 ) -> Result<LeaseKeepAliveResponse> {
-    let header = header(core);
-    let caller = core.identify(credentials).await?;
+    let header = header(member);
+    let caller = member.identify(credentials).await?;
     let check = |view: &View| {
         view.somebody(caller.as_ref())?;
-        view.lease(caller.as_ref(), id, &*core.leases)
+        view.lease(caller.as_ref(), id, &*member.leases)
     };
-    core.authorize(check).await?;
-    follow::check_renewal(core, caller.as_ref(), id).await?;
-    let ttl = lease::renew(core, id).await?;
+    member.authorize(check).await?;
+    migration::check_renewal(member, caller.as_ref(), id).await?;
+    let ttl = lease::renew(member, id).await?;
     Ok(LeaseKeepAliveResponse {
         header,
         id,
@@ -173,8 +175,8 @@ async fn renew(
     })
 }
 
-fn header(core: &MemberContext) -> Option<ResponseHeader> {
-    Some(core.header(core.store.current_revision()))
+fn header(member: &MemberContext) -> Option<ResponseHeader> {
+    Some(member.header(member.store.current_revision()))
 }
 
 fn mismatch(what: &str, applied: &Applied) -> Error {

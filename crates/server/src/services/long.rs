@@ -28,9 +28,9 @@ use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::member::budget::Share;
-use crate::member::context::MemberContext;
-use crate::member::off_thread::read_off_thread;
+use crate::replica::budget::Share;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::read_off_thread;
 use crate::state::apply;
 
 /// Number of the field `kvs` in a `RangeResponse`.
@@ -61,7 +61,7 @@ impl<M> Answer<M> {
     /// Errors: [`WireError::NoMemory`].
     pub(super) async fn hold(
         &mut self,
-        core: &MemberContext,
+        member: &MemberContext,
         share: Share,
         for_gateway: bool,
     ) -> Result<()> {
@@ -71,7 +71,7 @@ impl<M> Answer<M> {
         pieces.shares.push(share);
         if for_gateway {
             let bytes = pieces.length.saturating_mul(limits::JSON_ANSWER_FACTOR);
-            pieces.shares.push(core.budget.share(bytes).await?);
+            pieces.shares.push(member.budget.share(bytes).await?);
         }
         Ok(())
     }

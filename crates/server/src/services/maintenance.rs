@@ -12,34 +12,34 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::call::Call;
+use crate::cluster::members;
 use crate::error::{Error, Result};
-use crate::member::members;
-use crate::member::off_thread::off_thread;
+use crate::replica::off_thread::off_thread;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::View;
 
 /// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {
-    let Call { core, caller, .. } = call;
+    let Call { member, caller, .. } = call;
     if request.action != AlarmAction::Get as i32 {
         let check = |view: &View| {
             view.admin(caller.as_ref())?;
             view.fresh(caller.as_ref())
         };
-        core.authorize(check).await?;
+        member.authorize(check).await?;
     }
     if AlarmAction::try_from(request.action).is_err() {
         return Ok(AlarmResponse {
-            header: Some(core.header(core.store.current_revision())),
+            header: Some(member.header(member.store.current_revision())),
             ..AlarmResponse::default()
         });
     }
     // As in etcd, listing alarms is replicated too, so the answer is linearizable.
     let request = command::Request::Alarm(request);
-    let Reply { revision, applied } = core.propose_for(caller, request).await?;
+    let Reply { revision, applied } = member.propose_for(caller, request).await?;
     match applied {
         Applied::Alarm(response) => Ok(AlarmResponse {
-            header: Some(core.header(revision)),
+            header: Some(member.header(revision)),
             ..response
         }),
         other => Err(Error::Internal(format!(
@@ -50,32 +50,32 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
 
 /// Answers Status.
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse> {
-    members::status(&call.core)
+    members::status(&call.member)
 }
 
 /// Answers Hash.
 pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
-    let core = &call.core;
+    let member = &call.member;
     let started = Instant::now();
-    let hash = off_thread(&core.store, |store| Ok(store.hash()?)).await?;
-    let metric = &core.metrics.mvcc_hash;
+    let hash = off_thread(&member.store, |store| Ok(store.hash()?)).await?;
+    let metric = &member.metrics.mvcc_hash;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse {
-        header: Some(core.header(core.store.current_revision())),
+        header: Some(member.header(member.store.current_revision())),
         hash,
     })
 }
 
 /// Answers HashKV.
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKvResponse> {
-    let core = &call.core;
+    let member = &call.member;
     let started = Instant::now();
     let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(request.revision)?);
-    let hashed = off_thread(&core.store, hash).await?;
-    let metric = &core.metrics.mvcc_hash_rev;
+    let hashed = off_thread(&member.store, hash).await?;
+    let metric = &member.metrics.mvcc_hash_rev;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
-        header: Some(core.header(hashed.current_revision)),
+        header: Some(member.header(hashed.current_revision)),
         hash: hashed.hash,
         compact_revision: hashed.compact_revision,
         hash_revision: hashed.revision,
@@ -87,9 +87,9 @@ pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
-    let (core, target) = (&call.core, request.target_id);
-    let status = core.status();
-    if !core.is_leader() {
+    let (member, target) = (&call.member, request.target_id);
+    let status = member.status();
+    if !member.is_leader() {
         return Err(WireError::NotLeader.into());
     }
     if !status.voters.contains(&target) {
@@ -97,11 +97,11 @@ pub(crate) async fn move_leader(
     }
     // etcd answers without a header.
     let moved = MoveLeaderResponse::default();
-    if target == core.member_id {
+    if target == member.member_id {
         return Ok(moved);
     }
-    let transfer = core.node.transfer_leadership(Some(target));
-    match tokio::time::timeout(core.request_timeout(), transfer).await {
+    let transfer = member.node.transfer_leadership(Some(target));
+    match tokio::time::timeout(member.request_timeout(), transfer).await {
         Ok(Ok(leader)) if leader == target => Ok(moved),
         // Another member became leader first. The target may be down.
         Ok(Ok(_) | Err(kvd_raft::Error::Timeout)) | Err(_) => {
@@ -113,15 +113,15 @@ pub(crate) async fn move_leader(
 
 /// Answers Defragment.
 pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
-    let core = &call.core;
-    let metrics = &core.metrics;
+    let member = &call.member;
+    let metrics = &member.metrics;
     let (inflight, times) = (
         metrics.defrag_inflight.clone(),
         metrics.backend_defrag.clone(),
     );
-    let copying = core.space.copying(core.store.size());
+    let copying = member.space.copying(member.store.size());
     // All of this runs in the closure, because it must go on if the caller gives up.
-    off_thread(&core.store, move |store| {
+    off_thread(&member.store, move |store| {
         let _copying = copying;
         tracing::info!("starting defragment");
         let started = Instant::now();

@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use super::call::Call;
 use super::{kv, lease};
 use crate::error::{Error, Result};
-use crate::member::context::MemberContext;
+use crate::replica::context::MemberContext;
 use crate::state::auth::Held;
 
 /// TTL in seconds of a lease that the server grants if the caller has none. Source: etcd
@@ -39,7 +39,7 @@ pub(super) struct OnBehalf {
 impl OnBehalf {
     /// Makes further calls for the client of `call`.
     pub(super) fn new(call: Call) -> OnBehalf {
-        let held = Held::new(&call.core.auth, call.caller.clone());
+        let held = Held::new(&call.member.auth, call.caller.clone());
         OnBehalf { call, held }
     }
 
@@ -48,12 +48,12 @@ impl OnBehalf {
     ///
     /// Errors: those of [`Held::check`].
     pub(super) fn still_reads(&self, key: &[u8], range_end: &[u8]) -> Result<(), Status> {
-        Ok(self.held.check(&self.core().auth, key, range_end)?)
+        Ok(self.held.check(&self.member().auth, key, range_end)?)
     }
 
     /// The member's context.
-    pub(super) fn core(&self) -> &Arc<MemberContext> {
-        &self.call.core
+    pub(super) fn member(&self) -> &Arc<MemberContext> {
+        &self.call.member
     }
 
     /// Makes a call as if the client had sent it, on the same connection and with the same token.
@@ -61,7 +61,7 @@ impl OnBehalf {
     ///
     /// Errors: those of [`MemberContext::identify`].
     async fn call(&self) -> Result<Call, Status> {
-        let caller = self.core().identify(&self.call.credentials).await?;
+        let caller = self.member().identify(&self.call.credentials).await?;
         Ok(Call {
             caller,
             ..self.call.clone()

@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use crate::error::Result;
-use crate::member::busiest::Load;
-use crate::member::{backup, follow};
+use crate::features::backup;
+use crate::features::migration;
+use crate::telemetry::busiest::Load;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
-    let times = call.core.store.revision_times().into_iter();
+    let times = call.member.store.revision_times().into_iter();
     let lines = times.map(|(revision, seconds)| format!("{revision} {seconds}\n"));
     Ok(Report {
         text: lines.collect(),
@@ -21,7 +22,7 @@ pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
 
 /// Answers Busiest. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
 pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
-    let busiest = call.core.busiest.report();
+    let busiest = call.member.busiest.report();
     Ok(report(&json!({
         "seconds": busiest.covered.as_secs_f64(),
         "prefixes": loads(&busiest.prefixes, |name| STANDARD.encode(name)),
@@ -32,29 +33,29 @@ pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
 
 /// Answers Metrics.
 pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
-    let text = call.core.metrics_text();
+    let text = call.member.metrics_text();
     Ok(Report { text })
 }
 
 /// Answers Backup.
 pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&backup::report(&call.core)))
+    Ok(report(&backup::report(&call.member)))
 }
 
 /// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&json!(follow::status(&call.core).await?)))
+    Ok(report(&json!(migration::status(&call.member).await?)))
 }
 
 /// Answers TakeOver with the last revision of the old cluster.
 pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<TakeOverResponse> {
-    let revision = follow::take_over(call.core, request).await?;
+    let revision = migration::take_over(call.member, request).await?;
     Ok(TakeOverResponse { revision })
 }
 
 /// Answers GiveBack.
 pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
-    follow::give_back(&call.core).await?;
+    migration::give_back(&call.member).await?;
     Ok(report(&json!({})))
 }
 

@@ -248,8 +248,8 @@ pub(super) async fn wait_for_turn(
 ///
 /// Errors: [`WireError::ServerStopped`].
 async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Result<(), Status> {
-    let core = caller.core();
-    let mut watches = core.store.watch_stream();
+    let member = caller.member();
+    let mut watches = member.store.watch_stream();
     for key in keys {
         let options = WatchOptions {
             key,
@@ -263,7 +263,7 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
     loop {
         let delivery = tokio::select! {
             delivery = watches.next() => delivery,
-            () = core.stopped() => None,
+            () = member.stopped() => None,
         };
         match delivery {
             Some(Delivery::Events { .. } | Delivery::Compacted { .. }) => return Ok(()),

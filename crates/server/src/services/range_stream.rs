@@ -23,8 +23,8 @@ use tonic::Status;
 
 use super::leader_check::Replies;
 use crate::error::{Error, Result};
-use crate::member::context::MemberContext;
-use crate::member::off_thread::read_off_thread;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::read_off_thread;
 use crate::state::apply;
 use crate::state::auth::Caller;
 use crate::state::auth::Held;
@@ -38,13 +38,13 @@ const TOO_LONG: usize = 16;
 /// Streams the answer to a checked `request`. Ends if `caller` loses the permission to read the
 /// range.
 pub(super) fn stream(
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
     caller: Option<Caller>,
     request: RangeRequest,
 ) -> Replies<RangeStreamResponse> {
-    let held = Held::new(&core.auth, caller);
-    let cursor = Cursor::new(request, core.config.request_bytes_max);
-    let read = move |cursor| tokio::spawn(read_chunk(Arc::clone(&core), held.clone(), cursor));
+    let held = Held::new(&member.auth, caller);
+    let cursor = Cursor::new(request, member.config.request_bytes_max);
+    let read = move |cursor| tokio::spawn(read_chunk(Arc::clone(&member), held.clone(), cursor));
     let first = read(cursor);
     Box::pin(stream::try_unfold(Some(first), move |reading| {
         let read = read.clone();
@@ -66,15 +66,15 @@ pub(super) fn stream(
 
 /// Reads the next chunk. Returns no cursor with the last one.
 async fn read_chunk(
-    core: Arc<MemberContext>,
+    member: Arc<MemberContext>,
     held: Held,
     cursor: Cursor,
 ) -> Result<(RangeResponse, Option<Cursor>)> {
     let Cursor { request, .. } = &cursor;
-    held.check(&core.auth, &request.key, &request.range_end)?;
-    let (mut chunk, cursor) = read_off_thread(&core.store, |store| cursor.chunk(store)).await?;
+    held.check(&member.auth, &request.key, &request.range_end)?;
+    let (mut chunk, cursor) = read_off_thread(&member.store, |store| cursor.chunk(store)).await?;
     if let Some(header) = &mut chunk.header {
-        *header = core.header(header.revision);
+        *header = member.header(header.revision);
     }
     Ok((chunk, cursor))
 }

@@ -18,10 +18,10 @@ use tonic::Status;
 
 use super::call::Call;
 use super::leader_check::Replies;
+use crate::datadir::snapshot;
+use crate::datadir::space::PassingCopy;
 use crate::error::{Error, Result};
-use crate::member::backup;
-use crate::member::context::MemberContext;
-use crate::member::space::PassingCopy;
+use crate::replica::context::MemberContext;
 use crate::state::apply::storage_version;
 
 /// Bytes of the database in a message.
@@ -31,11 +31,11 @@ const READ_BYTES: usize = 1 << 20;
 
 /// Answers Snapshot. Writes the snapshot to a file and returns the stream that sends it.
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<SnapshotResponse>> {
-    let core = &call.core;
-    core.following.check_whole().map_err(Error::from)?;
-    let version = storage_version(&core.store);
-    let copying = core.space.copying(core.store.size());
-    let made = Arc::clone(core);
+    let member = &call.member;
+    member.following.check_whole().map_err(Error::from)?;
+    let version = storage_version(&member.store);
+    let copying = member.space.copying(member.store.size());
+    let made = Arc::clone(member);
     let made = tokio::task::spawn_blocking(move || make(&made)).await;
     let (file, length) = made.map_err(|error| unfinished(&error))??;
     Ok(pieces(file, length, version, Some(copying)))
@@ -46,14 +46,14 @@ fn unfinished(error: &tokio::task::JoinError) -> Error {
 }
 
 /// Writes the database to an unnamed file. Returns the file and its length.
-fn make(core: &MemberContext) -> Result<(File, u64)> {
+fn make(member: &MemberContext) -> Result<(File, u64)> {
     let started = Instant::now();
-    let dir = core.config.member_dir().join("snap");
+    let dir = member.config.member_dir().join("snap");
     let file = tempfile::tempfile_in(&dir).map_err(|source| Error::Io {
         path: dir.clone(),
         source,
     })?;
-    let made = backup::export(core.store.content()?, file);
+    let made = snapshot::export(member.store.content()?, file);
     let (file, length) = made.map_err(|error| {
         tracing::error!(%error, dir = %dir.display(), "a snapshot could not be written");
         Error::Backup(format!(
@@ -63,7 +63,7 @@ fn make(core: &MemberContext) -> Result<(File, u64)> {
         ))
     })?;
     let took = started.elapsed();
-    core.metrics.backend_snapshot.observe(took.as_secs_f64());
+    member.metrics.backend_snapshot.observe(took.as_secs_f64());
     tracing::info!(
         total_bytes = length,
         ?took,

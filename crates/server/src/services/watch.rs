@@ -35,13 +35,13 @@ use super::call::{Call, Requests};
 use super::fragments::fragments;
 use super::leader_check::{LeaderCheck, Replies, every};
 use crate::error::{Error, Result};
-use crate::member::audit::{Describe, Pending};
-use crate::member::busiest::{Client, Load};
-use crate::member::context::MemberContext;
-use crate::member::follow;
-use crate::member::off_thread::off_thread;
+use crate::features::migration;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
 use crate::state::apply::v2;
 use crate::state::auth::{Held, View};
+use crate::telemetry::audit::{Describe, Pending};
+use crate::telemetry::busiest::{Client, Load};
 
 /// The watch ID of a response that is for no single watcher.
 const NO_WATCHER: i64 = -1;
@@ -164,15 +164,15 @@ impl Stream for Responses {
 
 impl Session {
     fn new(call: Call, requests: Requests<WatchRequest>) -> Session {
-        let core = &call.core;
-        let period = core.config.watch_progress_interval;
-        let auth_changes = core.auth.changes();
+        let member = &call.member;
+        let period = member.config.watch_progress_interval;
+        let auth_changes = member.auth.changes();
         let mut rare = SelectAll::new();
         // The client may still want to hear when it has nothing more to say.
         rare.push(requests.map(Happened::Request).boxed());
         let changes = wrappers::WatchStream::from_changes(auth_changes.clone());
         rare.push(changes.map(|_| Happened::AuthChanged).boxed());
-        let ticks = every(period + jitter(core, period));
+        let ticks = every(period + jitter(member, period));
         let ticks = stream::unfold(ticks, |mut ticks| async move {
             ticks.tick().await;
             Some((Happened::Progress, ticks))
@@ -183,7 +183,7 @@ impl Session {
             rare.push(stream::once(lost).boxed());
         }
         Session {
-            watches: core.store.watch_stream(),
+            watches: member.store.watch_stream(),
             rare,
             turn: 0,
             auth_changes,
@@ -250,7 +250,7 @@ impl Session {
         match work {
             Work::Request(request) => self.request(request).await?,
             Work::LookUps(response, events, fragment) => {
-                let encoded: Vec<Bytes> = off_thread(&self.call.core.store, move |store| {
+                let encoded: Vec<Bytes> = off_thread(&self.call.member.store, move |store| {
                     let encode = |event: &Arc<Event>| store.event_with_prev(event);
                     Ok(events.iter().map(encode).collect())
                 })
@@ -267,8 +267,8 @@ impl Session {
             Some(RequestUnion::CreateRequest(create)) => {
                 // An error ends the stream, and clients then resume elsewhere. A refusal would be final.
                 match create.start_revision {
-                    0 => follow::settle(&self.call.core).await?,
-                    _ => self.call.core.following.check_whole()?,
+                    0 => migration::settle(&self.call.member).await?,
+                    _ => self.call.member.following.check_whole()?,
                 }
                 let written = written(&self.call, &create).await;
                 let response = self.create(create).await;
@@ -287,7 +287,7 @@ impl Session {
                     self.ready.push_back(WatchResponse {
                         watch_id: cancel.watch_id,
                         canceled: true,
-                        ..self.response(self.call.core.store.current_revision())
+                        ..self.response(self.call.member.store.current_revision())
                     });
                 }
             }
@@ -309,7 +309,7 @@ impl Session {
             Ok(held) => held,
             Err(refusal) => return self.refuse(auth_refusal(&refusal)),
         };
-        let most = self.call.core.config.watchers_per_stream_max;
+        let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
             return self.refuse(format!("kvd: a stream may have {most} watchers at most"));
         }
@@ -323,7 +323,7 @@ impl Session {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
         };
-        if !self.call.core.config.v2_keys_visible {
+        if !self.call.member.config.v2_keys_visible {
             v2::hide(&options.key, &mut options.range_end);
         }
         match self.watches.watch(options) {
@@ -349,7 +349,7 @@ impl Session {
 
     /// Ends the watchers whose ranges may no longer be read.
     fn drop_forbidden(&mut self) {
-        let auth = &self.call.core.auth;
+        let auth = &self.call.member.auth;
         let mut forbidden: Vec<(i64, WireError)> = Vec::new();
         for (id, wish) in &self.wishes {
             if let Err(refusal) = wish.held.check(auth, &wish.key, &wish.range_end) {
@@ -364,7 +364,7 @@ impl Session {
                 watch_id: id,
                 canceled: true,
                 cancel_reason: go_text(refusal),
-                ..self.response(self.call.core.store.current_revision())
+                ..self.response(self.call.member.store.current_revision())
             });
         }
     }
@@ -375,7 +375,7 @@ impl Session {
             created: true,
             canceled: true,
             cancel_reason,
-            ..self.response(self.call.core.store.current_revision())
+            ..self.response(self.call.member.store.current_revision())
         }
     }
 
@@ -414,7 +414,7 @@ impl Session {
         wish.progress = wish.progress.map(|_| false);
         let (prev_kv, fragment) = (wish.prev_kv, wish.fragment);
         self.call
-            .core
+            .member
             .metrics
             .debugging_mvcc_events
             .inc_by(events.len() as u64);
@@ -425,7 +425,7 @@ impl Session {
         let encoded: Vec<Bytes> = if !prev_kv {
             events.iter().map(|event| event.encoded()).collect()
         } else if events.len() <= INLINE_LOOK_UPS {
-            let store = &self.call.core.store;
+            let store = &self.call.member.store;
             let encode = |event: &Arc<Event>| store.event_with_prev(event);
             events.iter().map(encode).collect()
         } else {
@@ -438,7 +438,7 @@ impl Session {
 
     /// Counts the events of a watcher, if someone wants to know the busiest clients.
     fn count(&self, id: i64, events: &[Bytes]) {
-        let busiest = &self.call.core.busiest;
+        let busiest = &self.call.member.busiest;
         if let Some(wish) = self.wishes.get(&id).filter(|_| busiest.is_on()) {
             let address = self.call.peer.address;
             let client = Client {
@@ -478,12 +478,12 @@ impl Session {
 
     /// The largest message that a client may send, and that fragments stay below.
     fn message_max(&self) -> usize {
-        self.call.core.config.message_bytes_max()
+        self.call.member.config.message_bytes_max()
     }
 
     fn response(&self, revision: i64) -> WatchResponse {
         WatchResponse {
-            header: Some(self.call.core.header(revision)),
+            header: Some(self.call.member.header(revision)),
             ..WatchResponse::default()
         }
     }
@@ -491,8 +491,8 @@ impl Session {
 
 /// Begins the line of a watcher in the audit log, if there is one.
 async fn written(call: &Call, request: &WatchCreateRequest) -> Option<Box<Pending>> {
-    let mut written = Pending::begin(&call.core.audit, call.rpc, &call.peer)?;
-    let caller = call.core.identify(&call.credentials).await.ok().flatten();
+    let mut written = Pending::begin(&call.member.audit, call.rpc, &call.peer)?;
+    let caller = call.member.identify(&call.credentials).await.ok().flatten();
     written.called_by(caller.as_ref());
     written.note(request.about());
     Some(written)
@@ -502,12 +502,12 @@ async fn written(call: &Call, request: &WatchCreateRequest) -> Option<Box<Pendin
 ///
 /// Errors: the credentials are not valid, or the caller may not read the range.
 async fn permitted(call: &Call, request: &WatchCreateRequest) -> Result<Held> {
-    let core = &call.core;
-    let caller = core.identify(&call.credentials).await?;
+    let member = &call.member;
+    let caller = member.identify(&call.credentials).await?;
     let (key, range_end) = (&request.key, &request.range_end);
     let check = |view: &View| view.read(caller.as_ref(), key, range_end);
-    core.authorize(check).await?;
-    Ok(Held::new(&core.auth, caller))
+    member.authorize(check).await?;
+    Ok(Held::new(&member.auth, caller))
 }
 
 /// Returns the reason why a watcher is refused. Like etcd, it names three errors and reports all
@@ -529,8 +529,8 @@ fn go_text(error: WireError) -> String {
 }
 
 /// Up to a tenth of the period, so that not all streams tell their progress at once.
-fn jitter(core: &MemberContext, period: Duration) -> Duration {
-    let streams = core.store.watch_streams().unsigned_abs();
+fn jitter(member: &MemberContext, period: Duration) -> Duration {
+    let streams = member.store.watch_streams().unsigned_abs();
     // Neighbours in the order of their opening are far apart.
     let part = streams.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     period.mul_f64(part as f64 / f64::from(1 << 16) / 10.0)

@@ -19,10 +19,10 @@ use super::kind::{Durations, Kind};
 use super::outcome::{Applied, Failure, Outcome, Reply};
 use super::{auth, cluster, downgrade, kv, lease, reach, txn, v2};
 use crate::error::Error;
-use crate::metrics::v2::Kind as V2Kind;
-use crate::metrics::{Metrics, Stopwatch};
 use crate::state::auth::{Auth, Verdict};
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::v2::Kind as V2Kind;
+use crate::telemetry::metrics::{Metrics, Stopwatch};
 
 /// Receives the results of commands.
 pub trait Answers: Send + Sync {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 
-use crate::metrics::Outcomes;
+use crate::telemetry::metrics::Outcomes;
 
 /// A kind of command, under etcd's name.
 #[derive(Clone, Copy)]

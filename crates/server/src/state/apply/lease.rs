@@ -18,8 +18,8 @@ use prost::Message;
 use super::outcome::{Applied, Outcome};
 use super::v2;
 use crate::limits;
-use crate::metrics::Metrics;
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::Metrics;
 
 /// Grants a lease. The proposer has chosen the ID and raised the TTL to the minimum.
 ///

@@ -12,10 +12,10 @@ use prost::Message;
 use tempfile::TempDir;
 
 use crate::error::Error;
-use crate::metrics::{Level, Metrics};
 use crate::state::apply::{Alarms, Answers, Applied, Applier, ApplierParts, Following, Reply};
 use crate::state::auth::{Auth, Settings};
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::{Level, Metrics};
 
 /// Keeps results until a test looks at them.
 #[derive(Default)]

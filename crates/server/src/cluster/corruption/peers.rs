@@ -1,0 +1,117 @@
+//! Asks other members for a hash of their data, and answers them, over the peer port.
+
+use std::sync::Arc;
+
+use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
+use kvd_api::pb::kvdpeerpb::integrity_server::{Integrity, IntegrityServer};
+use kvd_api::pb::kvdpeerpb::{HashKvPeerReply, HashKvPeerRequest, HashOutcome};
+use kvd_mvcc::HashKv;
+use tonic::{Request, Response, Status};
+
+use super::tally::{PeerHash, Refusal};
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+use crate::state::apply;
+
+/// Asks all other members for their hash at `revision`, in parallel.
+pub(super) async fn hashes(member: &MemberContext, revision: i64) -> Result<Vec<PeerHash>> {
+    let members = apply::members(&member.store)?;
+    let others = members
+        .into_iter()
+        .map(|member| member.id)
+        .filter(|id| *id != member.member_id);
+    let asking = others.map(|id| async move {
+        let answer = tokio::time::timeout(member.request_timeout(), ask(member, id, revision))
+            .await
+            .unwrap_or_else(|_| {
+                let why = "no answer in time".to_owned();
+                Err(Refusal::Silent(why))
+            });
+        if let Err(refusal) = &answer {
+            tracing::warn!(
+                peer = format!("{id:x}"),
+                revision,
+                ?refusal,
+                "a peer returned no hash of its data"
+            );
+        }
+        PeerHash { id, answer }
+    });
+    Ok(futures_util::future::join_all(asking).await)
+}
+
+async fn ask(member: &MemberContext, to: u64, revision: i64) -> Result<HashKv, Refusal> {
+    let peer = member
+        .node
+        .peer(to)
+        .ok_or_else(|| Refusal::Silent("not known as a peer".to_owned()))?;
+    let request = HashKvPeerRequest {
+        address: Some(member.address(to)),
+        revision,
+    };
+    let reply = IntegrityClient::new(peer.channel())
+        .hash_kv(request)
+        .await
+        .map_err(|status| Refusal::Silent(status.message().to_owned()))?
+        .into_inner();
+    match reply.outcome() {
+        HashOutcome::HashMade => Ok(HashKv {
+            hash: reply.hash,
+            compact_revision: reply.compact_revision,
+            revision: reply.hash_revision,
+            current_revision: reply.current_revision,
+        }),
+        HashOutcome::HashCompacted => Err(Refusal::Compacted),
+        HashOutcome::HashFuture => Err(Refusal::Future),
+    }
+}
+
+/// Answers requests of other members for the hash of this one.
+#[derive(Clone)]
+pub struct IntegrityService {
+    member: Arc<MemberContext>,
+}
+
+impl IntegrityService {
+    /// Makes the service for the peer port.
+    pub fn server(member: Arc<MemberContext>) -> IntegrityServer<IntegrityService> {
+        IntegrityServer::new(IntegrityService { member })
+    }
+}
+
+#[tonic::async_trait]
+impl Integrity for IntegrityService {
+    async fn hash_kv(
+        &self,
+        request: Request<HashKvPeerRequest>,
+    ) -> Result<Response<HashKvPeerReply>, Status> {
+        let HashKvPeerRequest { address, revision } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        let hashed = off_thread(
+            &self.member.store,
+            move |store| Ok(store.hash_kv(revision)?),
+        )
+        .await;
+        let refused = |outcome: HashOutcome| HashKvPeerReply {
+            outcome: outcome.into(),
+            ..HashKvPeerReply::default()
+        };
+        Ok(Response::new(match hashed {
+            Ok(hash) => HashKvPeerReply {
+                outcome: HashOutcome::HashMade.into(),
+                hash: hash.hash,
+                compact_revision: hash.compact_revision,
+                hash_revision: hash.revision,
+                current_revision: hash.current_revision,
+            },
+            Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => {
+                refused(HashOutcome::HashCompacted)
+            }
+            Err(Error::Store(kvd_mvcc::Error::FutureRevision { .. })) => {
+                refused(HashOutcome::HashFuture)
+            }
+            Err(error) => return Err(error.into()),
+        }))
+    }
+}

@@ -1,0 +1,110 @@
+//! Answers other members about leases, on the peer port. `Lessor` in `proto/peer.proto` is the
+//! whole protocol.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use kvd_api::pb::kvdpeerpb::lessor_server::{Lessor, LessorServer};
+use kvd_api::pb::kvdpeerpb::{
+    LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
+    LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::leader::Here;
+use super::{renew, renewals};
+use crate::replica::context::MemberContext;
+use crate::state::leases::TimeToLive;
+
+/// The `Lessor` service of this member.
+#[derive(Clone)]
+pub struct LessorService {
+    member: Arc<MemberContext>,
+}
+
+impl LessorService {
+    /// Makes the service for the peer port.
+    pub fn server(member: Arc<MemberContext>) -> LessorServer<LessorService> {
+        LessorServer::new(LessorService { member })
+    }
+
+    async fn is_current(&self, term: u64) -> bool {
+        renewals::is_current(&self.member, term).await
+    }
+}
+
+#[tonic::async_trait]
+impl Lessor for LessorService {
+    async fn renew(
+        &self,
+        request: Request<LeaseRenewRequest>,
+    ) -> Result<Response<LeaseRenewReply>, Status> {
+        let request = request.into_inner();
+        self.member.check_address(request.address.as_ref())?;
+        let (outcome, ttl) = match renew::renew_here(&self.member, request.id).await? {
+            Here::NotLeader => (LeaseOutcome::LeaseNotLeader, 0),
+            Here::Unknown => (LeaseOutcome::LeaseUnknown, 0),
+            Here::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
+        };
+        Ok(Response::new(LeaseRenewReply {
+            outcome: outcome.into(),
+            ttl,
+        }))
+    }
+
+    async fn time_to_live(
+        &self,
+        request: Request<LeaseTtlRequest>,
+    ) -> Result<Response<LeaseTtlReply>, Status> {
+        let LeaseTtlRequest { address, id, keys } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        let reply = match renew::time_to_live_here(&self.member, id, keys).await? {
+            TimeToLive::NotPrimary => LeaseTtlReply::default(),
+            TimeToLive::Unknown => LeaseTtlReply {
+                outcome: LeaseOutcome::LeaseUnknown.into(),
+                ..LeaseTtlReply::default()
+            },
+            TimeToLive::Known {
+                ttl,
+                granted_ttl,
+                keys,
+            } => LeaseTtlReply {
+                outcome: LeaseOutcome::LeaseFound.into(),
+                ttl,
+                granted_ttl,
+                keys,
+            },
+        };
+        Ok(Response::new(reply))
+    }
+
+    async fn note(
+        &self,
+        request: Request<LeaseNoteRequest>,
+    ) -> Result<Response<LeaseNoteReply>, Status> {
+        let LeaseNoteRequest { address, term, ids } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        let noted =
+            self.is_current(term).await && self.member.leases.note(term, &ids, Instant::now());
+        Ok(Response::new(LeaseNoteReply { noted }))
+    }
+
+    async fn recall(
+        &self,
+        request: Request<LeaseRecallRequest>,
+    ) -> Result<Response<LeaseRecallReply>, Status> {
+        let LeaseRecallRequest {
+            address,
+            term,
+            index,
+        } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        // The answer depends on what the log says about earlier leaders.
+        self.member.wait_applied(index).await?;
+        let recalled = self.member.leases.recall(term, Instant::now());
+        Ok(Response::new(match recalled {
+            Some((reply, _)) if self.is_current(term).await => reply,
+            _ => LeaseRecallReply::default(),
+        }))
+    }
+}

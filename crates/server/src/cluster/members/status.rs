@@ -1,0 +1,190 @@
+//! The status of this member, and of all members.
+//!
+//! A page or a command may reach only one member and wants to know about all. So each member
+//! answers the others over the peer port; `Standing` in `proto/peer.proto` is the whole protocol.
+
+use std::sync::Arc;
+
+use kvd_api::ETCD_VERSION;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
+use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
+use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
+use kvd_api::standing::{MemberStatus, Standing};
+use tonic::{Request, Response, Status};
+
+use crate::error::Result;
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::state::apply::{self, storage_version};
+
+/// Returns the status of this member as `Maintenance.Status` answers it.
+///
+/// Errors: those of reading the store.
+pub(crate) fn status(member: &MemberContext) -> Result<StatusResponse> {
+    let status = member.status();
+    let store = &member.store;
+    let downgrade = apply::downgrade(store)?;
+    let mut errors = Vec::new();
+    if status.leader.is_none() {
+        errors.push(WireError::NoLeader.message().to_owned());
+    }
+    for alarm in member.active_alarms() {
+        errors.push(alarm_text(&alarm));
+    }
+    // An empty store of etcd has some pages, and etcdctl divides by this.
+    let size = store.size().max(1);
+    Ok(StatusResponse {
+        header: Some(member.header(store.current_revision())),
+        version: ETCD_VERSION.to_owned(),
+        db_size: i64::try_from(size).unwrap_or(i64::MAX),
+        leader: status.leader.unwrap_or(0),
+        raft_index: status.commit_index,
+        raft_term: status.term,
+        raft_applied_index: member.applied_index(),
+        errors,
+        db_size_in_use: i64::try_from(store.size_in_use()).unwrap_or(i64::MAX),
+        is_learner: member.is_learner(),
+        storage_version: storage_version(store),
+        db_size_quota: member.config.quota(),
+        downgrade_info: Some(DowngradeInfo {
+            enabled: downgrade.enabled,
+            target_version: downgrade.target_version,
+        }),
+    })
+}
+
+/// Formats an alarm like protobuf for Go: without fields that are zero, and with the number of an
+/// unknown kind.
+fn alarm_text(alarm: &AlarmMember) -> String {
+    let kind = match AlarmType::try_from(alarm.alarm) {
+        Ok(kind) => kind.as_str_name().to_owned(),
+        Err(_) => alarm.alarm.to_string(),
+    };
+    match alarm.member_id {
+        0 => format!("alarm:{kind}"),
+        id => format!("memberID:{id} alarm:{kind}"),
+    }
+}
+
+/// Asks all members for their status. The list is in order of ID. A member that does not answer
+/// within [`limits::STANDING_TIMEOUT`] is in it with the reason.
+///
+/// Errors: those of reading this member's own records.
+pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
+    member.standings.get(ask_all(member)).await
+}
+
+async fn ask_all(member: &MemberContext) -> Result<Arc<[Standing]>> {
+    let members = apply::members(&member.store)?;
+    let standings = members.into_iter().map(|record| async move {
+        let answer = ask(member, record.id).await;
+        Standing {
+            member: record,
+            answer,
+        }
+    });
+    Ok(futures_util::future::join_all(standings).await.into())
+}
+
+/// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
+pub(crate) async fn ask_until(
+    member: &MemberContext,
+    id: u64,
+    is_reached: impl Fn(Option<MemberStatus>) -> bool,
+) {
+    while !is_reached(ask(member, id).await.ok()) {
+        tokio::time::sleep(limits::CHANGE_PAUSE).await;
+    }
+}
+
+/// Asks one member for its status.
+///
+/// Errors: the reason why it did not answer.
+async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatus, String> {
+    let reply = match id == member.member_id {
+        true => own_reply(member).map_err(|error| error.to_string())?,
+        false => ask_peer(member, id).await?,
+    };
+    Ok(MemberStatus {
+        status: reply.status.ok_or("it answered without a status")?,
+        kvd_version: reply.kvd_version,
+        received_percent: reply.received_percent,
+        backup: reply.backup,
+        can_follow: reply.can_follow,
+        passed_on: reply.passed_on,
+        follow_trouble: reply.follow_trouble,
+        needs_old_cluster: reply.needs_old_cluster,
+        backup_is_stuck: reply.backup_is_stuck,
+    })
+}
+
+async fn ask_peer(member: &MemberContext, id: u64) -> std::result::Result<StandingReply, String> {
+    let peer = member.node.peer(id).ok_or("not known as a peer")?;
+    let mut client = StandingClient::new(peer.channel());
+    let asking = client.tell(peer.request(StandingRequest {}));
+    match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) => Err(explain(&status)),
+        Err(_) => Err("no answer in time".to_owned()),
+    }
+}
+
+fn own_reply(member: &MemberContext) -> Result<StandingReply> {
+    Ok(StandingReply {
+        status: Some(status(member)?),
+        kvd_version: member.config.version.to_owned(),
+        received_percent: member.metrics.received_percent(),
+        backup: backup(member),
+        can_follow: true,
+        passed_on: member.passed_on.writes(),
+        follow_trouble: member.passed_on.trouble(),
+        needs_old_cluster: member.following.is_active() || member.passed_on.awaits_answers(),
+        backup_is_stuck: backup_is_stuck(member),
+    })
+}
+
+/// Returns the state of the continuous backup that this member knows, or `None` if it takes no part.
+fn backup(member: &MemberContext) -> Option<BackupState> {
+    member.config.backup.as_ref()?;
+    // An unreadable state is the same as one that is missed.
+    Some(apply::backup(&member.store).unwrap_or_default())
+}
+
+fn backup_is_stuck(member: &MemberContext) -> bool {
+    backup(member).is_some_and(|state| member.backup.is_stuck(&state))
+}
+
+/// Returns the reason for a missing answer, without the words of the layers in between.
+fn explain(status: &Status) -> String {
+    if kvd_raft::was_not_sent(status) {
+        return "cannot connect".to_owned();
+    }
+    status.message().to_owned()
+}
+
+/// Answers other members about this one.
+#[derive(Clone)]
+pub struct StandingService {
+    member: Arc<MemberContext>,
+}
+
+impl StandingService {
+    /// Makes the service for the peer port.
+    pub fn server(member: Arc<MemberContext>) -> StandingServer<StandingService> {
+        StandingServer::new(StandingService { member })
+    }
+}
+
+#[tonic::async_trait]
+impl standing_server::Standing for StandingService {
+    async fn tell(
+        &self,
+        request: Request<StandingRequest>,
+    ) -> std::result::Result<Response<StandingReply>, Status> {
+        self.member.node.check_sender(request.metadata())?;
+        Ok(Response::new(own_reply(&self.member)?))
+    }
+}

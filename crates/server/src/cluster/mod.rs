@@ -1,0 +1,8 @@
+//! Work that concerns the whole cluster: members, leases, compaction, corruption and space.
+
+pub mod compactor;
+pub mod corruption;
+pub mod lease;
+pub mod members;
+pub(crate) mod no_space;
+pub(crate) mod removal;

@@ -1,0 +1,7 @@
+//! The data directory: identity, location of the log, free space and snapshot files.
+
+pub mod directories;
+pub mod identity;
+pub mod log_location;
+pub mod snapshot;
+pub mod space;

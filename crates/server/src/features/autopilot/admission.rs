@@ -1,0 +1,178 @@
+//! Admits new members, and tells them about this one.
+
+use std::sync::Arc;
+
+use kvd_autopilot::bootstrap::{JoinReply, JoinRequest, KnownMember, PeerIdentity, Started};
+use kvd_autopilot::plan::{self, Admission, Applicant, Kind};
+use kvd_raft::Change;
+use parking_lot::Mutex;
+
+use super::view::view;
+use crate::cluster::members;
+use crate::datadir::identity;
+use crate::error::Result;
+use crate::replica::context::MemberContext;
+use crate::state::apply;
+
+/// Returns the identity of this member, for members that look for a cluster.
+pub fn identity(member: &MemberContext) -> PeerIdentity {
+    let settings = member.autopilot.settings();
+    let config = &member.config;
+    let mut peer_urls = config.peer_urls.clone();
+    peer_urls.sort();
+    let members = apply::members(&member.store).unwrap_or_else(|error| {
+        tracing::error!(%error, "the member records cannot be read");
+        Vec::new()
+    });
+    let leader = match member.leader() {
+        0 => String::new(),
+        id => format!("{id:x}"),
+    };
+    PeerIdentity {
+        token: settings.token.clone(),
+        name: config.name.clone(),
+        peer_urls,
+        nonce: settings.nonce.clone(),
+        promise: settings.promise.clone(),
+        started: Some(Started {
+            cluster_id: format!("{:x}", member.cluster_id),
+            member_id: format!("{:x}", member.member_id),
+            leader,
+            members: members
+                .into_iter()
+                .map(|member| KnownMember {
+                    id: format!("{:x}", member.id),
+                    name: member.name,
+                    peer_urls: member.peer_ur_ls,
+                })
+                .collect(),
+        }),
+    }
+}
+
+/// Adds the member that asks, if this member leads and the plan admits it.
+pub async fn join(member: &Arc<MemberContext>, request: &JoinRequest) -> JoinReply {
+    if let Some(reply) = refused(member, request) {
+        return reply;
+    }
+    let who = Applicant {
+        id: identity::member_id(
+            &request.peer_urls,
+            &format!("{}#{}", request.token, request.nonce),
+        ),
+        name: request.name.clone(),
+        peer_urls: request.peer_urls.clone(),
+    };
+    if apply::is_removed(&member.store, who.id) {
+        return JoinReply::Renew;
+    }
+    // The first change may remove a member, and the second then adds the new one.
+    for _ in 0..2 {
+        match step(member, &who).await {
+            Ok(Some(reply)) => return reply,
+            Ok(None) => {}
+            Err(error) => {
+                return JoinReply::Wait {
+                    reason: format!("the leader cannot change the members now: {error}"),
+                };
+            }
+        }
+    }
+    JoinReply::Wait {
+        reason: "the members of the cluster have just changed".to_owned(),
+    }
+}
+
+fn refused(member: &MemberContext, request: &JoinRequest) -> Option<JoinReply> {
+    let settings = member.autopilot.settings();
+    let refuse = |reason: String| Some(JoinReply::Refused { reason });
+    if !settings.enabled {
+        return refuse(
+            "the leader does not run with --initial-cluster-state auto: add this member with \
+             `kvctl member add`, or start all members in auto mode"
+                .to_owned(),
+        );
+    }
+    let cluster_id = format!("{:x}", member.cluster_id);
+    if request.token != settings.token || request.cluster_id != cluster_id {
+        return refuse(format!(
+            "the request names cluster {} with token {:?}, but this is cluster {cluster_id} with {:?}",
+            request.cluster_id, request.token, settings.token
+        ));
+    }
+    if request.name.is_empty() || request.nonce.is_empty() || request.peer_urls.is_empty() {
+        return refuse("the request lacks a name, a nonce or a peer URL".to_owned());
+    }
+    if !member.is_leader() {
+        return Some(JoinReply::Wait {
+            reason: "this member does not lead any more".to_owned(),
+        });
+    }
+    None
+}
+
+/// Looks at the members once and makes at most one change. Returns `None` if another change must
+/// follow.
+async fn step(member: &Arc<MemberContext>, who: &Applicant) -> Result<Option<JoinReply>> {
+    let decided = Mutex::new(None);
+    let pick = || {
+        let view = view(member, &member.status()).ok()?;
+        let policy = &member.autopilot.settings().policy;
+        let admission = plan::admit(&view, policy, who, member.config.learners_max);
+        let change = match &admission {
+            Admission::Add => Some(Change::Add(kvd_raft::Member {
+                id: who.id,
+                name: String::new(),
+                peer_urls: who.peer_urls.clone(),
+                voter: false,
+            })),
+            Admission::Replace(action) => Some(Change::Remove(action.id)),
+            Admission::Known | Admission::Wait(_) | Admission::Refuse(_) => None,
+        };
+        let named = view.members.into_iter().find(|member| member.id == who.id);
+        *decided.lock() = Some((
+            admission,
+            named.is_some_and(|member| !member.name.is_empty()),
+        ));
+        change
+    };
+    let done = members::as_leader_if(member, &pick).await;
+    let decided = decided.into_inner();
+    let admitted = || JoinReply::Member {
+        cluster_id: format!("{:x}", member.cluster_id),
+        member_id: format!("{:x}", who.id),
+    };
+    let error = done
+        .as_ref()
+        .err()
+        .map_or_else(String::new, ToString::to_string);
+    match decided {
+        None => done.map(|_| {
+            Some(JoinReply::Wait {
+                reason: "the member records cannot be read".to_owned(),
+            })
+        }),
+        // A member with this disk has started before, so its data was deleted since.
+        Some((Admission::Known, true)) => Ok(Some(JoinReply::Renew)),
+        Some((Admission::Known, false)) => Ok(Some(admitted())),
+        Some((Admission::Wait(reason), _)) => Ok(Some(JoinReply::Wait { reason })),
+        Some((Admission::Refuse(reason), _)) => Ok(Some(JoinReply::Refused { reason })),
+        Some((Admission::Add, _)) => {
+            let why = "it has an empty disk and asked to join";
+            member
+                .autopilot
+                .did(&member.metrics, Kind::Join, &who.name, why, &error);
+            done.map(|_| Some(admitted()))
+        }
+        Some((Admission::Replace(action), _)) => {
+            member.autopilot.did(
+                &member.metrics,
+                Kind::Replace,
+                &who.name,
+                &action.why,
+                &error,
+            );
+            done.map(|_| None)
+        }
+    }
+}

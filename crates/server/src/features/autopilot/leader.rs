@@ -1,0 +1,112 @@
+//! The loop of autopilot. Every member observes, and the leader acts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvd_autopilot::plan::{self, Action, Kind, Plan};
+use kvd_raft::{Change, Role};
+use tokio::time::Instant;
+
+use super::state::called;
+use super::view::view;
+use crate::cluster::members;
+use crate::replica::context::MemberContext;
+
+/// Time between two looks at the members.
+const TICK: Duration = Duration::from_millis(500);
+/// Time between two readings of the wanted number of members on the leader.
+const DESIRED_LEADER: Duration = Duration::from_secs(2);
+/// The same on other members. They need the number when they become leader and when they stop.
+const DESIRED_OTHERS: Duration = Duration::from_secs(10);
+
+/// Runs until the task is cancelled.
+pub(crate) async fn run(member: Arc<MemberContext>) {
+    tokio::join!(watch(&member), read_desired(&member));
+}
+
+async fn watch(member: &Arc<MemberContext>) {
+    let mut ticks = kvd_raft::ticks::ticks(TICK);
+    loop {
+        ticks.tick().await;
+        member.autopilot.watch(&member.node, member.member_id);
+        look(member).await;
+    }
+}
+
+async fn read_desired(member: &MemberContext) {
+    let mut read: Option<Instant> = None;
+    let mut ticks = kvd_raft::ticks::ticks(TICK);
+    loop {
+        ticks.tick().await;
+        let pause = match member.is_leader() {
+            true => DESIRED_LEADER,
+            false => DESIRED_OTHERS,
+        };
+        if read.is_none_or(|at| at.elapsed() >= pause) {
+            member.autopilot.desired().refresh().await;
+            read = Some(Instant::now());
+        }
+    }
+}
+
+/// Plans from the current members, and carries out the next action.
+async fn look(member: &Arc<MemberContext>) {
+    let autopilot = &member.autopilot;
+    let status = member.status();
+    let view = match view(member, &status) {
+        Ok(view) => view,
+        Err(error) => return tracing::error!(%error, "the member records cannot be read"),
+    };
+    let leads = status.role == Role::Leader && autopilot.has_looked();
+    let metrics = &member.metrics;
+    let tolerance = if leads {
+        plan::failure_tolerance(&view)
+    } else {
+        0
+    };
+    metrics
+        .autopilot_healthy
+        .set(i64::from(leads && plan::is_healthy(&view)));
+    metrics
+        .autopilot_failure_tolerance
+        .set(i64::try_from(tolerance).unwrap_or(i64::MAX));
+    if !leads || !autopilot.settings().enabled {
+        return autopilot.set_plan(Plan::default());
+    }
+    let plan = plan::plan(&view, &autopilot.settings().policy);
+    autopilot.set_plan(plan.clone());
+    if let Some(action) = plan.next {
+        act(member, &action, &called(&view, &action)).await;
+    }
+}
+
+/// Carries out an action if a fresh look at the members leads to the same plan.
+async fn act(member: &Arc<MemberContext>, action: &Action, who: &str) {
+    let autopilot = &member.autopilot;
+    let pick = || {
+        let view = view(member, &member.status()).ok()?;
+        let now = plan::plan(&view, &autopilot.settings().policy).next?;
+        let is_same_action = now.kind == action.kind && now.id == action.id;
+        is_same_action.then(|| change(action))
+    };
+    match members::as_leader_if(member, &pick).await {
+        Ok(Some(_)) => autopilot.did(&member.metrics, action.kind, who, &action.why, ""),
+        Ok(None) => {}
+        Err(error) => autopilot.did(
+            &member.metrics,
+            action.kind,
+            who,
+            &action.why,
+            &error.to_string(),
+        ),
+    }
+}
+
+fn change(action: &Action) -> Change {
+    match action.kind {
+        Kind::Promote => Change::Promote(action.id),
+        Kind::Leave | Kind::Cleanup | Kind::Abandoned | Kind::Replace | Kind::Join => {
+            Change::Remove(action.id)
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Removes a member from the cluster when it stops for good, but not when it restarts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use kvd_autopilot::plan::{self, Kind};
+use kvd_raft::Change;
+use tokio::time::{Instant, sleep};
+
+use super::view::view;
+use crate::cluster::members;
+use crate::cluster::removal::note_removal;
+use crate::replica::context::MemberContext;
+
+/// Time limit for leaving. After it, the leader removes this member later.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// Time between two tries. The leader refuses during another change, and if it was not connected
+/// with enough voters for long enough.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Removes this member if the cluster shrinks. Returns true if it has left.
+///
+/// The caller stops the process afterwards and must not have stopped consensus. The member leaves
+/// if the wanted number of members does not include the number in its name. Without such numbers it
+/// leaves if more members answer than are wanted.
+pub fn leave(member: &Arc<MemberContext>) -> BoxFuture<'_, bool> {
+    Box::pin(leave_if_unwanted(member))
+}
+
+async fn leave_if_unwanted(member: &Arc<MemberContext>) -> bool {
+    let autopilot = &member.autopilot;
+    if !autopilot.settings().enabled {
+        return false;
+    }
+    let reading = autopilot.desired().refresh().await;
+    let name = &member.config.name;
+    let first = autopilot.settings().policy.first_ordinal;
+    let Some(desired) = reading.count else {
+        return false;
+    };
+    let goes = || match view(member, &member.status()) {
+        Ok(view) => plan::goes_for_good(&view, name, desired, first),
+        Err(error) => {
+            tracing::error!(%error, "the member records cannot be read");
+            false
+        }
+    };
+    if !goes() {
+        tracing::info!(
+            desired_replicas = desired,
+            name,
+            "this member stops and stays in the cluster"
+        );
+        return false;
+    }
+    let why = format!("{desired} members are wanted, and its process was told to stop");
+    tracing::info!(
+        reason = why,
+        name,
+        "this member leaves the cluster for good"
+    );
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match members::change(member, Change::Remove(member.member_id)).await {
+            Ok(_) => {
+                autopilot.did(&member.metrics, Kind::Leave, name, &why, "");
+                return left(member).await;
+            }
+            Err(_) if member.status().removed => return left(member).await,
+            Err(error) if Instant::now() >= deadline => {
+                autopilot.did(&member.metrics, Kind::Leave, name, &why, &error.to_string());
+                return false;
+            }
+            Err(error) => {
+                tracing::info!(%error, "this member cannot leave the cluster yet; trying again");
+                sleep(PAUSE).await;
+                // Another member may have left instead.
+                if !goes() {
+                    tracing::info!(
+                        name,
+                        "this member stops and stays in the cluster, because another one has left"
+                    );
+                    return false;
+                }
+            }
+        }
+    }
+}
+
+/// Marks the data of this member as unusable. At its next start there may be no member to tell it.
+async fn left(member: &Arc<MemberContext>) -> bool {
+    note_removal(member).await;
+    true
+}

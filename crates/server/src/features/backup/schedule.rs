@@ -1,0 +1,193 @@
+//! Decides when this member uploads changes, makes a full copy, or proves the backup. The members take turns;
+//! see `turns`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvd_api::pb::kvdcommandpb::BackupState;
+use tokio::time::Instant;
+
+use super::line::Threads;
+use super::proof;
+use super::uploader::Uploader;
+use crate::replica::clock::unix_seconds;
+use crate::replica::context::MemberContext;
+use crate::state::apply;
+
+/// Longest time between two looks for changes, so that a compaction does not wait long.
+const LOOK: Duration = Duration::from_millis(500);
+/// Shortest time between two looks.
+const LOOK_MIN: Duration = Duration::from_millis(10);
+/// Longest time between two full copies, if there were changes.
+const FULL_AGE: u64 = 24 * 3600;
+/// Shortest time between two full copies, and the bytes of parts that are worth one.
+const FULL_AGE_MIN: u64 = 3600;
+const FULL_BYTES_MIN: u64 = 256 << 20;
+/// Seconds after a failed proof until the next one, at most.
+const PROOF_RETRY: u64 = 3600;
+/// Longest pause after a failed full copy or proof. The first one is the interval of uploads.
+const PAUSE_MAX: Duration = Duration::from_secs(120);
+
+/// Uploads until the task is aborted. Returns at once if there is no backup.
+pub async fn run(member: Arc<MemberContext>) {
+    let Some(settings) = member.config.backup.clone() else {
+        return;
+    };
+    // A copy of another cluster may lack revisions for a while.
+    member.following.opened().await;
+    tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
+    let threads = match Threads::start() {
+        Ok(threads) => threads,
+        Err(error) => {
+            tracing::error!(%error, "there are no threads for the backup: this member takes no part");
+            return;
+        }
+    };
+    let uploader = Uploader::new(member, settings, threads.stop.clone());
+    let working = threads.spawn(async move {
+        tokio::join!(uploader.upload_parts(), uploader.copy_and_prove());
+    });
+    if let Err(error) = working.await {
+        tracing::error!(%error, "the backup of this member ended");
+    }
+}
+
+/// Work that takes long.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    Begin,
+    Copy,
+    Prove,
+}
+
+impl Work {
+    fn name(self) -> &'static str {
+        match self {
+            Work::Begin => "begin a backup",
+            Work::Copy => "upload a full copy",
+            Work::Prove => "prove the backup",
+        }
+    }
+}
+
+/// Returns the seconds between a time and now. A time in the future counts, too: a clock that was ahead for a
+/// while must not stop copies and proofs for as long.
+fn age(seconds: i64) -> u64 {
+    unix_seconds().abs_diff(seconds)
+}
+
+impl Uploader {
+    /// Returns true if the state is about another place than that of this member.
+    fn is_elsewhere(&self, state: &BackupState) -> bool {
+        state.place != self.settings.to.to_string()
+    }
+
+    /// Uploads the changes every interval, when it is this member's turn.
+    async fn upload_parts(&self) {
+        let store = &self.member.store;
+        let look = (self.settings.interval / 10).clamp(LOOK_MIN, LOOK);
+        let mut last_try: Option<Instant> = None;
+        let mut waiting: Option<(u64, Instant)> = None;
+        loop {
+            tokio::time::sleep(look).await;
+            let Ok(state) = self.state() else { continue };
+            if state.number == 0 || self.is_elsewhere(&state) {
+                continue; // a full copy begins the history
+            }
+            store.note_backup(state.index, state.revision);
+            let has_changed = store.has_changed(state.revision, state.index);
+            self.member.backup.note_changes(has_changed, state.number);
+            if !has_changed {
+                waiting = None;
+                continue;
+            }
+            let same = waiting.filter(|(number, _)| *number == state.number);
+            let (_, since) = *waiting.insert(same.unwrap_or((state.number, Instant::now())));
+            let is_awaited = store.backup_is_awaited();
+            let is_old = |begun: Instant| is_awaited || begun.elapsed() >= self.pace();
+            let Some(before) = self.before(&state).filter(|_| last_try.is_none_or(is_old)) else {
+                continue;
+            };
+            let had_turns = self.had_their_turns(&before, since);
+            let is_turn = had_turns || is_old(since) && self.cannot_upload(&before).await;
+            if !is_turn {
+                continue;
+            }
+            last_try = Some(Instant::now());
+            let is_last = had_turns && before.len() + 1 == self.member.status().voters.len();
+            let uploaded = self.upload_part(&state, is_last).await;
+            if uploaded.is_err() {
+                self.member.backup.note_stuck(&state);
+            }
+            self.member
+                .backup
+                .note(&self.member, "upload changes", uploaded);
+        }
+    }
+
+    /// Makes full copies, removes what is too old, and proves the backup, when it is this member's turn.
+    async fn copy_and_prove(&self) {
+        let (started, mut pause) = (Instant::now(), self.settings.interval);
+        let mut is_split = self.member.config.force_new_cluster;
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let Ok(state) = self.state() else { continue };
+            let has_version = apply::cluster_version(&self.member.store).is_some();
+            let Some(before) = self.before(&state).filter(|_| has_version) else {
+                continue;
+            };
+            let work = if state.number == 0 || is_split || self.is_elsewhere(&state) {
+                Work::Begin
+            } else if self.full_is_due(&state) {
+                Work::Copy
+            } else if self.proof_is_due(&state) {
+                Work::Prove
+            } else {
+                continue;
+            };
+            // The first member may be there and not reach the place.
+            let is_late = state.number == 0 && self.had_their_turns(&before, started);
+            if !is_late && !self.are_away(&before).await {
+                continue;
+            }
+            let done = match work {
+                Work::Begin => self.begin(&state).await,
+                Work::Copy => self.copy(&state).await,
+                Work::Prove => proof::prove(self).await,
+            };
+            let failed = done.is_err();
+            self.member.backup.note(&self.member, work.name(), done);
+            if failed {
+                tokio::time::sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            } else {
+                is_split &= work != Work::Begin;
+                pause = self.settings.interval;
+            }
+        }
+    }
+
+    fn full_is_due(&self, state: &BackupState) -> bool {
+        let age = age(state.full_uploaded);
+        let has_changed = state.revision > state.full_revision;
+        let is_worth_it = state.part_bytes > state.full_bytes.max(FULL_BYTES_MIN);
+        // Nothing can be removed before a later full copy is old enough.
+        let age_max = self
+            .settings
+            .keep
+            .map_or(FULL_AGE, |keep| keep.as_secs().min(FULL_AGE));
+        state.full_uploaded == 0
+            || has_changed && (age >= age_max || is_worth_it && age >= FULL_AGE_MIN)
+    }
+
+    fn proof_is_due(&self, state: &BackupState) -> bool {
+        let Some(interval) = self.settings.verify_interval else {
+            return false;
+        };
+        let mut interval = interval.as_secs();
+        if !state.proof_failure.is_empty() {
+            interval = interval.min(PROOF_RETRY);
+        }
+        age(state.proved) >= interval
+    }
+}

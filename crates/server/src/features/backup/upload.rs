@@ -1,0 +1,179 @@
+//! Writes nodes of the continuous backup from the store. Everything here blocks.
+
+use std::fs::File;
+
+use bytes::Bytes;
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::{Depot, Entry, Hash, Kind, Node, NodeWriter};
+use kvd_mvcc::{Content, HashKv, Store};
+use tokio::runtime::Handle;
+
+use crate::error::{Error, Result};
+use crate::replica::clock::unix_seconds;
+
+/// Number of tries to read a content and its hash without a compaction in between.
+const ATTEMPTS: usize = 10;
+
+/// A history to write to and read from.
+#[derive(Clone)]
+pub(super) struct Outlet {
+    pub(super) depot: Depot,
+    pub(super) history: String,
+    pub(super) runtime: Handle,
+}
+
+impl Outlet {
+    fn writer(&self, node: Node, file: Option<File>) -> NodeWriter {
+        NodeWriter::new(&self.depot, &self.history, node, file)
+    }
+}
+
+/// A full copy that is ready to be uploaded. It holds compactions back.
+pub(super) struct FullCopy {
+    content: Content,
+    hash: HashKv,
+    times: Vec<(i64, i64)>,
+    pub(super) node: Node,
+}
+
+impl FullCopy {
+    /// Reads the current state after the node with the link `after`.
+    ///
+    /// Errors: those of the store.
+    pub(super) fn begin(store: &Store, after: u64, seconds: i64) -> Result<FullCopy> {
+        for _ in 0..ATTEMPTS {
+            let compacted = store.compacted_revision();
+            let content = store.content()?;
+            let times = store.revision_times();
+            let hash = match store.hash_history(content.revision()) {
+                Err(kvd_mvcc::Error::Compacted { .. }) => continue,
+                hash => hash?,
+            };
+            if hash.compact_revision != compacted {
+                continue;
+            }
+            let node = Node {
+                kind: Kind::Full,
+                index: content.position().index,
+                revision: content.revision(),
+                since: compacted.max(0),
+                seconds: last_time(&times, content.revision(), seconds),
+                after,
+                link: Node::new_link(),
+            };
+            return Ok(FullCopy {
+                content,
+                hash,
+                times,
+                node,
+            });
+        }
+        Err(Error::Backup(
+            "compactions follow each other too fast for a full copy".to_owned(),
+        ))
+    }
+
+    /// Writes it. Returns its size in the place. It waits in `file` for the upload, so that compactions go on
+    /// in this time.
+    pub(super) fn upload(mut self, outlet: &Outlet, file: Option<File>) -> Result<u64> {
+        let (runtime, mut writer) = (&outlet.runtime, outlet.writer(self.node, file));
+        records(&mut self.content, &mut writer, runtime)?;
+        all_tables(&self.content, &mut writer, runtime)?;
+        times(&self.times, self.node.revision, &mut writer, runtime)?;
+        let hash = Hash {
+            revision: self.hash.revision,
+            compacted: self.hash.compact_revision,
+            hash: self.hash.hash,
+        };
+        runtime.block_on(writer.add(&Entry::Hash(hash)))?;
+        runtime.block_on(writer.close())?;
+        drop(self.content);
+        Ok(runtime.block_on(writer.finish())?)
+    }
+}
+
+/// Writes the changes since `before`. Returns the node, and its size in the store.
+///
+/// Errors: [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
+pub(super) fn part(store: &Store, before: &BackupState, outlet: &Outlet) -> Result<(Node, u64)> {
+    let mut changes = store.changes(before.revision, before.index)?;
+    let node = Node {
+        kind: Kind::Part,
+        index: changes.content.position().index,
+        revision: changes.content.revision(),
+        since: before.revision,
+        seconds: last_time(&changes.times, i64::MAX, before.seconds),
+        after: before.link,
+        link: Node::new_link(),
+    };
+    let (runtime, mut writer) = (&outlet.runtime, outlet.writer(node, None));
+    records(&mut changes.content, &mut writer, runtime)?;
+    match changes.edits {
+        None => all_tables(&changes.content, &mut writer, runtime)?,
+        Some(edits) => {
+            for edit in edits {
+                let entry = Entry::Edit {
+                    index: edit.index,
+                    revision: edit.revision,
+                    table: edit.table as u8,
+                    key: edit.key,
+                    value: edit.value,
+                };
+                runtime.block_on(writer.add(&entry))?;
+            }
+        }
+    }
+    times(&changes.times, i64::MAX, &mut writer, runtime)?;
+    Ok((node, runtime.block_on(writer.finish())?))
+}
+
+/// Returns the time of the newest revision. Times only grow.
+fn last_time(times: &[(i64, i64)], revision: i64, before: i64) -> i64 {
+    let times = times.iter().filter(|(noted, _)| *noted <= revision);
+    let last = times.map(|(_, seconds)| *seconds).max();
+    match last.unwrap_or(0).max(before) {
+        0 => unix_seconds(),
+        last => last,
+    }
+}
+
+fn records(content: &mut Content, writer: &mut NodeWriter, runtime: &Handle) -> Result<()> {
+    loop {
+        let page = content.next_records()?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        for (key, value) in page {
+            let key = Bytes::copy_from_slice(key.as_bytes());
+            runtime.block_on(writer.add(&Entry::Record { key, value }))?;
+        }
+    }
+}
+
+fn all_tables(content: &Content, writer: &mut NodeWriter, runtime: &Handle) -> Result<()> {
+    let (index, revision) = (content.position().index, content.revision());
+    runtime.block_on(writer.add(&Entry::AllTables { index, revision }))?;
+    for (table, key, value) in content.tables() {
+        let entry = Entry::Edit {
+            index,
+            revision,
+            table: *table as u8,
+            key: key.clone(),
+            value: Some(value.clone()),
+        };
+        runtime.block_on(writer.add(&entry))?;
+    }
+    Ok(())
+}
+
+fn times(
+    times: &[(i64, i64)],
+    until: i64,
+    writer: &mut NodeWriter,
+    runtime: &Handle,
+) -> Result<()> {
+    for (revision, seconds) in times.iter().copied().filter(|(noted, _)| *noted <= until) {
+        runtime.block_on(writer.add(&Entry::Time { revision, seconds }))?;
+    }
+    Ok(())
+}

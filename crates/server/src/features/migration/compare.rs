@@ -1,0 +1,111 @@
+//! Compares the copy with a snapshot of the old cluster, record by record.
+//!
+//! `HashKV` would need no download. But a member of etcd applies no write while it hashes, which takes
+//! seconds for a million keys, so requests would fail. A snapshot holds up nothing.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_bbolt::Reader;
+use kvd_client::Client;
+use kvd_mvcc::{RevKey, Store};
+use tokio::time::sleep;
+
+use super::histories::{self, History, Verdict};
+use super::old_cluster::{OldCluster, revision_of};
+use super::steps::failed;
+use super::{download, snapshot};
+use crate::error::Result;
+use crate::replica::context::MemberContext;
+
+/// Most tries, if a compaction comes in between.
+const TRIES: usize = 3;
+/// Time until the first comparison, and the shortest time between two.
+const FIRST: Duration = Duration::from_secs(60);
+const INTERVAL_MIN: Duration = Duration::from_secs(600);
+/// Bytes a second that comparisons download on average. The old cluster may be in another region.
+const RATE: u64 = 100_000;
+
+/// Compares again and again while this cluster follows. Never returns.
+pub(super) async fn regularly(member: &MemberContext, old: &OldCluster) {
+    let mut pause = FIRST;
+    loop {
+        sleep(pause).await;
+        if member.following.state().phase() != Phase::Following {
+            continue;
+        }
+        match compare(member, old).await {
+            Err(error) => tracing::warn!(%error, "the copy of the other cluster is not confirmed"),
+            Ok(()) => tracing::info!("the copy equals the other cluster"),
+        }
+        pause = INTERVAL_MIN.max(Duration::from_secs(member.store.size() / RATE));
+    }
+}
+
+/// Compares the whole history with that of the old cluster. A difference stays in the notes of this member.
+///
+/// Errors: the revisions that differ, or the reason why nothing can be compared.
+pub(super) async fn compare(member: &MemberContext, old: &OldCluster) -> Result<()> {
+    let client = follower(old).await?;
+    for _ in 0..TRIES {
+        let store = member.store.clone();
+        match download::read(member, client, move |source| compare_with(source, &store)).await? {
+            Verdict::Incomparable => {}
+            Verdict::Equal => {
+                member.passed_on.difference.lock().clear();
+                return Ok(());
+            }
+            Verdict::Differ { after, until } => {
+                let difference = format!(
+                    "the copy differs from the old cluster between the revisions {after} and {until}: begin \
+                     again with empty data directories"
+                );
+                tracing::error!("{difference}");
+                difference.clone_into(&mut member.passed_on.difference.lock());
+                return Err(failed(difference));
+            }
+        }
+    }
+    Err(failed(
+        "the copy could not be compared, because the old cluster is compacted too often: try again",
+    ))
+}
+
+fn compare_with(source: &Reader, store: &Store) -> Result<Verdict> {
+    let mut pairs = snapshot::records(source)?;
+    let original = History {
+        compacted: snapshot::compacted(source)?,
+        next_record: &mut || match pairs.next_pair()? {
+            Some((key, pair)) => Ok(Some((RevKey::decode(&key)?, pair))),
+            None => Ok(None),
+        },
+    };
+    let (mut content, mut page) = (store.content()?, Vec::new().into_iter());
+    let copy = History {
+        // A later compaction removes nothing from the content.
+        compacted: store.compacted_revision().min(content.revision()),
+        next_record: &mut || {
+            if page.len() == 0 {
+                page = content.next_records()?.into_iter();
+            }
+            Ok(page.next())
+        },
+    };
+    histories::compare(original, copy)
+}
+
+/// Returns a member of the old cluster that answers, if possible not the leader.
+async fn follower(old: &OldCluster) -> Result<&Client> {
+    let questions = old.members.iter().map(|client| async move {
+        let endpoint = client.endpoints().next()?;
+        revision_of(client).await.ok()?;
+        let status = client.status(endpoint).await.ok()?;
+        Some((status.header?.member_id == status.leader, client))
+    });
+    let answers = join_all(questions).await.into_iter().flatten();
+    let best = answers.min_by_key(|(is_leader, _)| *is_leader);
+    Ok(best
+        .ok_or_else(|| failed("no member of the old cluster answers"))?
+        .1)
+}

@@ -1,0 +1,365 @@
+//! The leader's part: fills the copy and keeps it up to date.
+//!
+//! A new leader continues at the revision that this cluster's log has. Two leaders do no harm, because each
+//! step names the revision before it and is ignored if the copy has another one.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::kvdcommandpb::FollowState;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_client::{Client, EventType, WatchOptions, WatchResponse, WatchUpdate};
+use kvd_mvcc::{RevKey, Revision};
+use kvd_raft::Role;
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::compaction::{follow_compaction, is_compacted};
+use super::old_cluster::{OldCluster, revision_of};
+use super::portions::Portions;
+use super::steps::{become_next, failed, give_up, propose_copy};
+use super::{compare, download, fence, snapshot, users};
+use crate::cluster::members;
+use crate::error::Result;
+use crate::replica::context::MemberContext;
+
+/// Pause after a failure.
+const RETRY: Duration = Duration::from_millis(500);
+/// Number of full portions that wait for the log. Above it, the watch is not read.
+const PORTIONS_MAX: usize = 4;
+/// Time between two looks for a compaction of the old cluster, and for changed users.
+const TEND_INTERVAL: Duration = Duration::from_secs(5);
+/// The same, if the old cluster has users and roles enabled.
+const USERS_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two questions to the member whose changes are copied.
+const PULSE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two looks for writes to the old cluster after the take-over.
+const GUARD_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of the state in which a new cluster follows for the first time. There was no fence before.
+const FIRST_FOLLOWING: u64 = 2;
+
+type Proposing<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
+
+/// Copies whenever this member leads. Returns when the member stops, or at once without `--follow`.
+pub(crate) async fn run(member: Arc<MemberContext>) {
+    let Some(old) = member.config.follow.clone() else {
+        return;
+    };
+    if let Err(error) = download::clean(&member) {
+        tracing::warn!(%error, "a copied snapshot could not be removed");
+    }
+    let mut status = member.subscribe_raft_status();
+    loop {
+        let leads = status.wait_for(|status| status.role == Role::Leader).await;
+        let Ok(term) = leads.map(|status| status.term) else {
+            return;
+        };
+        tokio::select! {
+            () = lead(&member, &old) => {}
+            _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
+        }
+        member.passed_on.obstacle.lock().clear();
+        member.metrics.follow_behind.set(0);
+    }
+}
+
+/// Never returns by itself; [`run`] drops it when another member leads.
+async fn lead(member: &MemberContext, old: &OldCluster) {
+    let copying = async {
+        loop {
+            let Err(error) = go_on(member, old).await else {
+                continue;
+            };
+            let reason = error.to_string();
+            let before = std::mem::replace(&mut *member.passed_on.obstacle.lock(), reason.clone());
+            if reason != before {
+                tracing::warn!(reason, "the other cluster cannot be followed; trying again");
+            }
+            // After the first failure, another member of the old cluster probably answers.
+            if !before.is_empty() {
+                sleep(RETRY).await;
+            }
+        }
+    };
+    let ending = async {
+        while let Err(error) = end_take_overs(member, old).await {
+            tracing::debug!(%error, "a take-over could not be ended; trying again");
+            sleep(RETRY).await;
+        }
+    };
+    tokio::join!(copying, ending, compare::regularly(member, old));
+}
+
+/// Gives up take-overs whose member is silent, and lifts the fences of those that were given up. Writes wait
+/// for this, so it does not depend on the copy. Returns only with an error.
+async fn end_take_overs(member: &MemberContext, old: &OldCluster) -> Result<()> {
+    let mut states = member.following.subscribe();
+    member.read_barrier().await?;
+    // A take-over that a new leader finds has already waited for an election.
+    let mut patience = Duration::ZERO;
+    loop {
+        let state = states.borrow_and_update().clone();
+        match state.phase() {
+            Phase::Fencing => {
+                if timeout(patience, states.changed()).await.is_err() {
+                    give_up(
+                        member,
+                        state,
+                        "the member that took over did not finish in time",
+                    )
+                    .await?;
+                }
+            }
+            Phase::Lifting => {
+                let (client, _) = old.nearest_member().await?;
+                fence::lift(member, client, state.number).await?;
+                become_next(member, state, Phase::Following).await?;
+            }
+            // `member` has the sender, so this cannot fail.
+            _ => drop(states.changed().await),
+        }
+        patience = fence::FENCED_MAX;
+    }
+}
+
+/// Does the work of the current phase. Returns when the phase may have changed.
+async fn go_on(member: &MemberContext, old: &OldCluster) -> Result<()> {
+    member.read_barrier().await?;
+    let (state, copied) = (member.following.state(), member.store.current_revision());
+    if state.phase() == Phase::Open {
+        return guard(member, old, &state).await;
+    }
+    let (client, header) = old.nearest_member().await?;
+    if state.phase() == Phase::None {
+        let cluster_id = header.cluster_id;
+        return begin(
+            member,
+            FollowState {
+                cluster_id,
+                ..state
+            },
+        )
+        .await;
+    }
+    check_identity(header, &state, copied)?;
+    if state.phase() == Phase::Copying {
+        snapshot::copy(member, client, false).await?;
+        let revision = member.store.current_revision();
+        tracing::info!(
+            revision,
+            "the other cluster is copied, and followed from here on"
+        );
+        member.passed_on.obstacle.lock().clear();
+        return become_next(member, state, Phase::Following).await.map(drop);
+    }
+    tokio::select! {
+        copied = copy_changes(member, client) => copied,
+        tended = tend(member, client) => tended,
+    }
+}
+
+/// Begins to follow, once every member can apply the steps.
+async fn begin(member: &MemberContext, state: FollowState) -> Result<()> {
+    for standing in members::standings(member).await?.iter() {
+        let name = &standing.member.name;
+        match &standing.answer {
+            Ok(answer) if answer.can_follow => {}
+            Ok(answer) => {
+                let version = &answer.kvd_version;
+                return Err(failed(format!(
+                    "member {name:?} runs kvd {version}: update it first"
+                )));
+            }
+            Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
+        }
+    }
+    match become_next(member, state, Phase::Copying).await? {
+        true => Ok(()),
+        false => Err(failed(
+            "this cluster has data of its own: --follow needs an empty one",
+        )),
+    }
+}
+
+/// Refuses endpoints of another cluster, and a cluster that has lost what is copied.
+fn check_identity(header: ResponseHeader, state: &FollowState, copied: i64) -> Result<()> {
+    if header.cluster_id != state.cluster_id {
+        return Err(failed(
+            "the endpoints of --follow belong to another cluster than before",
+        ));
+    }
+    let revision = header.revision;
+    if revision < copied {
+        return Err(failed(format!(
+            "the old cluster is at revision {revision}, and the copy at {copied}: it was restored"
+        )));
+    }
+    Ok(())
+}
+
+/// Copies each revision as it comes. Returns if the watch must begin again.
+async fn copy_changes(member: &MemberContext, client: &Client) -> Result<()> {
+    let copied = member.store.current_revision();
+    // A watch could begin at the compacted revision, but old releases of etcd leave out its deletions.
+    if is_compacted(client, copied).await? {
+        return copy_anew(member, client).await;
+    }
+    let options = WatchOptions::new().from_key().revision(copied + 1);
+    let mut pulse = pin!(take_pulse(member, client));
+    let mut watch = tokio::select! {
+        watch = client.watch("", options) => match watch {
+            Err(error) if error.is_compacted() => return copy_anew(member, client).await,
+            watch => watch?,
+        },
+        silent = &mut pulse => return silent,
+    };
+    let mut waiting = Portions::after(copied);
+    let mut proposing: Option<Proposing<'_>> = None;
+    loop {
+        if proposing.is_none()
+            && let Some(copy) = waiting.take()
+        {
+            proposing = Some(Box::pin(async move { propose_copy(member, &copy).await }));
+        }
+        tokio::select! {
+            silent = &mut pulse => return silent,
+            update = watch.next_update(), if waiting.full() < PORTIONS_MAX => match update {
+                Ok(WatchUpdate::Response(response)) => add(&mut waiting, response)?,
+                // The next connection could lead to another cluster, so it begins with the checks.
+                Ok(WatchUpdate::Interrupted(error)) => return Err(error.into()),
+                Ok(_) => {}
+                Err(error) if error.is_compacted() => return copy_anew(member, client).await,
+                Err(error) => return Err(error.into()),
+            },
+            Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
+                proposing = None;
+                if !is_next? {
+                    return Ok(());
+                }
+            }
+        }
+    }
+}
+
+/// Asks a member for its revision again and again. Returns an error when it is silent or has lost its
+/// majority, because its watch would then be silent, too.
+async fn take_pulse(member: &MemberContext, client: &Client) -> Result<()> {
+    loop {
+        sleep(PULSE_INTERVAL).await;
+        let behind = revision_of(client).await? - member.store.current_revision();
+        member.metrics.follow_behind.set(behind.max(0));
+        member.passed_on.obstacle.lock().clear();
+    }
+}
+
+/// Copies a snapshot, because revisions were compacted before they were copied. If too much has changed, the
+/// copy begins again, and clients wait.
+async fn copy_anew(member: &MemberContext, client: &Client) -> Result<()> {
+    let state = member.following.state();
+    let revision = member.store.current_revision();
+    tracing::warn!(
+        revision,
+        "the history after this revision is compacted: copying a snapshot"
+    );
+    match snapshot::copy(member, client, true).await? {
+        true => Ok(()),
+        false => become_next(member, state, Phase::Copying).await.map(drop),
+    }
+}
+
+/// Adds the events of whole revisions.
+///
+/// Errors: a revision is missing.
+fn add(waiting: &mut Portions, response: WatchResponse) -> Result<()> {
+    for event in response.events {
+        let is_deletion = event.r#type == EventType::Delete as i32;
+        let pair = event.kv.unwrap_or_default();
+        let (last, next) = (waiting.last(), pair.mod_revision);
+        let revision = match next - last.main {
+            // A revision that is copied already has no events here.
+            0 => Revision::new(next, last.sub + 1),
+            1 => Revision::new(next, 0),
+            _ => {
+                let what = "keys of API version 2 cannot be followed";
+                let last = last.main;
+                return Err(failed(format!("revision {next} came after {last}: {what}")));
+            }
+        };
+        // As in every store, the record of a deletion has the key alone.
+        let pair = match is_deletion {
+            true => KeyValue {
+                key: pair.key,
+                ..KeyValue::default()
+            },
+            false => pair,
+        };
+        waiting.add(
+            RevKey::new(revision, is_deletion),
+            pair.encode_to_vec().into(),
+        );
+    }
+    Ok(())
+}
+
+/// Follows compactions and users. Returns when there is nothing to follow.
+async fn tend(member: &MemberContext, client: &Client) -> Result<()> {
+    let mut states = member.following.subscribe();
+    loop {
+        let interval = match member.auth.is_enabled() {
+            true => USERS_INTERVAL,
+            false => TEND_INTERVAL,
+        };
+        let ended = states.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
+        if timeout(interval, ended).await.is_ok() {
+            return Ok(());
+        }
+        let state = member.following.state();
+        if state.phase() != Phase::Following {
+            continue;
+        }
+        follow_compaction(member, client).await?;
+        if users::are_current(member, client).await? == Some(false) {
+            users::copy(member, client).await?;
+        }
+        if state.number > FIRST_FOLLOWING {
+            // A member of the old cluster may have been slow to raise the alarm.
+            fence::lift(member, client, state.number).await?;
+        }
+    }
+}
+
+/// Reports writes to the old cluster after the take-over, which are lost for this one. Returns when the
+/// cluster is given back.
+async fn guard(member: &MemberContext, old: &OldCluster, state: &FollowState) -> Result<()> {
+    member.passed_on.obstacle.lock().clear();
+    member.metrics.follow_behind.set(0);
+    let mut states = member.following.subscribe();
+    let mut reported = state.revision;
+    loop {
+        let given_back = states.wait_for(|state| state.phase() != Phase::Open);
+        if timeout(GUARD_INTERVAL, given_back).await.is_ok() {
+            return Ok(());
+        }
+        // An old cluster that does not answer was stopped, as it should be.
+        if let Ok((
+            _,
+            ResponseHeader {
+                cluster_id,
+                revision,
+                ..
+            },
+        )) = old.nearest_member().await
+            && cluster_id == state.cluster_id
+            && revision > reported
+        {
+            let loss = "the old cluster took writes after the take-over, which are not here: stop its members";
+            tracing::error!(revision, taken_over = state.revision, "{loss}");
+            loss.clone_into(&mut member.passed_on.difference.lock());
+            reported = revision;
+        }
+    }
+}

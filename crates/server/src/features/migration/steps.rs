@@ -1,0 +1,114 @@
+//! Steps of following in the log of this cluster, and the errors of an attempt.
+
+use std::time::Duration;
+
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow::Step;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState};
+use kvd_mvcc::RevKey;
+use tokio::time::sleep;
+
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::state::apply::Applied;
+
+/// Number of times that a portion of the copy is proposed again, and the pause before.
+const TRIES: usize = 10;
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Makes the error of an attempt to follow.
+pub(super) fn failed(reason: impl Into<String>) -> Error {
+    Error::Follow(reason.into())
+}
+
+/// A member is a client of no other cluster than the one that it follows.
+impl From<kvd_client::Error> for Error {
+    fn from(error: kvd_client::Error) -> Error {
+        if error.is_permission_denied() {
+            return failed(
+                "the old cluster has users and roles enabled: give this one an account with the role root \
+                 there (--follow-user and --follow-password-file, or the certificate of such a user)",
+            );
+        }
+        failed(format!("the old cluster: {error}"))
+    }
+}
+
+/// Proposes a step. Returns false if it came too late.
+pub(super) async fn propose_step(member: &MemberContext, step: Step) -> Result<bool> {
+    let step = Some(step);
+    propose_whole(
+        member,
+        Follow {
+            step,
+            ..Follow::default()
+        },
+    )
+    .await
+}
+
+/// Proposes a portion of the copy until it is there. This may repeat it, because it names the revision before
+/// it. Returns false if the copy has another revision, because another member copies, too.
+pub(super) async fn propose_copy(member: &MemberContext, copy: &FollowCopy) -> Result<bool> {
+    let last = match copy.records.last() {
+        Some(record) => RevKey::decode(&record.key)?.revision().main,
+        None => copy.after,
+    }
+    .max(copy.compacted);
+    let mut tries = 0;
+    loop {
+        match propose_step(member, Step::Copy(copy.clone())).await {
+            Ok(accepted) => return Ok(accepted || member.store.current_revision() == last),
+            Err(error) if tries >= TRIES => return Err(error),
+            Err(_) => tries += 1,
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// As [`propose_step`], with leases.
+pub(super) async fn propose_whole(member: &MemberContext, follow: Follow) -> Result<bool> {
+    let reply = member.propose_here(None, Request::Follow(follow)).await?;
+    match reply.applied {
+        Applied::Followed { accepted } => Ok(accepted),
+        other => Err(Error::Internal(format!(
+            "a step of following was answered with {other:?}"
+        ))),
+    }
+}
+
+/// Goes from `state` to the next phase. Returns false if another member was faster.
+pub(super) async fn become_next(
+    member: &MemberContext,
+    state: FollowState,
+    phase: Phase,
+) -> Result<bool> {
+    let next = FollowState {
+        phase: phase.into(),
+        number: state.number + 1,
+        ..state
+    };
+    propose_step(member, Step::State(next)).await
+}
+
+/// Compacts the copy as the old cluster was.
+pub(super) async fn compact(member: &MemberContext, compacted: i64) -> Result<()> {
+    let copy = FollowCopy {
+        compacted,
+        ..FollowCopy::default()
+    };
+    propose_step(member, Step::Copy(copy)).await.map(drop)
+}
+
+/// Gives up the take-over that `state` belongs to, unless it has ended.
+pub(super) async fn give_up(
+    member: &MemberContext,
+    state: FollowState,
+    failure: &str,
+) -> Result<()> {
+    let failure = failure.to_owned();
+    become_next(member, FollowState { failure, ..state }, Phase::Lifting)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,343 @@
+//! Takes over from the old cluster, and gives it back.
+//!
+//! ```text
+//! checks ─► FENCING in this log ─► fence ─► last revision copied ─► leases ─► OPEN in this log
+//!                                    └── any failure ─► LIFTING in this log ─► fence lifted ─► FOLLOWING
+//! ```
+//!
+//! The member that was asked does this. If it dies, the leader lifts the fence later ([`super::copy`]).
+//! OPEN and LIFTING are the next state of the same one, so only one of them can come true.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::follow::Step;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdcommandpb::{Follow, FollowState, LeaseRecord};
+use kvd_api::pb::kvdpb::TakeOverRequest;
+use kvd_client::Client;
+use tokio::time::timeout;
+
+use super::compare::compare;
+use super::old_cluster::{ANSWER_WAIT, OldCluster, revision_of};
+use super::reads::reach;
+use super::status::{count_writes, reaches_soon};
+use super::steps::{become_next, failed, give_up, propose_whole};
+use super::{fence, users};
+use crate::cluster::members;
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::state::apply;
+
+/// Part of the old cluster's quota that may be used, in percent. An alarm for a full store would lift the
+/// fence in some releases of etcd.
+const QUOTA_PERCENT: i64 = 95;
+/// Questions about leases at once.
+const LEASES_AT_ONCE: usize = 64;
+/// Time for which writes wait until a change of users or roles is copied.
+const USERS_WAIT: Duration = Duration::from_millis(500);
+/// TTL of leases that only their keys tell about, in seconds.
+const UNKNOWN_TTL: i64 = 60;
+
+/// Makes this cluster the one that takes writes. Returns the last revision of the old one.
+///
+/// Errors: the reason why the old cluster continues.
+pub async fn take_over(member: Arc<MemberContext>, request: TakeOverRequest) -> Result<i64> {
+    // A task of its own, because the caller may go away in between.
+    let taking = tokio::spawn(async move {
+        member.read_barrier().await?;
+        let (old, state) = (OldCluster::of(&member), member.following.state());
+        match state.phase() {
+            Phase::Following | Phase::Lifting if request.is_old_lost => {
+                open_alone(&member, old?, state).await
+            }
+            Phase::Following => {
+                let revision = fence_and_open(&member, old?, state, request.force).await?;
+                wait_for_members(&member).await?;
+                Ok(revision)
+            }
+            Phase::None if old.is_ok() => Err(WireError::StillCopying.into()),
+            Phase::None => Err(failed("this cluster follows no other one")),
+            Phase::Copying => Err(WireError::StillCopying.into()),
+            Phase::Fencing | Phase::Lifting => Err(failed("another take-over is under way")),
+            Phase::Open => {
+                let revision = state.revision;
+                Err(failed(format!(
+                    "this cluster has taken over at revision {revision} already"
+                )))
+            }
+        }
+    });
+    taking
+        .await
+        .map_err(|error| Error::Internal(error.to_string()))?
+}
+
+/// Waits until no member needs the old cluster, because the caller may stop it next. A member that does not
+/// answer cannot be waited for.
+async fn wait_for_members(member: &MemberContext) -> Result<()> {
+    let waits = apply::members(&member.store)?.into_iter().map(|record| {
+        members::ask_until(member, record.id, |it| {
+            it.is_none_or(|it| !it.needs_old_cluster)
+        })
+    });
+    if timeout(member.request_timeout(), join_all(waits))
+        .await
+        .is_err()
+    {
+        tracing::warn!("a member has not learned of the take-over yet");
+    }
+    Ok(())
+}
+
+/// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
+async fn prepare(
+    member: &MemberContext,
+    old: &OldCluster,
+    force: bool,
+) -> Result<HashMap<i64, i64>> {
+    check_room(member)?;
+    let (client, _) = old.nearest_member().await?;
+    fence::lift_stale(member, client).await?;
+    check_health(old, client).await?;
+    if !force {
+        check_close(member, client).await?;
+        compare(member, old).await?;
+        check_clients(member, client).await?;
+    }
+    if users::are_current(member, client).await? != Some(true) {
+        users::copy(member, client).await?;
+    }
+    let leases = leases(client, &HashMap::new()).await?;
+    Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
+}
+
+async fn fence_and_open(
+    member: &MemberContext,
+    old: &OldCluster,
+    state: FollowState,
+    force: bool,
+) -> Result<i64> {
+    let ttls = prepare(member, old, force).await?;
+    // The checks may have taken minutes.
+    let (client, _) = old.nearest_member().await?;
+    if !force {
+        check_close(member, client).await?;
+    }
+    let state = FollowState {
+        failure: String::new(),
+        ..state
+    };
+    if !become_next(member, state.clone(), Phase::Fencing).await? {
+        return Err(failed("another take-over is under way"));
+    }
+    let fencing = FollowState {
+        number: state.number + 1,
+        ..state
+    };
+    let opening = open(member, client, &fencing, &ttls);
+    let opened = timeout(fence::FENCED_MAX, opening).await;
+    let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
+        return Ok(member.following.state().revision);
+    };
+    let failure = error.to_string();
+    // If this fails, the leader does it later.
+    if let Err(error) = give_up(member, fencing, &failure).await {
+        tracing::warn!(%error, "the take-over is not given up yet");
+    }
+    member.read_barrier().await?;
+    match member.following.state() {
+        // The answer to the opening was lost, and it came first.
+        state if state.phase() == Phase::Open => Ok(state.revision),
+        state if state.phase() == Phase::Fencing => Err(failed(format!(
+            "{failure}. The leader decides which cluster continues: see kvctl follow status"
+        ))),
+        _ => Err(failed(format!("{failure}. The old cluster continues"))),
+    }
+}
+
+/// Fences the old cluster, copies the rest and opens this one.
+async fn open(
+    member: &MemberContext,
+    client: &Client,
+    fencing: &FollowState,
+    ttls: &HashMap<i64, i64>,
+) -> Result<()> {
+    let started = Instant::now();
+    fence::raise(member, client, fencing.number).await?;
+    let copying = async {
+        let revision = revision_of(client).await?;
+        reach(member, revision).await.map(|()| revision)
+    };
+    let (revision, leases, users_are_current) = tokio::try_join!(
+        copying,
+        leases(client, ttls),
+        users::become_current(member, client, USERS_WAIT)
+    )?;
+    if users_are_current == Some(false) {
+        return Err(failed("users or roles have just changed: try again"));
+    }
+    let took = started.elapsed();
+    if !open_at(member, fencing, revision, leases).await? {
+        return Err(failed("the state changed in between"));
+    }
+    tracing::info!(
+        revision,
+        ?took,
+        "this cluster has taken over: stop the old members now"
+    );
+    Ok(())
+}
+
+async fn open_at(
+    member: &MemberContext,
+    state: &FollowState,
+    revision: i64,
+    leases: Vec<LeaseRecord>,
+) -> Result<bool> {
+    let next = FollowState {
+        phase: Phase::Open.into(),
+        number: state.number + 1,
+        revision,
+        changed: false,
+        ..state.clone()
+    };
+    let follow = Follow {
+        step: Some(Step::State(next)),
+        leases,
+        unknown_ttl: UNKNOWN_TTL,
+    };
+    propose_whole(member, follow).await
+}
+
+/// Opens this cluster without the old one, which must not answer any more.
+async fn open_alone(member: &MemberContext, old: &OldCluster, state: FollowState) -> Result<i64> {
+    if old.nearest_member().await.is_ok() {
+        return Err(failed(
+            "the old cluster answers: take over without --old-cluster-lost",
+        ));
+    }
+    let revision = member.store.current_revision();
+    match open_at(member, &state, revision, Vec::new()).await? {
+        true => Ok(revision),
+        false => Err(failed("the state changed in between: try again")),
+    }
+}
+
+/// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
+async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
+    let ids = client.leases().await?.leases;
+    stream::iter(ids)
+        .map(|lease| async move {
+            let ttl = match ttls.get(&lease.id) {
+                Some(ttl) => *ttl,
+                None => {
+                    client
+                        .lease_time_to_live(lease.id, false)
+                        .await?
+                        .granted_ttl
+                }
+            };
+            Ok(LeaseRecord {
+                id: lease.id,
+                // One that has run out has none.
+                ttl: ttl.max(1),
+                remaining_ttl: 0,
+            })
+        })
+        .buffer_unordered(LEASES_AT_ONCE)
+        .try_collect()
+        .await
+}
+
+/// Refuses if this cluster would take no writes afterwards.
+fn check_room(member: &MemberContext) -> Result<()> {
+    if let Some(alarm) = member.active_alarms().first() {
+        return Err(failed(format!("this cluster has an alarm: {alarm:?}")));
+    }
+    let (size, quota) = (member.store.size(), member.config.quota());
+    match u64::try_from(quota) {
+        Ok(quota) if size / QUOTA_PERCENT.unsigned_abs() >= quota / 100 => Err(failed(format!(
+            "the copy has {size} bytes, and the quota of this cluster is {quota}: raise \
+             --quota-backend-bytes"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses an old cluster that could lose its fence.
+async fn check_health(old: &OldCluster, client: &Client) -> Result<()> {
+    let alarms = client.alarm_list().await?.alarms;
+    if let Some(alarm) = alarms.first() {
+        return Err(failed(format!("the old cluster has an alarm: {alarm:?}")));
+    }
+    let client = old.client.with_timeout(ANSWER_WAIT);
+    let statuses = join_all(client.endpoints().map(|endpoint| client.status(endpoint))).await;
+    for (endpoint, status) in client.endpoints().zip(statuses) {
+        if let Ok(status) = status
+            && status.db_size_quota > 0
+            && status.db_size / QUOTA_PERCENT > status.db_size_quota / 100
+        {
+            return Err(failed(format!(
+                "the store of {endpoint} has nearly reached its quota: compact and defragment it first"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a take-over that would take long.
+async fn check_close(member: &MemberContext, client: &Client) -> Result<()> {
+    let revision = revision_of(client).await?;
+    if !reaches_soon(member, revision).await {
+        let behind = revision - member.store.current_revision();
+        return Err(failed(format!(
+            "the copy is {behind} revisions behind: try again later"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a take-over that would shut clients out.
+async fn check_clients(member: &MemberContext, client: &Client) -> Result<()> {
+    let (writes, direct) = count_writes(member, client).await?;
+    if direct > 0 {
+        return Err(failed(format!(
+            "{direct} of {writes} changes did not come through this cluster: move the other clients first"
+        )));
+    }
+    Ok(())
+}
+
+/// Lets the old cluster continue, while this one has changed nothing.
+///
+/// Errors: the reason why it cannot.
+pub async fn give_back(member: &MemberContext) -> Result<()> {
+    member.read_barrier().await?;
+    let state = member.following.state();
+    if state.phase() != Phase::Open {
+        return Err(failed("this cluster has not taken over"));
+    }
+    if member.config.follow.is_none() {
+        return Err(failed(
+            "the old cluster's fence cannot be lifted: start the members with --follow again",
+        ));
+    }
+    if !become_next(member, state, Phase::Lifting).await? {
+        return Err(failed(
+            "this cluster has accepted changes since it took over, which the old one does not have",
+        ));
+    }
+    let mut states = member.following.subscribe();
+    let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
+    match timeout(member.request_timeout(), lifted).await {
+        Ok(_) => Ok(()),
+        Err(_) => Err(failed(
+            "the old cluster does not answer: it continues when it does",
+        )),
+    }
+}

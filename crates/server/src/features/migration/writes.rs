@@ -1,0 +1,194 @@
+//! Writes of clients while this cluster follows another one.
+//!
+//! A write goes to the old cluster and is never sent twice. The fence of a take-over refuses it without
+//! effect, so it then waits for the outcome, and is applied here or sent again.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::response_op::Response;
+use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse};
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_client::{Client, Txn};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::old_cluster::{OldCluster, refusal};
+use super::reads::{catch_up, settle};
+use super::steps::compact;
+use super::{fence, tokens, users};
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::state::apply::{Applied, Reply};
+use crate::state::auth::Caller;
+
+/// Pause before a write is sent again that no member of the old cluster has accepted.
+const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+
+/// Returns true if the old cluster takes requests of this kind.
+pub(crate) fn is_passed(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Put(_)
+            | Request::DeleteRange(_)
+            | Request::Txn(_)
+            | Request::Compaction(_)
+            | Request::LeaseGrant(_)
+            | Request::LeaseRevoke(_)
+    )
+}
+
+/// Has the cluster that takes the writes carry out a request.
+///
+/// Errors: those of [`MemberContext::propose`] and of the old cluster.
+pub(crate) async fn propose(
+    member: &MemberContext,
+    caller: Option<Caller>,
+    request: Request,
+) -> Result<Reply> {
+    let deadline = Instant::now() + member.request_timeout();
+    let mut state = member.following.subscribe();
+    while Instant::now() < deadline {
+        let phase = state.borrow_and_update().phase();
+        match phase {
+            Phase::None if member.config.follow.is_some() => {
+                return Err(WireError::StillCopying.into());
+            }
+            Phase::None | Phase::Open => {
+                let here = member.propose_here(caller.clone(), request.clone()).await;
+                // This cluster was given back, and this member has learned it by the refusal.
+                if !matches!(here, Err(Error::Wire(WireError::NotWhileFollowing))) {
+                    return here;
+                }
+            }
+            Phase::Fencing | Phase::Lifting => {
+                // A time-out ends the loop.
+                let _late = timeout_at(deadline, state.changed()).await;
+            }
+            Phase::Copying | Phase::Following => {
+                let old = OldCluster::of(member)?;
+                if old.is_read_only {
+                    // The cluster may have opened, and this member not know it yet.
+                    member.read_barrier().await?;
+                    if state.borrow().phase() == phase {
+                        return Err(WireError::FollowsReadOnly.into());
+                    }
+                    continue;
+                }
+                let _under_way = Arc::clone(&member.passed_on.under_way);
+                users::check(member, &old.client, caller.as_ref(), &request).await?;
+                match pass(member, &old.client, caller.as_ref(), &request).await {
+                    Err(Error::Wire(WireError::NoLeader)) => sleep(REFUSED_PAUSE).await,
+                    Err(Error::Wire(WireError::CorruptCluster)) => {
+                        member.read_barrier().await?;
+                        if !state.has_changed().unwrap_or(true) {
+                            fence::lift_stale(member, &old.client).await?;
+                        }
+                    }
+                    answer => return answer,
+                }
+            }
+        }
+    }
+    Err(WireError::Timeout.into())
+}
+
+/// Sends a write to the old cluster.
+async fn pass(
+    member: &MemberContext,
+    client: &Client,
+    caller: Option<&Caller>,
+    request: &Request,
+) -> Result<Reply> {
+    let compacted = match request {
+        Request::Compaction(compaction) => compaction.revision,
+        _ => 0,
+    };
+    if compacted > member.store.current_revision() {
+        // Otherwise the copy would need a snapshot.
+        catch_up(member).await?;
+    }
+    let sending = tokens::as_caller(member, client, caller, |client| {
+        send(client, request.clone())
+    });
+    let Reply { revision, applied } = sending.await.map_err(refusal)?;
+    let notes = &member.passed_on;
+    notes.revision.fetch_max(revision, Ordering::AcqRel);
+    if has_changed(&applied) {
+        notes.writes.fetch_add(1, Ordering::Relaxed);
+    }
+    if compacted > 0 {
+        // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
+        let here = async {
+            settle(member).await?;
+            compact(member, compacted).await
+        };
+        if let Err(error) = here.await {
+            tracing::debug!(%error, "the copy is not compacted yet");
+        }
+    }
+    Ok(Reply { revision, applied })
+}
+
+async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
+    let (header, applied) = match request {
+        Request::Put(put) => {
+            let response = client.put_request(put).await?;
+            (response.header, Applied::Put(response))
+        }
+        Request::DeleteRange(delete) => {
+            let response = client.delete_request(delete).await?;
+            (response.header, Applied::DeleteRange(response))
+        }
+        Request::Txn(txn) => {
+            let response = client.txn(Txn::from(txn)).await?;
+            (response.header, Applied::Txn(response))
+        }
+        Request::Compaction(compaction) => {
+            // A physical one waits for this member's store. The old one could take longer than a request may.
+            let header = client.compact(compaction.revision, false).await?.header;
+            let revision = revision_in(header);
+            (header, Applied::Compacted { revision })
+        }
+        Request::LeaseGrant(grant) => {
+            let LeaseGrantResponse {
+                header, id, ttl, ..
+            } = client.lease_grant(grant.ttl, grant.id).await?;
+            (header, Applied::LeaseGranted { id, ttl })
+        }
+        Request::LeaseRevoke(revoke) => {
+            let header = client.lease_revoke(revoke.id).await?.header;
+            (header, Applied::LeaseRevoked)
+        }
+        // `is_passed` lets no other request come here.
+        _ => return Err(kvd_client::Error::Canceled),
+    };
+    Ok(Reply {
+        revision: revision_in(header),
+        applied,
+    })
+}
+
+fn revision_in(header: Option<ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// Returns true if a write has made a new revision.
+fn has_changed(applied: &Applied) -> bool {
+    fn txn_has_changed(txn: &TxnResponse) -> bool {
+        txn.responses.iter().any(|op| match &op.response {
+            Some(Response::ResponsePut(_)) => true,
+            Some(Response::ResponseDeleteRange(delete)) => delete.deleted > 0,
+            Some(Response::ResponseTxn(txn)) => txn_has_changed(txn),
+            Some(Response::ResponseRange(_)) | None => false,
+        })
+    }
+    match applied {
+        Applied::Put(_) => true,
+        Applied::DeleteRange(delete) => delete.deleted > 0,
+        Applied::Txn(txn) => txn_has_changed(txn),
+        _ => false,
+    }
+}

@@ -1,0 +1,178 @@
+//! Writes, reads and statistics of the v2 tree.
+
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
+use kvd_api::pb::kvdcommandpb::{V2Error, V2Reply, V2Request, command};
+use kvd_mvcc::Store;
+
+use super::watch::{self, Watch, Wish};
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+use crate::state::apply::v2::{self, Refusal};
+use crate::state::apply::{Applied, Pinned, Reply};
+use crate::state::auth::Caller;
+use crate::state::quota;
+use crate::telemetry::metrics::v2::Kind;
+
+/// Most revisions that a read tries, because a compaction may overtake it.
+const PINS_MAX: usize = 8;
+/// The user with all permissions.
+const ROOT: &str = "root";
+/// Error code of an invalid field.
+const INVALID_FIELD: u32 = 209;
+
+/// The v2 tree of a member.
+#[derive(Clone)]
+pub struct V2Keys {
+    member: Arc<MemberContext>,
+}
+
+impl V2Keys {
+    /// Gives access to the tree of a member.
+    pub fn new(member: Arc<MemberContext>) -> V2Keys {
+        V2Keys { member }
+    }
+
+    /// Replicates a change and returns the answer, which may be a refusal. Sets the wall time and
+    /// the lease of the request.
+    ///
+    /// `as_root` means that the client has logged in as root. While auth is enabled, only root may
+    /// use the v2 API, and applying the request checks that.
+    ///
+    /// Errors: those of [`MemberContext::propose_for`] and [`MemberContext::check_quota`].
+    pub async fn write(&self, mut request: V2Request, as_root: bool) -> Result<V2Reply> {
+        let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
+        request.path = v2::clean(&request.path);
+        if v2::depth(&request.path) > v2::DEPTH_MAX {
+            return Ok(self.too_deep());
+        }
+        let cost = quota::v2_cost(&request);
+        self.member.check_quota(cost).await?;
+        self.member.check_alarms(cost)?;
+        request.now = now();
+        if let Some(ttl) = &mut request.ttl {
+            // The expiry in nanoseconds must fit into 64 bits.
+            let most = (i64::MAX - request.now) / 1_000_000_000;
+            *ttl = (*ttl).clamp(0, most);
+        }
+        loop {
+            if request.ttl.is_some() {
+                request.lease = self.member.new_lease_id();
+            }
+            match self
+                .member
+                .propose_for(caller.clone(), command::Request::V2(request.clone()))
+                .await
+            {
+                Ok(Reply {
+                    applied: Applied::V2(reply),
+                    ..
+                }) => return Ok(reply),
+                Ok(other) => {
+                    return Err(Error::Internal(format!(
+                        "a v2 request was answered with {other:?}"
+                    )));
+                }
+                Err(Error::Wire(WireError::LeaseAlreadyExists)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn too_deep(&self) -> V2Reply {
+        let most = v2::DEPTH_MAX;
+        V2Reply {
+            outcome: Some(Outcome::Error(V2Error {
+                code: INVALID_FIELD,
+                cause: format!("kvd: a path may have {most} elements at most").into(),
+            })),
+            index: 0,
+        }
+    }
+
+    /// Reads a node. With `quorum` the read is linearizable, else it uses this member's state.
+    ///
+    /// Errors: those of [`MemberContext::read_barrier`]; faults of the store.
+    pub async fn get(&self, path: &[u8], recursive: bool, quorum: bool) -> Result<V2Reply> {
+        let path = v2::clean(path);
+        if quorum {
+            if self.member.is_learner() {
+                return Err(WireError::NotSupportedForLearner.into());
+            }
+            self.member.read_barrier().await?;
+        }
+        // A directory may have very many nodes.
+        let read = move |store: &Store| read(store, &path, recursive);
+        let reply = off_thread(&self.member.store, read).await?;
+        let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
+        self.member.metrics.v2.count(Kind::Get, is_found);
+        Ok(reply)
+    }
+
+    /// Starts a watch. Returns it with the current index, or an error if its events are gone.
+    ///
+    /// Errors: faults of the store.
+    pub async fn watch(&self, wish: Wish) -> Result<(Result<Watch, V2Error>, u64)> {
+        watch::start(Arc::clone(&self.member), wish).await
+    }
+
+    /// Returns the committed log index and the term, for the headers of a reply.
+    pub fn raft(&self) -> (u64, u64) {
+        let status = self.member.status();
+        (status.commit_index, status.term)
+    }
+
+    /// Returns the answer of `/v2/stats/store`.
+    pub fn store_stats(&self) -> String {
+        self.member.metrics.v2.store_json()
+    }
+
+    /// Returns the answer of `/v2/stats/self`.
+    pub fn self_stats(&self) -> String {
+        let member = &self.member;
+        member
+            .metrics
+            .v2
+            .self_json(member.member_id, &member.config.name, &member.status())
+    }
+
+    /// Returns the answer of `/v2/stats/leader`, or `None` if this member does not lead.
+    pub fn leader_stats(&self) -> Option<String> {
+        let counters = &self.member.metrics.v2;
+        let id = self.member.member_id;
+        self.member.is_leader().then(|| counters.leader_json(id))
+    }
+}
+
+fn read(store: &Store, path: &Bytes, recursive: bool) -> Result<V2Reply> {
+    let mut pins = 1;
+    loop {
+        let pinned = Pinned::new(store);
+        let outcome = match v2::get(&pinned, path, recursive, now()) {
+            Ok(event) => Outcome::Event(event),
+            Err(Refusal::Refused(error)) => Outcome::Error(error),
+            Err(Refusal::Store(kvd_mvcc::Error::Compacted { .. })) if pins < PINS_MAX => {
+                pins += 1;
+                continue;
+            }
+            Err(Refusal::Store(error)) => return Err(error.into()),
+        };
+        return Ok(V2Reply {
+            outcome: Some(outcome),
+            index: u64::try_from(pinned.revision()).unwrap_or(0),
+        });
+    }
+}
+
+/// Returns the wall time in nanoseconds since 1970.
+fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.map_or(0, |since| {
+        i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+    })
+}

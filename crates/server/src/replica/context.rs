@@ -1,0 +1,515 @@
+//! The context that services and background tasks share: proposals, the read barrier, and access to
+//! the state.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use kvd_api::error::{WireError, peer_malformed, peer_refused};
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+use kvd_api::pb::kvdcommandpb::{self, Command, command};
+use kvd_api::pb::kvdpeerpb::LeaseAddress;
+use kvd_mvcc::Store;
+use kvd_raft::{Node, Role, Status, ticks};
+use prost::Message;
+use tokio::sync::watch;
+
+use crate::cluster::lease::LeaseLink;
+use crate::cluster::members::Standings;
+use crate::config::Config;
+use crate::datadir::space::Space;
+use crate::error::{Error, Result};
+use crate::features::autopilot::Autopilot;
+use crate::features::backup;
+use crate::features::migration::{self, PassedOn};
+use crate::limits;
+use crate::replica::budget::Budget;
+use crate::replica::clock::Clock;
+use crate::replica::leaderless::Leaderless;
+use crate::replica::waiters::Waiters;
+use crate::state::apply::{self, Alarms, Durations, Following, Kind, Reply};
+use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
+use crate::state::leases::Leases;
+use crate::telemetry::audit::Audit;
+use crate::telemetry::busiest::Busiest;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::traces;
+
+/// Gives services and tasks access to the member. All connections share one.
+pub struct MemberContext {
+    /// The settings.
+    pub config: Config,
+    /// The cluster's ID.
+    pub cluster_id: u64,
+    /// This member's ID.
+    pub member_id: u64,
+    /// The store's read side.
+    pub store: Store,
+    /// Consensus.
+    pub node: Node,
+    /// The active alarms.
+    pub alarms: Arc<Alarms>,
+    /// The leases.
+    pub leases: Arc<Leases>,
+    /// The state of following another cluster.
+    pub following: Arc<Following>,
+    /// Users, roles and tokens.
+    pub auth: Arc<Auth>,
+    /// The audit log.
+    pub audit: Audit,
+    /// The memory for long answers.
+    pub budget: Arc<Budget>,
+    /// The counts by prefix, user and address.
+    pub busiest: Arc<Busiest>,
+    /// The state of autopilot.
+    pub autopilot: Autopilot,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+    /// The last events of the continuous backup on this member.
+    pub(crate) backup: backup::Status,
+    /// The disks.
+    pub(crate) space: Space,
+    /// Requests that the cluster that this one follows has answered.
+    pub(crate) passed_on: PassedOn,
+    /// Questions to other members about leases.
+    pub(crate) lease_link: LeaseLink,
+    /// The last status of all members.
+    pub(crate) standings: Standings,
+    /// The time for which this member has known no leader.
+    pub(crate) leaderless: Leaderless,
+    /// Locked during a change of the membership that this member makes as leader.
+    pub(crate) changes: tokio::sync::Mutex<()>,
+    pub(crate) requests: Requests,
+}
+
+/// The way of requests through the log.
+pub(crate) struct Requests {
+    status: watch::Receiver<Status>,
+    /// The last log index that this member has applied.
+    applied: watch::Receiver<u64>,
+    /// The requests that wait for their result.
+    waiters: Arc<Waiters>,
+    clock: Clock,
+    durations: Durations,
+    /// True when new requests are refused.
+    is_stopped: AtomicBool,
+    /// Set when streams must end.
+    stopping: watch::Sender<bool>,
+}
+
+impl Requests {
+    pub(crate) fn new(
+        node: &Node,
+        applied: watch::Receiver<u64>,
+        waiters: Arc<Waiters>,
+        metrics: &Metrics,
+    ) -> Requests {
+        Requests {
+            status: node.status(),
+            applied,
+            waiters,
+            clock: Clock::new(),
+            durations: Durations::new(|name| metrics.request_outcomes(name)),
+            is_stopped: AtomicBool::new(false),
+            stopping: watch::Sender::new(false),
+        }
+    }
+}
+
+impl MemberContext {
+    /// Resolves credentials to a user. Returns `None` if auth is disabled or the request carries no
+    /// credentials.
+    ///
+    /// Another member may have issued the token a moment ago. Then this waits until the token is
+    /// known here.
+    ///
+    /// Errors: [`WireError::InvalidAuthToken`].
+    pub async fn identify(&self, credentials: &Credentials) -> Result<Option<Caller>> {
+        if !self.auth.is_enabled() {
+            return Ok(None);
+        }
+        let index = match self.auth.identify(credentials, self.applied_index()) {
+            // The tokens of another cluster name no index of this log.
+            Err(_) if self.following.is_involved() => {
+                Box::pin(self.read_barrier()).await?;
+                self.applied_index()
+            }
+            Err(Unidentified::NotApplied(index)) => index,
+            identified => return Ok(identified?),
+        };
+        let applied = tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.wait_applied(index));
+        // Boxed, because every call has room for this. After a timeout the second attempt reports the error.
+        drop(Box::pin(applied).await);
+        Ok(self.auth.identify(credentials, index)?)
+    }
+
+    /// Refuses a request that `check` does not permit. Permits everything if auth is disabled.
+    ///
+    /// Another member may have granted the permission a moment ago. So before it refuses, this
+    /// member applies everything that was acknowledged, and checks again.
+    ///
+    /// Errors: those of `check` and [`MemberContext::read_barrier`].
+    pub async fn authorize(&self, check: impl Fn(&View) -> Verdict) -> Result<()> {
+        if !self.auth.is_enabled() || check(&self.auth.view()).is_ok() {
+            return Ok(());
+        }
+        self.read_barrier().await?;
+        migration::wait_for_users(self).await;
+        Ok(check(&self.auth.view())?)
+    }
+
+    /// Subscribes to Raft's status of this member.
+    pub(crate) fn subscribe_raft_status(&self) -> watch::Receiver<Status> {
+        self.requests.status.clone()
+    }
+
+    /// Returns a new lease ID. It is positive and unlikely to be in use.
+    pub fn new_lease_id(&self) -> i64 {
+        loop {
+            let id = self.requests.waiters.next_id() & (u64::MAX >> 1);
+            if let Ok(id @ 1..) = i64::try_from(id) {
+                return id;
+            }
+        }
+    }
+
+    /// Returns Raft's status of this member with current indexes.
+    pub fn status(&self) -> Status {
+        self.node.current_status()
+    }
+
+    /// Returns the ID of the leader, or 0 if this member knows none.
+    pub fn leader(&self) -> u64 {
+        self.requests.status.borrow().leader.unwrap_or(0)
+    }
+
+    /// Returns true if this member leads.
+    pub fn is_leader(&self) -> bool {
+        self.requests.status.borrow().role == Role::Leader
+    }
+
+    /// Returns true if this member is a learner, which has no vote.
+    pub fn is_learner(&self) -> bool {
+        self.requests.status.borrow().role == Role::Learner
+    }
+
+    /// Returns the last log index that this member has applied.
+    pub fn applied_index(&self) -> u64 {
+        *self.requests.applied.borrow()
+    }
+
+    /// Returns the time limit of a request: 5 s and two election timeouts, as in etcd.
+    pub fn request_timeout(&self) -> Duration {
+        limits::REQUEST_TIMEOUT_BASE + 2 * self.config.election_timeout
+    }
+
+    /// Makes a response header for a store revision. Revision 0 is left out on the wire.
+    pub fn header(&self, revision: i64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
+            revision,
+            raft_term: self.requests.status.borrow().term,
+        }
+    }
+
+    /// Replicates a request of the member itself. Returns the result once this member has applied
+    /// it. Requests of clients go through [`MemberContext::propose_for`].
+    ///
+    /// Errors: [`WireError::RequestIsTooLarge`] above `--max-request-bytes`;
+    /// [`WireError::TooManyRequests`] if applying lags or the queue is full; [`WireError::Timeout`]
+    /// and [`WireError::LeaderChanged`] if the request may or may not take effect; errors of
+    /// applying it. Source: etcd `server/etcdserver/v3_server.go`,
+    /// `processInternalRaftRequestOnce`.
+    pub async fn propose(&self, request: command::Request) -> Result<Reply> {
+        self.propose_for(None, request).await
+    }
+
+    /// Replicates a request on behalf of `caller`. Applying it checks the caller's permissions
+    /// again. While this cluster follows another one, that takes the request.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    pub async fn propose_for(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+    ) -> Result<Reply> {
+        if self.following.is_involved() {
+            if migration::is_passed(&request) {
+                // Boxed, because every request has room for this.
+                return Box::pin(migration::propose(self, caller, request)).await;
+            }
+            if apply::is_of_a_client(&request) {
+                self.following.check_whole()?;
+            }
+        }
+        self.propose_here(caller, request).await
+    }
+
+    /// Replicates a request in this cluster.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    pub(crate) async fn propose_here(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+    ) -> Result<Reply> {
+        if self.is_stopped() {
+            return Err(WireError::ServerStopped.into());
+        }
+        let committed = self.requests.status.borrow().commit_index;
+        if committed > self.applied_index() + limits::APPLY_GAP_MAX {
+            return Err(WireError::TooManyRequests.into());
+        }
+        let (kind, started) = (Kind::of(&request), Instant::now());
+        let result = self.replicate(caller, request).await;
+        // An error of applying the request counts as success, because it went through the log.
+        let ok = !matches!(
+            result,
+            Err(Error::Proposal(_) | Error::Wire(WireError::Timeout))
+        );
+        self.requests.durations.observe(kind, ok, started.elapsed());
+        result
+    }
+
+    /// Sends a request through the log and waits for its result.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    async fn replicate(&self, caller: Option<Caller>, request: command::Request) -> Result<Reply> {
+        let _span = traces::span("raft.propose");
+        // Another cluster may have had a higher limit.
+        let is_copy = matches!(request, command::Request::Follow(_));
+        let (request_id, mut waiting) = self.requests.waiters.register();
+        let command = encode(
+            request_id,
+            caller,
+            self.requests.clock.tell_for(&request),
+            request,
+        );
+        if command.len() > self.config.request_bytes_max && !is_copy {
+            return Err(WireError::RequestIsTooLarge.into());
+        }
+        let pending = self.metrics.proposal_started();
+        let timeout = self.request_timeout();
+        self.node
+            .propose(request_id, command, Instant::now() + timeout)?;
+        ticks::before_limit();
+        let outcome = tokio::time::timeout(timeout, waiting.result()).await;
+        drop(pending);
+        match outcome {
+            Ok(Err(error @ Error::Proposal(_))) => {
+                self.metrics.proposal_failed();
+                Err(error)
+            }
+            Ok(result) => result,
+            Err(_) => {
+                self.metrics.proposal_failed();
+                Err(WireError::Timeout.into())
+            }
+        }
+    }
+
+    /// Waits until this member has applied everything that any member acknowledged before the call.
+    /// A read after it is linearizable.
+    ///
+    /// Errors: [`WireError::Timeout`], [`WireError::LeaderChanged`], [`WireError::ServerStopped`].
+    /// Source: Raft thesis, section 6.4; etcd `linearizableReadNotify`.
+    pub async fn read_barrier(&self) -> Result<()> {
+        if self.is_stopped() {
+            return Err(WireError::ServerStopped.into());
+        }
+        let _span = traces::span("raft.read_index");
+        let index_here = self.node.own_read_index();
+        if index_here.is_some_and(|index| *self.requests.applied.borrow() >= index) {
+            return Ok(());
+        }
+        let barrier = async {
+            let index = match Box::pin(self.node.read_index()).await {
+                Ok(index) => index,
+                Err(kvd_raft::Error::NoLeader | kvd_raft::Error::Timeout) => {
+                    return Err(WireError::Timeout.into());
+                }
+                Err(kvd_raft::Error::NotLeader { .. }) => {
+                    return Err(WireError::LeaderChanged.into());
+                }
+                Err(error) => return Err(error.into()),
+            };
+            self.wait_applied(index).await
+        };
+        ticks::before_limit();
+        let result = match tokio::time::timeout(self.request_timeout(), barrier).await {
+            Ok(result) => result,
+            Err(_) => Err(WireError::Timeout.into()),
+        };
+        match &result {
+            Ok(()) | Err(Error::Wire(WireError::ServerStopped)) => {}
+            Err(Error::Wire(WireError::Timeout)) => self.metrics.slow_read_indexes.inc(),
+            Err(_) => self.metrics.read_indexes_failed.inc(),
+        }
+        result
+    }
+
+    /// Waits until a read of the keys is linearizable. That is the [read barrier](Self::read_barrier), unless
+    /// this cluster follows another one.
+    ///
+    /// Errors: those of [`MemberContext::read_barrier`] and of the other cluster.
+    pub async fn linearize(&self) -> Result<()> {
+        if !self.following.is_involved() {
+            self.read_barrier().await?;
+        }
+        match self.following.is_involved() {
+            true => Box::pin(migration::catch_up(self)).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Waits until this member has applied the log up to `index`.
+    ///
+    /// Errors: [`WireError::ServerStopped`] if the member stops first.
+    pub async fn wait_applied(&self, index: u64) -> Result<()> {
+        if *self.requests.applied.borrow() >= index {
+            return Ok(());
+        }
+        let mut applied = self.requests.applied.clone();
+        match applied.wait_for(|applied| *applied >= index).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(WireError::ServerStopped.into()),
+        }
+    }
+
+    /// Waits until `is_reached` returns true. It is asked after every step of applying the log.
+    ///
+    /// Errors: [`WireError::ServerStopped`] if the member stops first.
+    pub(crate) async fn wait_until(&self, is_reached: impl Fn() -> bool) -> Result<()> {
+        let mut applied = self.requests.applied.clone();
+        match applied.wait_for(|_| is_reached()).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(WireError::ServerStopped.into()),
+        }
+    }
+
+    /// Makes the address of a question to member `to`, which refuses one that is meant for another.
+    pub(crate) fn address(&self, to: u64) -> LeaseAddress {
+        LeaseAddress {
+            cluster_id: self.cluster_id,
+            to,
+        }
+    }
+
+    /// Refuses a question that is meant for another member.
+    pub(crate) fn check_address(
+        &self,
+        address: Option<&LeaseAddress>,
+    ) -> std::result::Result<(), tonic::Status> {
+        match address {
+            Some(address) if *address == self.address(self.member_id) => Ok(()),
+            Some(_) => Err(peer_refused("a question for another member")),
+            None => Err(peer_malformed("a question that names no receiver")),
+        }
+    }
+
+    /// Lists the active alarms.
+    pub fn active_alarms(&self) -> Vec<AlarmMember> {
+        self.alarms.list(AlarmType::None)
+    }
+
+    /// Returns all metrics in Prometheus' format.
+    pub fn metrics_text(&self) -> String {
+        self.collect_metrics();
+        self.metrics.render()
+    }
+
+    /// Sets the gauges that show the store and the alarms.
+    fn collect_metrics(&self) {
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let metrics = &self.metrics;
+        // The signal for new indexes comes late.
+        metrics.raft_status(&self.requests.status.borrow(), self.member_id);
+        metrics.mvcc_db_size.set(gauge(self.store.size()));
+        // A clock before 1970 is shown as 0.
+        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let clock = clock.unwrap_or_default().as_millis();
+        metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
+        metrics
+            .mvcc_db_size_in_use
+            .set(gauge(self.store.size_in_use()));
+        metrics.quota_backend_bytes.set(self.config.quota());
+        metrics
+            .debugging_mvcc_keys
+            .set(gauge(self.store.keys_count()));
+        metrics
+            .debugging_mvcc_current_revision
+            .set(self.store.current_revision());
+        metrics
+            .debugging_mvcc_compact_revision
+            .set(self.store.compacted_revision());
+        metrics
+            .debugging_auth_revision
+            .set(gauge(self.auth.view().revision()));
+        let watches = self.store.watch_stats();
+        metrics.debugging_mvcc_watch_stream.set(watches.streams);
+        metrics.debugging_mvcc_watcher.set(watches.watchers);
+        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
+        metrics.debugging_mvcc_pending_events.set(watches.pending);
+        let lag = self.store.watch_lag();
+        metrics.watch_lag_max.set(lag.max);
+        for (revisions, watchers) in lag.watchers {
+            let lagging = &metrics.watch_lagging;
+            lagging
+                .with_label_values(&[&revisions.to_string()])
+                .set(watchers);
+        }
+        metrics.leases.set(gauge(self.leases.len() as u64));
+        metrics.set_alarms(&self.active_alarms());
+        backup::collect(self);
+        let has_trouble = !self.passed_on.trouble().is_empty();
+        metrics.follow_trouble.set(has_trouble.into());
+        if let Some(version) = apply::cluster_version(&self.store) {
+            metrics.set_cluster_version(&version);
+        }
+    }
+
+    /// Refuses new requests with `server stopped` and ends all streams.
+    pub fn stop_accepting(&self) {
+        self.store.stop_watches();
+        self.requests.is_stopped.store(true, Ordering::Release);
+        self.end_streams();
+    }
+
+    /// Ends streams that have no end of their own. Requests go on.
+    pub fn end_streams(&self) {
+        self.requests.stopping.send_replace(true);
+    }
+
+    /// Waits until streams must end.
+    pub async fn stopped(&self) {
+        let mut stopping = self.requests.stopping.subscribe();
+        // `self` has the sender, so this cannot fail.
+        drop(stopping.wait_for(|stopping| *stopping).await);
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.requests.is_stopped.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of requests that wait for their result.
+    pub fn waiting(&self) -> usize {
+        self.requests.waiters.len()
+    }
+}
+
+fn encode(request_id: u64, caller: Option<Caller>, time: i64, request: command::Request) -> Bytes {
+    Bytes::from(
+        Command {
+            request_id,
+            caller: caller.map(|caller| kvdcommandpb::Caller {
+                user: (*caller.user).to_owned(),
+                auth_revision: caller.revision,
+            }),
+            time,
+            request: Some(request),
+        }
+        .encode_to_vec(),
+    )
+}

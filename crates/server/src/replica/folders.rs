@@ -1,0 +1,20 @@
+//! Counts keys by folder for clients.
+
+use kvd_api::folders::{FolderQuery, Folders};
+
+use super::context::MemberContext;
+use super::off_thread::read_off_thread;
+use crate::error::Result;
+use crate::state::apply::v2;
+
+/// Counts keys by folder. It includes everything that was acknowledged before the call. The caller checks the
+/// permission.
+///
+/// Errors: those of [`MemberContext::linearize`] and [`kvd_mvcc::Store::folders`].
+pub async fn folders(member: &MemberContext, mut query: FolderQuery) -> Result<Folders> {
+    member.linearize().await?;
+    if !member.config.v2_keys_visible {
+        v2::hide(&query.key, &mut query.range_end);
+    }
+    read_off_thread(&member.store, move |store| Ok(store.folders(&query)?)).await
+}

@@ -1,0 +1,9 @@
+//! One replica of the state: proposals, the read barrier, and reads of the store.
+
+pub mod budget;
+pub(crate) mod clock;
+pub mod context;
+pub mod folders;
+pub(crate) mod leaderless;
+pub(crate) mod off_thread;
+pub mod waiters;
