@@ -4,7 +4,7 @@
 //! written by hand, which are sent in their stored encoding. [`error`] has a row for every error
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
-//! [`urls`] reads the URLs of members.
+//! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
 //! [`go`] parses texts as Go does. [`near`] helps to find the meaning of a mistyped word.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
@@ -12,13 +12,13 @@
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
 pub mod call;
-pub mod command_line;
 mod debug;
 pub mod error;
 pub mod folders;
 pub mod go;
 pub mod near;
 pub mod pb;
+pub mod secret;
 pub mod standing;
 pub mod text_file;
 pub mod urls;

@@ -49,7 +49,7 @@ pub(crate) async fn vars(State(member): State<Arc<dyn Member>>, method: Method) 
         "Sys": stats.resident_bytes,
     });
     let mut vars = vec![
-        ("cmdline", json!(kvd_api::command_line::shown())),
+        ("cmdline", json!(member.command_line())),
         ("file_descriptor_limit", json!(stats.fd_limit)),
         ("memstats", memory),
     ];

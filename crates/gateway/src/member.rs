@@ -136,6 +136,9 @@ pub trait Member: Send + Sync + 'static {
     /// The operating system's figures for this process.
     fn process_stats(&self) -> ProcessStats;
 
+    /// The command line of this process, without secrets.
+    fn command_line(&self) -> Vec<String>;
+
     /// Raft's state for `/debug/vars`, or `None` to leave it out.
     fn raft_status(&self) -> Option<serde_json::Value> {
         None

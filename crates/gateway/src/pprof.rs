@@ -67,11 +67,11 @@ async fn index(State(member): State<Arc<dyn Member>>, method: Method) -> Respons
     ))
 }
 
-async fn command_line(method: Method) -> Response {
+async fn command_line(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
     if method != Method::GET {
         return error::only_get();
     }
-    text(kvd_api::command_line::shown().join("\0"))
+    text(member.command_line().join("\0"))
 }
 
 async fn profile(Path(name): Path<String>, method: Method) -> Response {

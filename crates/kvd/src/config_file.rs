@@ -20,13 +20,14 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use kvd_api::near::distance;
+use kvd_api::secret::HIDDEN;
 use serde_yaml_ng::{Mapping, Value};
 use tracing::{info, warn};
 
 use crate::error::{Error, Result, excerpt, unusable};
 use crate::flags::parse::{Assignments, Source};
 use crate::flags::table::{Flag, Group, Kind, find};
-use crate::flags::value;
+use crate::flags::{secrets, value};
 
 /// Names of flags that are not keys of a file.
 const NOT_IN_FILE: [&str; 5] = [
@@ -114,7 +115,7 @@ fn has_merge_key(value: &Value) -> bool {
 
 fn parse(path: &Path, text: &str) -> Result<Assignments> {
     let unreadable = |error: serde_yaml_ng::Error| {
-        let path = path.display();
+        let (path, error) = (path.display(), without_value(&error.to_string()));
         unusable(format!("error converting YAML to JSON: {path}: {error}"))
     };
     let mut document = plain::read(text).map_err(unreadable)?;
@@ -150,6 +151,16 @@ fn parse(path: &Path, text: &str) -> Result<Assignments> {
         }
     }
     Ok(assignments)
+}
+
+/// Removes the value that an error of the YAML library quotes, because it may be a password.
+fn without_value(error: &str) -> String {
+    match (error.find(['"', '`']), error.rfind(", expected")) {
+        (Some(start), Some(end)) if start < end => {
+            format!("{}{HIDDEN}{}", &error[..start], &error[end..])
+        }
+        _ => error.to_owned(),
+    }
 }
 
 /// Returns the flag for a key of a transport-security map.
@@ -208,7 +219,7 @@ fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> R
         .map_err(|complaint| {
             unusable(format!(
                 "config file: invalid value {:?} for {}: {}",
-                excerpt(&text),
+                excerpt(&secrets::shown(flag.kind, &text)),
                 excerpt(key),
                 excerpt(&complaint)
             ))
@@ -317,7 +328,11 @@ fn describe(value: &Value) -> &'static str {
 /// Returns the text of a key in lower case, because etcd's reader ignores the case.
 fn key_text(key: &Value) -> String {
     let text = scalar(key).unwrap_or_else(|| describe(key).to_owned());
-    // Messages quote the key.
+    // Messages quote the key. After `password:x` or `password=x` it includes the value.
+    let text = match text.split_once([':', '=']) {
+        Some((key, _)) => format!("{key}:{HIDDEN}"),
+        None => text,
+    };
     excerpt(&text).to_lowercase()
 }
 

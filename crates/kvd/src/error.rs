@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use kvd_api::secret::hide_credentials_in;
 use thiserror::Error;
 
 /// Exit code for a command line that cannot be read. Go's `flag` package uses the same.
@@ -49,9 +50,9 @@ pub enum Error {
     Unusable(String),
 }
 
-/// Returns [`Error::Unusable`] with this sentence.
+/// Returns [`Error::Unusable`] with this sentence, without the credentials of addresses in it.
 pub(crate) fn unusable(sentence: impl Into<String>) -> Error {
-    Error::Unusable(sentence.into())
+    Error::Unusable(hide_credentials_in(&sentence.into()))
 }
 
 impl Error {

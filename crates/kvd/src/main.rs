@@ -6,11 +6,10 @@ use std::process::ExitCode;
 use kvd::command::{Command, Failure, prepare};
 use kvd::error::{EXIT_FAILURE, EXIT_USAGE, Error};
 use kvd::flags::env::Environment;
-use kvd::flags::help;
+use kvd::flags::{help, secrets};
 use kvd::notes::Note;
 use kvd::settings::{LogSettings, Settings};
 use kvd::{logging, memory, run, version};
-use kvd_api::command_line;
 use tracing::{error, info, warn};
 
 #[global_allocator]
@@ -54,7 +53,7 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     if let Ok(quota @ 1..) = u64::try_from(settings.member.quota()) {
         memory::check_quota(quota);
     }
-    info!(args = ?command_line::shown(), "Running: ");
+    info!(args = ?secrets::own_command_line(), "Running: ");
     match run::run(settings) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -110,7 +109,7 @@ fn fail(failure: &Failure) -> ExitCode {
         }
     };
     failure.notes.iter().for_each(Note::emit);
-    info!(args = ?command_line::shown(), "Running: ");
+    info!(args = ?secrets::own_command_line(), "Running: ");
     let error = failure.error.to_string();
     if let Error::Shadowed { variable } = &failure.error {
         error!(

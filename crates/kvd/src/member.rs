@@ -20,6 +20,7 @@ use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
 
 use crate::auto;
+use crate::flags::secrets;
 use crate::opening::Opening;
 
 /// The key that etcd's probes read. It need not exist.
@@ -194,6 +195,10 @@ impl Member for ServedMember {
             resident_bytes: stats.resident_bytes,
             private_bytes: stats.private_bytes,
         }
+    }
+
+    fn command_line(&self) -> Vec<String> {
+        secrets::own_command_line()
     }
 
     fn request_timeout(&self) -> Duration {

@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod auth;
+mod secrets;
 mod tls;
 mod tls_ports;
 mod tls_rotation;

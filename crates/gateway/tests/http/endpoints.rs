@@ -221,8 +221,7 @@ async fn profiles_are_off_and_those_of_go_are_refused_by_name() {
     assert_eq!(status, 200);
     assert!(page.contains("resident memory: 2000 bytes"), "{page}");
     let (status, words) = get(router.clone(), "/debug/pprof/cmdline").await;
-    let program = std::env::args().next().expect("the program");
-    assert_eq!((status, words.split('\0').next()), (200, Some(&*program)));
+    assert_eq!((status, &*words), (200, "kvd\0--name=a"));
     for (path, status) in [("heap", 501), ("profile", 501), ("nothing", 404)] {
         let reply = get(router.clone(), &format!("/debug/pprof/{path}")).await;
         assert_eq!(reply.0, status, "{path}: {}", reply.1);

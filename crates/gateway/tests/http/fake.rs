@@ -97,6 +97,10 @@ async fn read(result: Option<Result<(), String>>) -> Result<(), String> {
 }
 
 impl Member for FakeMember {
+    fn command_line(&self) -> Vec<String> {
+        vec!["kvd".to_owned(), "--name=a".to_owned()]
+    }
+
     fn is_removed(&self, id: u64) -> bool {
         id == 0xdead
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
+use kvd_api::secret::{Secret, hide_credentials};
 use kvd_raft::{Dialer, PlainDialer};
 use kvd_server::features::autopilot::DesiredSource;
 use serde_json::Value;
@@ -60,18 +61,18 @@ impl DesiredSource for NumberFile {
 #[derive(Debug)]
 struct NumberAt {
     authority: String,
-    path: String,
+    path: Secret,
 }
 
 impl DesiredSource for NumberAt {
     fn name(&self) -> String {
-        format!("http://{}{}", self.authority, self.path)
+        hide_credentials(&format!("http://{}{}", self.authority, self.path.expose()))
     }
 
     fn read(&self) -> BoxFuture<'_, Result<u32, String>> {
         Box::pin(async {
             let dialing = PlainDialer.dial(0, vec![format!("http://{}", self.authority)]);
-            let request = Request::get(&self.authority, &self.path);
+            let request = Request::get(&self.authority, self.path.expose());
             let answer = request.send(dialing, PATIENCE).await?;
             match answer.status {
                 StatusCode::OK => count_in(&answer.body),

@@ -36,8 +36,8 @@ pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Me
         .iter()
         .map(Url::to_string)
         .collect();
-    let id = kvd_server::datadir::identity::member_id(&urls, &registry.token);
-    let folder = format!("/_etcd/registry/{}", registry.token);
+    let id = kvd_server::datadir::identity::member_id(&urls, registry.token.expose());
+    let folder = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
         client: client(registry).map_err(refused)?,
         size_key: format!("{folder}/_config/size"),
@@ -80,10 +80,11 @@ fn client(registry: &Registry) -> Result<Client, String> {
         }
         builder = builder.tls(tls);
     }
-    if !registry.user.is_empty() {
-        let (name, password) = match registry.user.split_once(':') {
-            Some((name, password)) if registry.password.is_empty() => (name, password),
-            _ => (registry.user.as_str(), registry.password.as_str()),
+    if let Some(user) = &registry.user {
+        let user = user.expose();
+        let (name, password) = match &registry.password {
+            Some(password) => (user, password.expose()),
+            None => user.split_once(':').unwrap_or((user, "")),
         };
         builder = builder.user(name, password);
     }

@@ -66,7 +66,7 @@ fn rest_of(flag: &Flag) -> String {
 fn value(kind: Kind) -> String {
     match kind {
         Kind::Bool | Kind::Bare => "boolean".into(),
-        Kind::Text => "text".into(),
+        Kind::Text | Kind::Secret | Kind::Login | Kind::SecretUrl => "text".into(),
         Kind::Int => "number".into(),
         Kind::Uint | Kind::Uint32 => "number ≥ 0".into(),
         Kind::Duration => "duration".into(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use tracing::{info, warn};
 
 use super::parse::{Assignments, Source};
-use super::table;
+use super::{secrets, table};
 use crate::error::{Error, Result, excerpt, unusable};
 
 /// The later prefix wins.
@@ -53,23 +53,18 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
                 });
                 continue;
             }
+            let shown = secrets::shown(flag.kind, value);
             if let Err(complaint) = assignments.set(flag, value, Source::Environment) {
                 return Err(unusable(format!(
                     "invalid value {:?} for {variable}: {}",
-                    excerpt(value),
+                    excerpt(&shown),
                     excerpt(&complaint)
                 )));
             }
-            let value = if flag.name.contains("password") {
-                "…"
-            } else {
-                value
-            }
-            .to_owned();
             assignments.note(move || {
                 info!(
                     "variable-name" = variable,
-                    "variable-value" = value,
+                    "variable-value" = shown,
                     "recognized and used environment variable"
                 );
             });

@@ -9,6 +9,12 @@ pub enum Kind {
     Bare,
     /// Any text; further rules apply when settings are made.
     Text,
+    /// A password or token.
+    Secret,
+    /// `NAME` or `NAME:PASSWORD`.
+    Login,
+    /// A URL whose query may hold a token.
+    SecretUrl,
     /// A signed 64-bit number in Go's syntax.
     Int,
     /// An unsigned 64-bit number in Go's syntax.
@@ -27,6 +33,13 @@ pub enum Kind {
     Choice(&'static [&'static str]),
     /// `Name=true,Name=false`.
     Gates,
+}
+
+impl Kind {
+    /// Reports whether a value may hold a secret.
+    pub fn is_secret(self) -> bool {
+        matches!(self, Kind::Secret | Kind::Login | Kind::SecretUrl)
+    }
 }
 
 /// The effect of a flag.

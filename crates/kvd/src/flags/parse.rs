@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use kvd_api::secret::Secret;
 use tracing::warn;
 
 use super::table::{Flag, Kind, Status, default_of, find};
-use super::value;
+use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
 use crate::notes::Note;
 
@@ -23,7 +24,10 @@ pub enum Source {
 /// The given values by flag. Each was checked against the flag's type.
 #[derive(Clone, Debug, Default)]
 pub struct Assignments {
+    /// The texts, without secrets.
     values: BTreeMap<&'static str, (String, Source)>,
+    /// The whole texts of the flags with a secret kind.
+    secrets: BTreeMap<&'static str, Secret>,
     /// Old boolean flags that are feature gates today, as `Name=value` pairs.
     old_gates: Vec<String>,
     refused: Vec<(&'static str, &'static str)>,
@@ -38,6 +42,7 @@ impl Assignments {
         text: &str,
         source: Source,
     ) -> std::result::Result<(), value::Complaint> {
+        secrets::check(flag, text)?;
         value::check(flag.kind, text)?;
         match flag.status {
             Status::Alias(name) => {
@@ -66,7 +71,13 @@ impl Assignments {
             }
             Status::NotYet(_) | Status::Works => {}
         }
-        let before = self.values.insert(flag.name, (text.to_owned(), source));
+        let text = if flag.kind.is_secret() {
+            self.secrets.insert(flag.name, Secret::new(text));
+            secrets::shown(flag.kind, text)
+        } else {
+            text.to_owned()
+        };
+        let before = self.values.insert(flag.name, (text, source));
         if source == Source::CommandLine && before.is_some() {
             self.note(move || {
                 warn!(
@@ -101,6 +112,12 @@ impl Assignments {
             Some((text, _)) => text,
             None => default_of(name),
         }
+    }
+
+    /// Returns the value of a flag with a secret kind, or `None` if it is empty.
+    pub fn secret(&self, name: &str) -> Option<&Secret> {
+        let secret = self.secrets.get(name);
+        secret.filter(|secret| !secret.expose().is_empty())
     }
 
     /// Returns the old flags that are feature gates today, as text for `--feature-gates`.
@@ -168,6 +185,8 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
     }
     let mut assignments = Assignments::default();
     let mut rest = arguments.iter();
+    // A stray word may be the rest of the last flag's value.
+    let mut last_kind = Kind::Text;
     while let Some(argument) = rest.next() {
         let Some(body) = body_of(argument)? else {
             let positional = if argument == "--" {
@@ -175,7 +194,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             } else {
                 Some(argument)
             };
-            return match positional {
+            return match positional.map(|word| secrets::shown(last_kind, word)) {
                 Some(word) => Err(unusable(format!("{word:?} is not a valid flag"))),
                 None => Ok(Parsed::Run(assignments)),
             };
@@ -192,6 +211,7 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
                 "flag provided but not defined: -{name}"
             )));
         };
+        last_kind = flag.kind;
         take(&mut assignments, flag, inline, || {
             rest.next().map(String::as_str)
         })?;
@@ -209,6 +229,10 @@ fn body_of(argument: &str) -> Result<Option<&str>> {
     }
     let body = one.strip_prefix('-').unwrap_or(one);
     if body.is_empty() || body.starts_with(['-', '=']) {
+        let argument = match body.starts_with('=') {
+            true => argument.to_owned(),
+            false => secrets::command_line(&[argument.to_owned()]).concat(),
+        };
         return Err(Error::Usage(format!("bad flag syntax: {argument}")));
     }
     Ok(Some(body))
@@ -230,7 +254,8 @@ fn take<'a>(
     assignments
         .set(flag, value, Source::CommandLine)
         .map_err(|complaint| {
-            let (value, complaint) = (excerpt(value), excerpt(&complaint));
+            let value = secrets::shown(flag.kind, value);
+            let (value, complaint) = (excerpt(&value), excerpt(&complaint));
             Error::Usage(match bare {
                 true => format!("invalid boolean value {value:?} for -{name}: {complaint}"),
                 false => format!("invalid value {value:?} for flag -{name}: {complaint}"),

@@ -16,6 +16,7 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
     match kind {
         Kind::Bool => bool(text).map(drop).ok_or_else(parse_error),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
+        Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
         Kind::Int => int(text).map(drop),
         Kind::Uint => uint(text).map(drop),
         Kind::Uint32 => uint32(text).map(drop),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kvd_api::secret::{Secret, hide_credentials};
 use kvd_autopilot::discovery::{self, Source};
 use kvd_autopilot::name::ordinal;
 use kvd_autopilot::plan::Cleanup;
@@ -50,8 +51,8 @@ pub enum DesiredFrom {
     Url {
         /// `HOST:PORT`.
         authority: String,
-        /// Begins with `/`.
-        path: String,
+        /// Begins with `/`. Its query may hold a token.
+        path: Secret,
     },
 }
 
@@ -141,11 +142,11 @@ fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
 fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
     let set = read.non_empty("autopilot-statefulset");
     let file = read.non_empty("autopilot-desired-replicas-file");
-    let url = read.non_empty("autopilot-desired-replicas-url");
+    let url = read.given.secret("autopilot-desired-replicas-url");
     let set = match (set, file, url) {
         (None, None, None) => return Ok(None),
         (None, Some(path), None) => return Ok(Some(DesiredFrom::File(path.into()))),
-        (None, None, Some(url)) => return at(&url).map(Some),
+        (None, None, Some(url)) => return at(url.expose()).map(Some),
         (Some(set), None, None) => set,
         _ => {
             let why = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
@@ -178,15 +179,16 @@ fn at(url: &str) -> Result<DesiredFrom> {
         let has_port = authority.rsplit_once(':').is_some_and(|(host, port)| {
             !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
         });
-        (authority, path, has_port)
+        (authority, path, has_port && !authority.contains(['@', '?']))
     });
     let is_plain = |c: char| c.is_ascii_graphic() && c != '#';
     match parts {
         Some((authority, path, true)) if url.chars().all(is_plain) => Ok(DesiredFrom::Url {
             authority: authority.to_owned(),
-            path: if path.is_empty() { "/" } else { path }.to_owned(),
+            path: Secret::new(if path.is_empty() { "/" } else { path }),
         }),
         _ => {
+            let url = hide_credentials(url);
             let why = format!(
                 "--autopilot-desired-replicas-url: {url:?} is not of the form http://HOST:PORT/PATH"
             );

@@ -6,6 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kvd_api::secret::Secret;
+
 use super::reader::Reader;
 use crate::error::{Result, unusable};
 use crate::flags::value;
@@ -35,7 +37,7 @@ pub struct SrvDomain {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     /// `--discovery-token`, which names the cluster.
-    pub token: String,
+    pub token: Secret,
     /// `--discovery-endpoints`, without repetitions.
     pub endpoints: Vec<String>,
     /// `--discovery-dial-timeout`.
@@ -56,10 +58,10 @@ pub struct Registry {
     pub key: Option<PathBuf>,
     /// `--discovery-cacert`.
     pub cacert: Option<PathBuf>,
-    /// `--discovery-user`; empty means no user.
-    pub user: String,
+    /// `--discovery-user`, which may include the password.
+    pub user: Option<Secret>,
     /// `--discovery-password`.
-    pub password: String,
+    pub password: Option<Secret>,
 }
 
 impl Discovery {
@@ -68,7 +70,7 @@ impl Discovery {
     /// Errors: those of etcd about flags that exclude or need each other.
     pub(super) fn read(read: &Reader<'_>) -> Result<Discovery> {
         let given = read.given;
-        let (domain, token) = (read.text("discovery-srv"), read.text("discovery-token"));
+        let (domain, token) = (read.text("discovery-srv"), given.secret("discovery-token"));
         let mut endpoints = value::list(given.get("discovery-endpoints"));
         endpoints.sort();
         endpoints.dedup();
@@ -82,7 +84,7 @@ impl Discovery {
                  \"discovery-endpoints\" or \"discovery-srv\"",
             ));
         }
-        if token.is_empty() != endpoints.is_empty() {
+        if token.is_none() != endpoints.is_empty() {
             return Err(unusable(
                 "both --discovery-token and --discovery-endpoints must be set",
             ));
@@ -102,9 +104,9 @@ impl Discovery {
             let name = read.text("discovery-srv-name");
             return Ok(Discovery::Srv(SrvDomain { domain, name }));
         }
-        if endpoints.is_empty() {
+        let Some(token) = token.cloned() else {
             return Ok(Discovery::Off);
-        }
+        };
         Ok(Discovery::Registry(Box::new(Registry {
             token,
             endpoints,
@@ -117,8 +119,8 @@ impl Discovery {
             cert: read.path("discovery-cert"),
             key: read.path("discovery-key"),
             cacert: read.path("discovery-cacert"),
-            user: read.text("discovery-user"),
-            password: read.text("discovery-password"),
+            user: given.secret("discovery-user").cloned(),
+            password: given.secret("discovery-password").cloned(),
         })))
     }
 }

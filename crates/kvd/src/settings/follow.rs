@@ -68,7 +68,7 @@ fn asks_for_certificates(read: &Reader<'_>) -> bool {
 
 fn with_user(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
     match (
-        read.non_empty("follow-user"),
+        read.given.secret("follow-user"),
         read.path("follow-password-file"),
     ) {
         (Some(user), Some(file)) => {
@@ -78,7 +78,7 @@ fn with_user(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
                     file.display()
                 ))
             })?;
-            Ok(builder.user(user, password.trim_end_matches(['\r', '\n'])))
+            Ok(builder.user(user.expose(), password.trim_end_matches(['\r', '\n'])))
         }
         (None, None) => Ok(builder),
         _ => Err(unusable(

@@ -208,10 +208,7 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
                     "discovery URL should not be set when joining existing initial cluster",
                 ));
             }
-            settings
-                .member
-                .initial_cluster_token
-                .clone_from(&registry.token);
+            settings.member.initial_cluster_token = registry.token.expose().to_owned();
             only_this_member
         }
         (Discovery::Off, Some(text)) => {

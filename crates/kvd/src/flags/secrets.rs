@@ -1,0 +1,115 @@
+//! Keeps the secrets in flags out of logs, pages and errors.
+//!
+//! A flag with a secret has a [secret kind](Kind::is_secret). Its value can be read only as a
+//! [`Secret`](kvd_api::secret::Secret), and is printed only by [`shown`]. Any other flag refuses a URL with
+//! credentials, so these never reach code that prints addresses.
+
+use kvd_api::secret::{HIDDEN, hide_credentials};
+
+use super::table::{Flag, Kind, find};
+use super::value::Complaint;
+
+/// Flags of no URL kind whose addresses may lack a scheme.
+const ADDRESSES: [&str; 5] = [
+    "discovery-dns",
+    "discovery-endpoints",
+    "distributed-tracing-address",
+    "follow",
+    "initial-cluster",
+];
+
+/// Returns a value of type `kind` without its secrets.
+pub fn shown(kind: Kind, text: &str) -> String {
+    match (kind, text.split_once(':')) {
+        (Kind::Secret, _) if !text.is_empty() => HIDDEN.to_owned(),
+        (Kind::Login, Some((name, _))) => format!("{name}:{HIDDEN}"),
+        _ => hide_credentials(text),
+    }
+}
+
+/// Refuses an address with a login or a query, unless the flag is made for secrets.
+pub(super) fn check(flag: &Flag, text: &str) -> Result<(), Complaint> {
+    let has_addresses = matches!(flag.kind, Kind::Urls | Kind::Origins)
+        || ADDRESSES.contains(&flag.name)
+        || ["http://", "https://"]
+            .iter()
+            .any(|it| text.starts_with(it));
+    if flag.kind.is_secret() || !has_addresses || !text.split(',').any(has_credentials) {
+        return Ok(());
+    }
+    let remedy = match flag.name {
+        "follow" => "use --follow-user and --follow-password-file",
+        "discovery-endpoints" => "use --discovery-user and --discovery-password",
+        _ => "remove it",
+    };
+    Err(format!(
+        "an address must not contain a user, a password or a query: {remedy}"
+    ))
+}
+
+/// Reports whether an address, or a `NAME=ADDRESS`, has a login or a query.
+fn has_credentials(entry: &str) -> bool {
+    let address = match entry.split_once('=') {
+        Some((name, address)) if !name.contains([':', '?']) => address,
+        _ => entry,
+    };
+    let is_path = |scheme: &&str| address.trim_start().starts_with(*scheme);
+    address.contains(['@', '?']) && !["file:", "unix:", "unixs:"].iter().any(is_path)
+}
+
+/// Returns the words of a command line without secrets. The line need not be valid: the value of an
+/// unknown flag counts as a secret, and so does a stray word after a secret.
+pub fn command_line(words: &[String]) -> Vec<String> {
+    let mut kind = Kind::Text;
+    let mut is_value = false;
+    let mut shown_words = Vec::new();
+    for word in words {
+        if std::mem::take(&mut is_value) || !word.starts_with('-') {
+            shown_words.push(shown(kind, word));
+            continue;
+        }
+        let (name, value) = word.split_once('=').unzip();
+        let flag = find(name.unwrap_or(word).trim_start_matches('-'));
+        kind = flag.map_or(Kind::Secret, |flag| flag.kind);
+        is_value = value.is_none() && flag.is_some() && !matches!(kind, Kind::Bool | Kind::Bare);
+        shown_words.push(match name.zip(value) {
+            Some((name, value)) => format!("{name}={}", shown(kind, value)),
+            None => word.clone(),
+        });
+    }
+    shown_words
+}
+
+/// Returns the command line of this process without secrets.
+pub fn own_command_line() -> Vec<String> {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    command_line(&words.collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flags::table::all;
+
+    #[test]
+    fn the_command_line_is_shown_without_secrets() {
+        let line = "kvd --discovery-password -a=b c -discovery-user=root:c --pre-vote --follow-user root:d \
+                    --backup-to=s3://key:d/e@bucket/f?sig=g --unknown h --name=k";
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        assert_eq!(
+            command_line(&words).join(" "),
+            "kvd --discovery-password … … -discovery-user=root:… --pre-vote --follow-user root:… \
+             --backup-to=s3://…@bucket/f?… --unknown … --name=k"
+        );
+    }
+
+    #[test]
+    fn a_flag_that_sounds_like_a_secret_has_a_secret_kind() {
+        let public = ["auth-token", "initial-cluster-token"];
+        let endings = ["password", "token", "secret", "user", "credentials"];
+        for flag in all().filter(|flag| !public.contains(&flag.name)) {
+            let sounds_secret = endings.iter().any(|ending| flag.name.ends_with(ending));
+            assert!(flag.kind.is_secret() || !sounds_secret, "{}", flag.name);
+        }
+    }
+}
