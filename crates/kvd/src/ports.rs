@@ -32,7 +32,12 @@ impl Listeners {
     ///
     /// Errors: name the URL, its flag and what to do.
     pub fn bind(settings: &Settings) -> anyhow::Result<Listeners> {
-        let bind = |urls: &[Url], flag| bind(urls, flag, settings.socket_reuse_port);
+        let all_urls: Vec<&Url> = (settings.listen_peer_urls.iter())
+            .chain(&settings.listen_client_urls)
+            .chain(&settings.listen_client_http_urls)
+            .chain(&settings.listen_metrics_urls)
+            .collect();
+        let bind = |urls: &[Url], flag| bind(urls, &all_urls, flag, settings.socket_reuse_port);
         Ok(Listeners {
             peer: bind(&settings.listen_peer_urls, "listen-peer-urls")?,
             client: bind(&settings.listen_client_urls, "listen-client-urls")?,
@@ -55,11 +60,17 @@ impl Listeners {
     }
 }
 
-fn bind(urls: &[Url], flag: &'static str, reuse_port: bool) -> anyhow::Result<Vec<Listener>> {
+fn bind(
+    urls: &[Url],
+    all_urls: &[&Url],
+    flag: &'static str,
+    reuse_port: bool,
+) -> anyhow::Result<Vec<Listener>> {
     let mut listeners: Vec<Listener> = Vec::new();
     for url in urls {
         if !listeners.iter_mut().any(|listener| listener.also(url)) {
-            listeners.push(Listener::bind(url, flag, reuse_port).context("bind failed")?);
+            let listener = Listener::bind_among(url, all_urls, flag, reuse_port);
+            listeners.push(listener.context("bind failed")?);
         }
     }
     Ok(listeners)

@@ -9,6 +9,7 @@ mod follow;
 mod follow_faults;
 mod follow_users;
 mod hosts;
+mod ipv6;
 mod maintenance;
 mod members;
 mod real_etcd;

@@ -55,8 +55,11 @@ impl StatefulSet {
             "/apis/apps/v1/namespaces/{namespace}/statefulsets/{}",
             self.name
         );
-        let request =
-            Request::get(&server.0, &path).header(AUTHORIZATION, format!("Bearer {token}"));
+        let host = match server.0.contains(':') {
+            true => format!("[{}]", server.0),
+            false => server.0.clone(),
+        };
+        let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
         let answer = request
             .send(dial(server.clone(), authority), PATIENCE)
             .await

@@ -1,11 +1,12 @@
 //! A socket that listens on a URL.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use thiserror::Error;
 
@@ -76,10 +77,21 @@ impl Listener {
     ///
     /// Errors: [`BindError`] names the URL and what to do.
     pub fn bind(url: &Url, flag: &'static str, reuse_port: bool) -> Result<Listener, BindError> {
+        Listener::bind_among(url, &[], flag, reuse_port)
+    }
+
+    /// As [`Listener::bind`]. A wildcard address takes IPv4 and IPv6, unless one of `others` has its port
+    /// and an address of the other family.
+    pub fn bind_among(
+        url: &Url,
+        others: &[&Url],
+        flag: &'static str,
+        reuse_port: bool,
+    ) -> Result<Listener, BindError> {
         let bound = if url.scheme().is_unix() {
             bind_unix(Path::new(&url.socket_path()))
         } else {
-            bind_tcp(url, reuse_port)
+            bind_tcp(url, others, reuse_port)
         };
         match bound {
             Ok(bound) => Ok(Listener {
@@ -147,21 +159,40 @@ impl Listener {
     }
 }
 
-fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<Bound> {
+fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<Bound> {
     let address = address_of(url)?;
-    let domain = if address.is_ipv4() {
-        Domain::IPV4
-    } else {
-        Domain::IPV6
-    };
+    let port = address.port();
+    let mut others = others.iter().filter_map(|other| address_of(other).ok());
+    let is_port_shared =
+        port != 0 && others.any(|it| it.port() == port && it.is_ipv4() != address.is_ipv4());
+    if !address.ip().is_unspecified() || is_port_shared {
+        return listen(address, is_port_shared, reuse_port);
+    }
+    // As in Go, `0.0.0.0` and `[::]` both mean all addresses.
+    match listen((Ipv6Addr::UNSPECIFIED, port).into(), false, reuse_port) {
+        Err(error) if lacks_ipv6(&error) => {
+            listen((Ipv4Addr::UNSPECIFIED, port).into(), false, reuse_port)
+        }
+        bound => bound,
+    }
+}
+
+fn lacks_ipv6(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL)
+    )
+}
+
+fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bound> {
+    let domain = Domain::for_address(address);
     let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
     }
-    if address.is_ipv6() && address.ip().is_unspecified() {
-        // `[::]` means IPv4 too, as in Go.
-        socket.set_only_v6(false)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
     }
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -162,6 +162,8 @@ impl Socket {
         match self {
             Socket::Tcp(socket) => {
                 let (stream, address) = socket.accept().await?;
+                // A socket of both families reports IPv4 clients as `::ffff:a.b.c.d`.
+                let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 Ok(Accepted::Tcp(stream.into_std()?, address))
             }
             Socket::Unix(socket, _) => {

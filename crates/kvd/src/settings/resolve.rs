@@ -3,6 +3,7 @@
 //! Source: etcd `server/etcdmain/config.go`, `server/embed/config.go` (`Validate`,
 //! `UpdateDefaultClusterFromName`).
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -239,7 +240,10 @@ fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
     let Some(host) = default_host() else {
         return;
     };
-    let url = |port: String| Url::parse(&format!("http://{host}:{port}")).ok();
+    let url = |port: String| {
+        let address = SocketAddr::new(host, port.parse().ok()?);
+        Url::parse(&format!("http://{address}")).ok()
+    };
     if let Some(url) = peer.and_then(url) {
         settings.advertise_peer_urls = vec![url];
     }

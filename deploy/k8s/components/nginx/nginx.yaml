@@ -37,7 +37,12 @@ spec:
       containers:
         - name: nginx
           image: docker.io/nginxinc/nginx-unprivileged:1.29-alpine
-          command: [nginx, -c, /etc/kvd/nginx.conf, -g, daemon off;]
+          command:
+            - /bin/sh
+            - -c
+            - |
+              if [ -e /proc/net/if_inet6 ]; then echo 'listen [::]:8080;' >/tmp/listen-ipv6.conf; fi
+              exec nginx -c /etc/kvd/nginx.conf -g 'daemon off;'
           ports:
             - name: http
               containerPort: 8080
