@@ -315,14 +315,12 @@ impl Run<'_> {
             // A peer that vanished during a snapshot must free its resources soon.
             keepalive_interval: Some(PEER_KEEPALIVE.0),
             keepalive_timeout: PEER_KEEPALIVE.1,
-            pending_max: limits::PEERS_PENDING,
-            pending_until_request: true,
             ..self.options(Protocols::Both, self.security.of_peers())
         };
         serve::start(
             listeners,
             &services,
-            options,
+            options.for_peers(),
             &self.peer_workers,
             &limits::peer_connections(),
         )
@@ -419,7 +417,7 @@ impl Run<'_> {
         serve::start(
             listeners,
             &services,
-            options,
+            options.for_metrics(),
             &self.workers,
             &self.connections,
         )

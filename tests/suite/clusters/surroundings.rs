@@ -1,8 +1,8 @@
 //! Members whose surroundings fail: a restart without a quorum, a supervisor that cannot be
-//! reached, a name server that does not answer.
+//! reached, a name server that does not answer, too many clients, a log that is not read.
 
 use std::fs;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
@@ -221,5 +221,29 @@ async fn signals_that_etcd_ignores_do_not_end_a_member() -> Result<()> {
     let client = format!("127.0.0.1:{}", client.number());
     let written = http::post(&client, "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
     ensure!(written.status == 200, "{written:?}\n{}", member.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_metrics_port_answers_when_clients_have_used_up_the_connections() -> Result<()> {
+    let metrics = Port::reserve()?;
+    let metrics = format!("127.0.0.1:{}", metrics.number());
+    let mut cluster =
+        Cluster::prepare(1, &["--listen-metrics-urls", &format!("http://{metrics}")])?;
+    cluster.members[0].run_under(vec!["prlimit".into(), "--nofile=256".into()]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    let clients = (0..60).map(|_| TcpStream::connect(member.client_address()));
+    let _clients = clients.collect::<Result<Vec<_>, _>>()?;
+    wait::until("the limit", SOON, || async {
+        ensure!(member.log().contains("allows no more connections"));
+        Ok(())
+    })
+    .await?;
+    let silent = (0..60).map(|_| TcpStream::connect(&metrics));
+    let _silent = silent.collect::<Result<Vec<_>, _>>()?;
+    for _ in 0..50 {
+        ensure!(http::get(&metrics, "/livez")?.status == 200);
+    }
     Ok(())
 }

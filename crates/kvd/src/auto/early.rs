@@ -41,25 +41,27 @@ impl Early {
             connections,
         } = *ports;
         let cloned = listeners.try_clone().context("serving early")?;
-        let start = |listeners: Vec<Listener>, router, tls: Secure| {
-            let services = Services::alike(router);
-            let options = Options {
-                protocols: Protocols::HttpOnly,
-                tls: Some(tls),
-                ..Options::default()
-            };
-            serve::start(listeners, &services, options, workers, connections)
+        let options = |tls: Secure| Options {
+            protocols: Protocols::HttpOnly,
+            tls: Some(tls),
+            ..Options::default()
+        };
+        let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
+            serve::start(listeners, &Services::alike(router), options, workers, limit)
                 .context("serving early")
         };
+        let of_peers = options(security.of_peers()).for_peers();
+        let of_clients = options(security.of_clients());
+        let of_metrics = options(security.of_metrics()).for_metrics();
         let waiting = || kvd_gateway::waiting_router(board.clone());
         let peers = kvd_gateway::waiting_peer_router(board.clone());
         let mut clients = cloned.client;
         clients.extend(cloned.client_http);
         Ok(Early {
             serving: vec![
-                start(cloned.peer, peers, security.of_peers())?,
-                start(clients, waiting(), security.of_clients())?,
-                start(cloned.metrics, waiting(), security.of_metrics())?,
+                start(cloned.peer, peers, of_peers, &limits::peer_connections())?,
+                start(clients, waiting(), of_clients, connections)?,
+                start(cloned.metrics, waiting(), of_metrics, connections)?,
             ],
         })
     }

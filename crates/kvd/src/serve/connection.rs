@@ -73,6 +73,9 @@ pub struct Options {
     pub pending_max: usize,
     /// True if a connection counts as pending until its first request.
     pub pending_until_request: bool,
+    /// Connections of this port alone. It takes those that it shares with other ports only when these are
+    /// used up.
+    pub reserved: Option<limits::Connections>,
     /// Time limit for the whole head of the first HTTP/1 request. Later ones have none, because clients keep
     /// idle connections for long.
     pub head_timeout: Duration,
@@ -83,6 +86,25 @@ pub struct Options {
 }
 
 impl Options {
+    /// Adds the limits of the peer port.
+    pub fn for_peers(self) -> Options {
+        Options {
+            pending_max: limits::PEERS_PENDING,
+            pending_until_request: true,
+            ..self
+        }
+    }
+
+    /// Adds the limits of the metrics port.
+    pub fn for_metrics(self) -> Options {
+        Options {
+            pending_max: limits::METRICS_PENDING,
+            pending_until_request: true,
+            reserved: Some(limits::metrics_connections()),
+            ..self
+        }
+    }
+
     /// Returns true if HTTP/2 connections have to wait for the member's start.
     fn holds_http2(&self) -> bool {
         self.opening
@@ -108,6 +130,7 @@ impl Default for Options {
             handshake_timeout: Duration::from_secs(10),
             pending_max: limits::PENDING,
             pending_until_request: false,
+            reserved: None,
             head_timeout: SILENCE_MAX,
             head_bytes_max: 64 * 1024,
             opening: None,

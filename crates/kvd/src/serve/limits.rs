@@ -13,7 +13,12 @@ const PEERS: usize = 64;
 pub const PENDING: usize = 1024;
 /// The same for the peer port, where connections count until their first request. The rest is for members.
 pub const PEERS_PENDING: usize = PEERS / 2;
-/// Descriptors for logs, the store (etcd: `reservedInternalFDNum`, 150) and peers.
+/// Number of connections that only the metrics port may take, so that probes are answered when clients have
+/// taken all others.
+const METRICS: usize = 32;
+/// Maximum number of connections of the metrics port that have sent no request. The rest is for probes.
+pub const METRICS_PENDING: usize = 24;
+/// Descriptors for logs, the store and [`METRICS`] (etcd: `reservedInternalFDNum`, 150), and for peers.
 const RESERVED: u64 = 150 + PEERS as u64;
 
 /// There are too few descriptors to serve clients.
@@ -54,4 +59,9 @@ pub fn connections() -> Result<Connections, TooLow> {
 /// The permits of the peers' connections.
 pub fn peer_connections() -> Connections {
     Arc::new(Semaphore::new(PEERS))
+}
+
+/// The permits that only the metrics port takes.
+pub fn metrics_connections() -> Connections {
+    Arc::new(Semaphore::new(METRICS))
 }

@@ -116,6 +116,7 @@ pub fn start<G: Serve, H: Serve>(
             socket: Socket::register(listener.bound)?,
             accepting: accepting.clone(),
             limit: limit.clone(),
+            reserved: options.reserved.as_ref().unwrap_or(limit).clone(),
             dispatcher: Dispatcher {
                 services: services.clone(),
                 context: Arc::new(context),
@@ -187,24 +188,30 @@ struct Acceptor<G, H> {
     socket: Socket,
     accepting: CancellationToken,
     limit: Connections,
+    /// The permits that are taken first. The same as `limit` if the port has none of its own.
+    reserved: Connections,
     dispatcher: Dispatcher<G, H>,
 }
 
 impl<G: Serve, H: Serve> Acceptor<G, H> {
     async fn run(self) {
         let accepting = self.accepting.clone();
-        let mut is_full = false;
+        let mut was_full = false;
         loop {
-            if self.limit.available_permits() == 0 && !is_full {
+            let is_full =
+                self.reserved.available_permits() == 0 && self.limit.available_permits() == 0;
+            if is_full && !was_full {
                 warn!(
                     "the file descriptor limit allows no more connections; raise it (ulimit -n, \
                      LimitNOFILE)"
                 );
             }
-            is_full = self.limit.available_permits() == 0;
+            was_full = is_full;
             let permit = tokio::select! {
-                permit = self.limit.clone().acquire_owned() => permit,
+                biased;
                 () = accepting.cancelled() => return,
+                permit = self.reserved.clone().acquire_owned() => permit,
+                permit = self.limit.clone().acquire_owned() => permit,
             };
             let Ok(permit) = permit else {
                 return;
