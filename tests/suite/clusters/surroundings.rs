@@ -247,3 +247,28 @@ async fn the_metrics_port_answers_when_clients_have_used_up_the_connections() ->
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_log_that_is_not_read_does_not_keep_the_member_from_exiting() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let pipe = cluster.folder().join("pipe");
+    ensure!(
+        std::process::Command::new("mkfifo")
+            .arg(&pipe)
+            .status()?
+            .success()
+    );
+    let _reader = fs::File::options().read(true).write(true).open(&pipe)?;
+    let initial = cluster.initial_cluster().to_owned();
+    let member = &mut cluster.members[0];
+    member.add_arguments(&["--log-outputs", &pipe.display().to_string()]);
+    // The warnings about these fill the pipe.
+    for number in 0..2_000 {
+        member.set_variable(&format!("ETCD_UNKNOWN_{number}"), 1);
+    }
+    member.start(&initial)?;
+    member.wait_leader(SOON).await?;
+    let status = member.terminate(SOON).await?;
+    ensure!(status.success(), "{status}");
+    Ok(())
+}

@@ -3,9 +3,10 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
-use std::thread::JoinHandle;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use thiserror::Error;
 
@@ -14,6 +15,8 @@ use crate::settings::{LogOutput, LogSettings};
 
 /// Most lines that wait for the outputs.
 const QUEUE_LINES_MAX: usize = 8192;
+/// Time limit for writing the last lines. A reader that is blocked must not keep the process alive.
+const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
 
 /// A log file cannot be opened.
 #[derive(Debug, Error)]
@@ -30,47 +33,47 @@ enum Message {
 
 /// The queue of formatted lines, which all threads share.
 pub(super) struct Queue {
-    sender: SyncSender<Message>,
+    sender: Sender<Message>,
+    /// Number of lines in the queue.
+    waiting: Arc<AtomicUsize>,
     dropped: AtomicU64,
 }
 
 impl Queue {
-    /// Adds a line, or drops it if the queue is full. With `must` it waits for a place.
+    /// Adds a line, or drops it if the queue is full. With `must` it adds the line in any case. Never waits.
     pub(super) fn push(&self, line: String, must: bool) {
-        if must {
-            // The writer lives as long as the guard. After that the line is lost.
-            let _closed = self.sender.send(Message::Line(line));
+        if !must && self.waiting.load(Ordering::Relaxed) >= QUEUE_LINES_MAX {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        match self.sender.try_send(Message::Line(line)) {
-            Err(TrySendError::Full(_)) => {
-                self.dropped.fetch_add(1, Ordering::Relaxed);
-            }
-            Ok(()) | Err(TrySendError::Disconnected(_)) => {}
-        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        // The writer lives as long as the guard. After that the line is lost.
+        let _closed = self.sender.send(Message::Line(line));
     }
 
     /// Returns the number of lines dropped since the last call.
     pub(super) fn take_dropped(&self) -> u64 {
-        if self.dropped.load(Ordering::Relaxed) == 0 {
+        // The report needs a place in the queue.
+        if self.dropped.load(Ordering::Relaxed) == 0
+            || self.waiting.load(Ordering::Relaxed) >= QUEUE_LINES_MAX
+        {
             return 0;
         }
         self.dropped.swap(0, Ordering::Relaxed)
     }
 }
 
-/// Keeps the writer running. Dropping it writes the waiting lines and ends the thread.
+/// Keeps the writer running. Dropping it waits up to a second for the last lines.
 pub struct Guard {
-    sender: SyncSender<Message>,
-    thread: Option<JoinHandle<()>>,
+    sender: Sender<Message>,
+    /// Closed when the writer has ended.
+    ended: Receiver<()>,
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        let ended = self.sender.send(Message::End).is_err();
-        if let Some(thread) = self.thread.take().filter(|_| !ended) {
-            // The panic hook has printed a panic of the writer.
-            let _panicked = thread.join();
+        if self.sender.send(Message::End).is_ok() {
+            let _closed_or_late = self.ended.recv_timeout(LAST_LINES_WAIT);
         }
     }
 }
@@ -116,22 +119,22 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
             }
         });
     }
-    let (sender, receiver) = sync_channel(QUEUE_LINES_MAX);
-    let thread = std::thread::Builder::new()
-        .name("kvd-log".into())
-        .spawn(move || write_all(&receiver, sinks))
-        .map_err(StartError::Thread)?;
+    let (sender, receiver) = channel();
+    let (running, ended) = channel();
+    let waiting = Arc::new(AtomicUsize::new(0));
     let queue = Queue {
         sender: sender.clone(),
+        waiting: Arc::clone(&waiting),
         dropped: AtomicU64::new(0),
     };
-    Ok((
-        queue,
-        Guard {
-            sender,
-            thread: Some(thread),
-        },
-    ))
+    std::thread::Builder::new()
+        .name("kvd-log".into())
+        .spawn(move || {
+            write_all(&receiver, &waiting, sinks);
+            drop(running);
+        })
+        .map_err(StartError::Thread)?;
+    Ok((queue, Guard { sender, ended }))
 }
 
 /// The reason why logging cannot start.
@@ -146,18 +149,22 @@ pub enum StartError {
 }
 
 /// Writes lines until `End`. All waiting lines go out in one write.
-fn write_all(receiver: &Receiver<Message>, mut sinks: Vec<Sink>) {
+fn write_all(receiver: &Receiver<Message>, waiting: &AtomicUsize, mut sinks: Vec<Sink>) {
     let mut batch = String::new();
     while let Ok(Message::Line(line)) = receiver.recv() {
         batch.push_str(&line);
-        let mut end = false;
+        let (mut lines, mut end) = (1, false);
         while batch.len() < 1 << 20 && !end {
             match receiver.try_recv() {
-                Ok(Message::Line(line)) => batch.push_str(&line),
+                Ok(Message::Line(line)) => {
+                    batch.push_str(&line);
+                    lines += 1;
+                }
                 Ok(Message::End) => end = true,
                 Err(_) => break,
             }
         }
+        waiting.fetch_sub(lines, Ordering::Relaxed);
         for sink in &mut sinks {
             // A log that cannot be written has no place to report that. As in etcd, the server
             // continues.
