@@ -10,8 +10,7 @@ use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::Join;
-use kvd_server::datadir::identity;
-use kvd_server::datadir::log_location;
+use kvd_server::datadir::{forced, identity, log_location};
 use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
@@ -125,26 +124,8 @@ impl Run<'_> {
     async fn member(&self, listeners: Listeners) -> anyhow::Result<()> {
         let mut signals = Signals::catch().context("catching signals")?;
         let mut config = config(self.settings, &self.security);
-        let is_new = !config.member_dir().join("identity").exists();
-        let settled = async {
-            if let Some(auto) = &self.settings.autopilot {
-                let ports = Ports {
-                    listeners: &listeners,
-                    security: &self.security,
-                    workers: &self.workers,
-                    connections: &self.connections,
-                };
-                return auto::start::find_out(self.settings, auto, &ports, &mut config).await;
-            }
-            if is_new || self.was_cut_short(&config) {
-                let First { join, cluster } = self.first_start().await?;
-                config.join = join;
-                config.initial_cluster = members(&cluster);
-            }
-            Ok(())
-        };
         tokio::select! {
-            settled = settled => settled?,
+            completed = self.complete(&mut config, &listeners) => completed?,
             signal = signals.next() => return stopped_early(signal),
         }
         let metrics = Arc::clone(&self.metrics);
@@ -152,6 +133,7 @@ impl Run<'_> {
             server = Server::start(config, metrics) => server?,
             signal = signals.next() => return stopped_early(signal),
         };
+        forced::record(&server.member().config)?;
         let client_listeners = self.client_listeners(&listeners);
         let peers = self.serve_peers(&server, listeners.peer)?;
         let mut clients = vec![self.serve_clients(&server, listeners.client, false)?];
@@ -188,6 +170,27 @@ impl Run<'_> {
         };
         stop(server, clients, peers, ending.is_none()).await?;
         ending.map_or(Ok(()), outcome)
+    }
+
+    /// Completes `config` with the facts in the data directory and the answers of other members.
+    async fn complete(&self, config: &mut Config, listeners: &Listeners) -> anyhow::Result<()> {
+        forced::resolve(config)?;
+        if let Some(auto) = &self.settings.autopilot {
+            let ports = Ports {
+                listeners,
+                security: &self.security,
+                workers: &self.workers,
+                connections: &self.connections,
+            };
+            return auto::start::find_out(self.settings, auto, &ports, config).await;
+        }
+        let is_new = !config.member_dir().join("identity").exists();
+        if is_new || self.was_cut_short(config) {
+            let First { join, cluster } = self.first_start().await?;
+            config.join = join;
+            config.initial_cluster = members(&cluster);
+        }
+        Ok(())
     }
 
     /// Tells a person at a terminal where to go on.

@@ -498,6 +498,33 @@ async fn one_member_goes_on_alone_with_all_data_when_the_quorum_is_lost_for_good
 }
 
 #[tokio::test]
+async fn force_new_cluster_acts_once_until_a_start_without_it() -> Result<()> {
+    let mut cluster = Cluster::start(1, &LENIENT).await?;
+    let absent = Member::new("absent", &cluster.folder().join("absent"))?;
+    let add = ["member", "add", "absent", "--learner", "--peer-urls"];
+    for (flag, members, adds) in [
+        ("true", 1, true),
+        ("true", 2, false),
+        ("true", 2, false),
+        ("false", 2, false),
+        ("true", 1, false),
+    ] {
+        cluster.members[0].kill()?;
+        cluster.members[0].add_arguments(&[&format!("--force-new-cluster={flag}")]);
+        cluster.restart(0).await?;
+        let member = &cluster.members[0];
+        ensure!(list(member).await?.len() == members, "{}", member.log());
+        let warns = member.log().contains("--force-new-cluster is ignored");
+        ensure!(warns == (flag == "true" && members == 2));
+        if adds {
+            let added = member.kvctl(&[&add[..], &[&absent.peer_url()]].concat())?;
+            ensure!(added.status.success(), "{added:?}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_leader_killed_while_members_change_leaves_one_story() -> Result<()> {
     let mut cluster = Cluster::start(3, &LENIENT).await?;
     for round in 0..4_u16 {

@@ -31,7 +31,7 @@ pub async fn find_out(
         &settings.member.data_dir,
         settings.member.wal_dir.as_deref(),
     )?;
-    if identity::is_removed(&settings.member.data_dir) && !settings.member.force_new_cluster {
+    if identity::is_removed(&settings.member.data_dir) && !config.force_new_cluster {
         disk.set_aside()?;
     }
     let disk = Arc::new(disk);
