@@ -287,11 +287,7 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
 fn truth(value: &Value) -> Option<bool> {
     match plain::typed(value) {
         Value::Bool(on) => Some(on),
-        Value::String(word) => match &word[..] {
-            "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
-            "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
-            _ => None,
-        },
+        Value::String(word) => value::yes_or_no(&word),
         _ => None,
     }
 }

@@ -702,3 +702,22 @@ fn values_become_types() {
         assert_eq!(code, 1, "{bad}");
     }
 }
+
+#[test]
+fn values_that_start_etcd_start_kvd() {
+    for (text, is_on) in [("yes", true), ("no", false), ("perhaps", true)] {
+        let (settings, log) = run_with("", &[("ETCD_ENABLE_V2", text)]).expect(text);
+        assert_eq!(settings.v2, is_on, "{text}");
+        assert_eq!(log.contains("is ignored"), text == "perhaps", "{log}");
+    }
+    run_with("", &[("ETCD_PRE_VOTE", "yes")]).expect_err("etcd refuses it, too");
+    let (settings, log) = run_with("--max-request-bytes=4294967296", &[]).expect("settings");
+    assert_eq!(settings.member.request_bytes_max, 512 << 20);
+    assert!(log.contains("--max-request-bytes is too large"), "{log}");
+}
+
+#[test]
+fn a_duration_in_mode_revision_asks_for_a_number() {
+    let (_, text) = complaint("--auto-compaction-mode=revision --auto-compaction-retention=5m");
+    assert!(text.contains("wants a number of revisions"), "{text}");
+}

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use tracing::{info, warn};
 
 use super::parse::{Assignments, Source};
-use super::{secrets, table};
+use super::table::{self, Flag, Group, Kind};
+use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
 
 /// The later prefix wins.
@@ -53,21 +54,7 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
                 });
                 continue;
             }
-            let shown = secrets::shown(flag.kind, value);
-            if let Err(complaint) = assignments.set(flag, value, Source::Environment) {
-                return Err(unusable(format!(
-                    "invalid value {:?} for {variable}: {}",
-                    excerpt(&shown),
-                    excerpt(&complaint)
-                )));
-            }
-            assignments.note(move || {
-                info!(
-                    "variable-name" = variable,
-                    "variable-value" = shown,
-                    "recognized and used environment variable"
-                );
-            });
+            set(assignments, flag, variable, value)?;
         }
     }
     for variable in environment.keys() {
@@ -86,5 +73,41 @@ pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result
             });
         }
     }
+    Ok(())
+}
+
+/// Sets `flag` to the `text` of a variable.
+///
+/// etcd 3.7 starts with any value in the variable of a flag that it has dropped. So such a variable may say
+/// `yes` or `no`, and is ignored if it cannot be read.
+fn set(
+    assignments: &mut Assignments,
+    flag: &'static Flag,
+    variable: String,
+    text: &str,
+) -> Result<()> {
+    let is_dropped = flag.group == Group::Legacy || flag.name == "enable-v2";
+    let text = match value::yes_or_no(text).filter(|_| is_dropped && flag.kind == Kind::Bool) {
+        Some(true) => "true",
+        Some(false) => "false",
+        None => text,
+    };
+    let shown = secrets::shown(flag.kind, text);
+    let Err(complaint) = assignments.set(flag, text, Source::Environment) else {
+        assignments.note(move || {
+            info!(
+                "variable-name" = variable,
+                "variable-value" = shown,
+                "recognized and used environment variable"
+            );
+        });
+        return Ok(());
+    };
+    let (shown, complaint) = (excerpt(&shown), excerpt(&complaint));
+    let reason = format!("invalid value {shown:?} for {variable}: {complaint}");
+    if !is_dropped {
+        return Err(unusable(reason));
+    }
+    assignments.note(move || warn!(reason, "the environment variable is ignored"));
     Ok(())
 }

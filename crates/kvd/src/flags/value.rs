@@ -55,6 +55,15 @@ pub fn bool(text: &str) -> Option<bool> {
     go::parse_bool(text.as_bytes())
 }
 
+/// Reads the words that YAML 1.1 has for booleans besides `true` and `false`.
+pub fn yes_or_no(word: &str) -> Option<bool> {
+    match word {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
+        _ => None,
+    }
+}
+
 /// Reads a number as Go's `strconv.ParseInt(text, 0, 64)`.
 pub fn int(text: &str) -> Result<i64, Complaint> {
     let (negative, digits) = match text.as_bytes().first() {

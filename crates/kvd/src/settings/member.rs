@@ -24,8 +24,8 @@ use crate::flags::value;
 use crate::gates::FeatureGates;
 
 const ELECTION_MS_MAX: u64 = 50_000;
-/// Largest `--max-request-bytes`. etcd: the largest gRPC message.
-const REQUEST_BYTES_MAX: u64 = 512 << 20;
+/// Largest `--max-request-bytes`. A larger value is cut to this.
+const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Largest `--auth-token-ttl`: 100 years, so that the time of expiry stays within the clock's range.
 const TOKEN_SECONDS_MAX: u64 = 100 * 365 * 24 * 3600;
 
@@ -54,7 +54,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         snapshot_count: read.uint_or_default("snapshot-count"),
         catchup_entries: read.uint_or_default("snapshot-catchup-entries"),
         quota_backend_bytes: read.int("quota-backend-bytes").max(-1),
-        request_bytes_max: request_bytes(read.uint("max-request-bytes"))?,
+        request_bytes_max: read.size("max-request-bytes").min(REQUEST_BYTES_MAX),
         txn_ops_max: read.size("max-txn-ops"),
         memory_limit: read.uint("memory-limit"),
         auto_compaction: auto_compaction(read)?,
@@ -117,15 +117,6 @@ fn timing(read: &Reader<'_>) -> Result<(Duration, Duration)> {
     ))
 }
 
-fn request_bytes(value: u64) -> Result<usize> {
-    match usize::try_from(value) {
-        Ok(bytes) if value <= REQUEST_BYTES_MAX => Ok(bytes),
-        _ => Err(unusable(format!(
-            "--max-request-bytes is too large (set to {value}, at most {REQUEST_BYTES_MAX})"
-        ))),
-    }
-}
-
 /// Source: etcd `embed/etcd.go`, `parseCompactionRetention`.
 fn auto_compaction(read: &Reader<'_>) -> Result<AutoCompaction> {
     let mode = read.text("auto-compaction-mode");
@@ -152,9 +143,13 @@ fn auto_compaction(read: &Reader<'_>) -> Result<AutoCompaction> {
                 _ => Err(complain()),
             }
         }
-        "revision" => match number.ok_or_else(complain)? {
-            0 => Ok(AutoCompaction::Off),
-            revisions => Ok(AutoCompaction::Revision(revisions)),
+        "revision" => match number {
+            Some(0) => Ok(AutoCompaction::Off),
+            Some(revisions) => Ok(AutoCompaction::Revision(revisions)),
+            None => Err(unusable(format!(
+                "--auto-compaction-retention is {retention:?}, but the mode revision wants a number of \
+                 revisions, such as 10000; for a duration use --auto-compaction-mode=periodic"
+            ))),
         },
         "" => Err(unusable("undefined auto-compaction-mode")),
         _ => Err(unusable(format!("unknown auto-compaction-mode {mode:?}"))),

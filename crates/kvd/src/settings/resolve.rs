@@ -177,6 +177,15 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
             warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes, or this member");
         });
     }
+    let limit = settings.member.request_bytes_max;
+    if (Reader { given }).size("max-request-bytes") > limit {
+        given.note(move || {
+            warn!(
+                limit,
+                "--max-request-bytes is too large and is cut to the limit"
+            )
+        });
+    }
     let gates = settings.feature_gates.changed();
     if !gates.is_empty() {
         given.note(move || warn!(?gates, "these feature gates have no effect in kvd"));
