@@ -5,6 +5,7 @@
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
+//! [`directory`] syncs directories.
 //! [`go`] parses texts as Go does. [`near`] helps to find the meaning of a mistyped word.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
@@ -13,6 +14,7 @@
 
 pub mod call;
 mod debug;
+pub mod directory;
 pub mod error;
 pub mod folders;
 pub mod go;

@@ -376,9 +376,7 @@ fn remove_file(path: &Path) -> Result<bool> {
 }
 
 fn sync_dir(path: &Path) -> Result<()> {
-    File::open(path)
-        .and_then(|dir| dir.sync_all())
-        .map_err(io_at(path))
+    kvd_api::directory::sync(path).map_err(io_at(path))
 }
 
 fn io_at(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {

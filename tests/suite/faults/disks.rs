@@ -153,3 +153,35 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     assert_eq!(get(&cluster, away, "since").await?.context("since")?, "1");
     Ok(())
 }
+
+/// Makes `fsync` refuse directories, as some shared folders do.
+const NO_DIRECTORY_SYNC: &str = "#define _GNU_SOURCE
+#include <errno.h>
+#include <sys/stat.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fsync(int fd) {
+    struct stat file;
+    if (fstat(fd, &file) != 0 || !S_ISDIR(file.st_mode)) return syscall(SYS_fsync, fd);
+    errno = EINVAL;
+    return -1;
+}";
+
+#[tokio::test]
+async fn a_failed_sync_of_a_directory_names_the_sync_and_the_file_system() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let library = shim::compile(cluster.folder(), "shared", NO_DIRECTORY_SYNC)?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    let member = &mut cluster.members[0];
+    member.set_variable("LD_PRELOAD", library.display());
+    member.start(&initial_cluster)?;
+    let status = member.wait_exit(SOON).await?;
+    let log = member.log();
+    ensure!(status.code() == Some(1), "{status}: {log}");
+    ensure!(log.contains("cannot sync the directory"), "{log}");
+    ensure!(
+        log.contains("file system ") && log.contains(" at /"),
+        "{log}"
+    );
+    Ok(())
+}

@@ -144,7 +144,7 @@ impl Disk {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&part, &path)?;
-            File::open(&folder)?.sync_all()
+            kvd_api::directory::sync(&folder)
         };
         written().with_context(|| path.display().to_string())
     }
@@ -190,8 +190,8 @@ fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
     for name in moved {
         fs::rename(path.join(&name), aside.join(&name))?;
     }
-    File::open(&aside)?.sync_all()?;
-    File::open(path)?.sync_all()?;
+    kvd_api::directory::sync(&aside)?;
+    kvd_api::directory::sync(path)?;
     Ok(Some(aside))
 }
 
@@ -204,9 +204,7 @@ fn make_room(aside: &Path) -> io::Result<()> {
 }
 
 fn sync(folder: &Path) -> anyhow::Result<()> {
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
-        .with_context(|| folder.display().to_string())
+    kvd_api::directory::sync(folder).with_context(|| folder.display().to_string())
 }
 
 fn parse(text: &str) -> Option<DiskRecord> {

@@ -7,7 +7,7 @@
 //! P-256, which every client supports (etcd's is P-521); the certificate cannot issue others, so a
 //! client can trust it safely; and an expired one is replaced at the start.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -123,9 +123,7 @@ fn generate(
     info!(path = %cert_path.display(), "created cert file");
     write(key_path, key.serialize_pem().as_bytes(), 0o600).map_err(writing(key_path))?;
     info!(path = %key_path.display(), "created key file");
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(writing(dir))
+    kvd_api::directory::sync(dir).map_err(writing(dir))
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {

@@ -68,7 +68,7 @@ impl Disk for RealDisk {
         if self.skips_syncs {
             return Ok(());
         }
-        File::open(dir)?.sync_all()
+        kvd_api::directory::sync(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -133,7 +133,7 @@ fn sync_above(dir: &Path) -> io::Result<()> {
             break;
         }
         match File::open(above) {
-            Ok(above) => above.sync_all()?,
+            Ok(_) => kvd_api::directory::sync(above)?,
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             Err(error) => return Err(error),
         }

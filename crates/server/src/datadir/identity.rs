@@ -423,7 +423,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else {
         return Ok(());
     };
-    let synced = File::open(parent).and_then(|dir| dir.sync_all());
+    let synced = kvd_api::directory::sync(parent);
     synced.map_err(|source| Error::Io {
         path: parent.to_owned(),
         source,
