@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use futures_util::stream::{BoxStream, FuturesOrdered};
 use futures_util::{Stream, StreamExt, TryStreamExt};
+use kvd_api::call::PeerInfo;
 use kvd_api::error::{internal, peer_malformed, peer_refused, peer_removed, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
@@ -18,6 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::NodeContext;
 use crate::forwarded;
+use crate::prober;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
 use crate::transport::identity::Identity;
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
@@ -230,12 +232,15 @@ impl Peer for PeerService {
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeReply>, Status> {
         let from = self.sender(&request)?;
+        let sender = request.extensions().get::<PeerInfo>();
+        let address = sender.and_then(|sender| sender.address);
         let request = request.into_inner();
         self.context.peers.met(from, request.process);
         if !request.lost.is_empty()
             && let Some(peer) = self.context.peer(from)
         {
-            peer.has_lost(&request.lost);
+            let context = self.context.clone();
+            tokio::spawn(prober::report_loss(context, peer, request, address));
         }
         let evidence = self.context.peers.evidence(from);
         Ok(Response::new(pb::ProbeReply {

@@ -11,6 +11,7 @@
 //! - a leader that checks its [quorum](crate::quorum).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -138,4 +139,24 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
         status.outdated.get_or_insert(lost);
         is_news
     });
+}
+
+/// Logs the `notice` of a process at `sender` that it has lost data of `peer`. If another process answers at
+/// the peer's URLs, the sender is a clone, and the member itself is not affected.
+pub(crate) async fn report_loss(
+    context: Arc<NodeContext>,
+    peer: Arc<Peer>,
+    notice: pb::ProbeRequest,
+    sender: Option<SocketAddr>,
+) {
+    let request = pb::ProbeRequest {
+        process: context.process,
+        ..pb::ProbeRequest::default()
+    };
+    let mut client = peer.client(Purpose::Control);
+    let probing = client.probe(peer.request(request));
+    match timeout(context.limits.answer().max(PATIENCE), probing).await {
+        Ok(Ok(reply)) if reply.get_ref().process != notice.process => peer.has_clone(sender),
+        _ => peer.has_lost(&notice.lost, sender),
+    }
 }

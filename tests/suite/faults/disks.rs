@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::copy_dir;
+use kvd_tests::member::{Member, copy_dir};
 use kvd_tests::{shim, wait};
 use rand::RngCore;
 
@@ -183,5 +183,38 @@ async fn a_failed_sync_of_a_directory_names_the_sync_and_the_file_system() -> Re
         log.contains("file system ") && log.contains(" at /"),
         "{log}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_clone_is_named_by_its_address_and_the_original_is_left_alone() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    let original = (cluster.leader().await? + 1) % 3;
+    let name = cluster.members[original].name();
+    let mut clone = Member::new(name, &cluster.folder().join("clone"))?;
+    cluster.members[original].kill()?;
+    copy_dir(&cluster.members[original].data_dir(), &clone.data_dir())?;
+    cluster.restart(original).await?;
+    put(&cluster, original, "since", "1".into()).await?;
+
+    clone.start(cluster.initial_cluster())?;
+    ensure!(!clone.wait_exit(SOON).await?.success());
+    ensure!(
+        clone.log().contains("only delete the clone"),
+        "{}",
+        clone.log()
+    );
+    wait::until("a member names the sender", SOON, || async {
+        let logs: String = cluster.members.iter().map(Member::log).collect();
+        let line = logs.lines().find(|line| line.contains("a clone"));
+        ensure!(
+            line.is_some_and(|line| line.contains("\"sender\":\"127.0.0.1:")),
+            "{logs}"
+        );
+        Ok(())
+    })
+    .await?;
+    let logs: String = cluster.members.iter().map(Member::log).collect();
+    ensure!(!logs.contains("member remove"), "{logs}");
     Ok(())
 }

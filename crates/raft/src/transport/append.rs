@@ -258,7 +258,7 @@ where
                 // openraft assumes that this never happens.
                 Some(prev) if self.peer.evidence.covers(term, prev) => {
                     let what = format!("the peer has lost acknowledged entry {}", prev.index);
-                    self.peer.has_lost(&what);
+                    self.peer.has_lost(&what, None);
                     Err(self.end(Unreachable::from_string(what).into()))
                 }
                 Some(prev) => {

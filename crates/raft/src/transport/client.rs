@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -307,16 +308,33 @@ impl Peer {
         }
     }
 
-    /// Reports that the peer has lost data that it once had on disk.
-    pub(crate) fn has_lost(&self, what: &str) {
+    /// Reports that the peer has lost data that it once had on disk. `sender` is the address of the process
+    /// that said so, if it was not asked at the peer's URLs.
+    pub(crate) fn has_lost(&self, what: &str, sender: Option<SocketAddr>) {
         if self.log_limit.allows("lost") {
             let peer = format!("{:x}", self.id);
             tracing::error!(
                 peer,
+                urls = self.urls.lock().join(","),
+                sender = sender.map(tracing::field::display),
                 lost = what,
-                "the disk of a member was replaced by an older copy, or loses synced data. \
-                 Replace the member: stop it, `kvctl member remove {peer}`, empty its data \
-                 directory, and add it again with `kvctl member add`"
+                "the disk of a member was replaced by an older copy, or loses synced data. If the \
+                 sender is another host, it is a clone: only stop that. Otherwise replace the \
+                 member: stop it, `kvctl member remove {peer}`, empty its data directory, and add it \
+                 again with `kvctl member add`"
+            );
+        }
+    }
+
+    /// Reports that a process at `sender` runs with an old copy of the peer's data.
+    pub(crate) fn has_clone(&self, sender: Option<SocketAddr>) {
+        if self.log_limit.allows("clone") {
+            tracing::error!(
+                peer = format!("{:x}", self.id),
+                urls = self.urls.lock().join(","),
+                sender = sender.map(tracing::field::display),
+                "a clone of a member has connected with an older copy of its data. Stop the process at \
+                 the sender's address. The member itself answers at its URLs: leave it as it is"
             );
         }
     }

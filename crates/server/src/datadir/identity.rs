@@ -247,7 +247,8 @@ pub(crate) fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
     };
     format!(
         "{OUTDATED}: {lost}. Its votes and acknowledgements since then are gone, so it must not \
-         take part any more; {remedy}"
+         take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
+         otherwise {remedy}"
     )
 }
 
