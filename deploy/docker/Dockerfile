@@ -41,8 +41,9 @@ COPY --from=build /out/ /
 WORKDIR /var/lib/kvd
 USER 65532:65532
 # The member's own client port. With other ports or with TLS, set KVCTL_ENDPOINTS, KVCTL_CACERT, …
+# This command needs a quorum like `endpoint health`, but no login.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
-  CMD ["kvctl", "endpoint", "health"]
+  CMD ["kvctl", "auth", "status"]
 CMD ["kvd"]
 
 # The same with a small shell, which the manifests' command lines and scripts run in.

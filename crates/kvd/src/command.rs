@@ -9,7 +9,7 @@ use crate::flags::env::{self, Environment};
 use crate::flags::parse::{Parsed, command_line};
 use crate::flags::value;
 use crate::notes::Note;
-use crate::settings::{Settings, resolve, telemetry};
+use crate::settings::{Settings, resolve, root_password, telemetry};
 
 /// The work that the command line asks for.
 #[derive(Debug)]
@@ -60,7 +60,11 @@ pub fn prepare(
         Some(path) => config_file::read(Path::new(&path)).map(|read| given = read),
         None => env::apply(&mut given, environment),
     };
-    let mut resolved = read.and_then(|()| resolve(&mut given, from_file));
+    let mut resolved = read.and_then(|()| {
+        let mut settings = resolve(&mut given, from_file)?;
+        settings.root_password = root_password::read(environment)?;
+        Ok(settings)
+    });
     if let Ok(settings) = &mut resolved
         && let Some(traces) = &mut settings.monitoring.traces
     {

@@ -10,6 +10,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use kvd_api::secret::Secret;
+use kvd_server::Server;
+use kvd_server::cluster::root_user;
 use kvd_server::replica::context::MemberContext;
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
@@ -23,9 +26,33 @@ const LEADER_WAIT: Duration = Duration::from_secs(5);
 pub struct Opening {
     open: SetOnce<()>,
     ready: SetOnce<()>,
+    root_password: Option<Secret>,
 }
 
 impl Opening {
+    /// Begins a start. With `root_password`, a new cluster enables auth before it serves clients.
+    pub fn new(root_password: Option<Secret>) -> Opening {
+        Opening {
+            root_password,
+            ..Opening::default()
+        }
+    }
+
+    /// Returns once `server` may serve clients.
+    pub async fn prepare(&self, server: &Server) {
+        let Some(password) = &self.root_password else {
+            return server.ready().await;
+        };
+        root_user::set_up(server.member(), password).await;
+        server.ready().await;
+        root_user::warn_if_open(server.member());
+    }
+
+    /// Reports whether `member` may be about to enable auth.
+    pub fn awaits_root(&self, member: &MemberContext) -> bool {
+        self.root_password.is_some() && root_user::is_pending(member)
+    }
+
     /// Marks the member as ready.
     pub fn set_ready(&self) {
         // Both may be set already, which is fine.
@@ -49,7 +76,7 @@ impl Opening {
     }
 
     /// Opens if `member` finds no leader; never returns. A member without data stays
-    /// closed, because its reads would return nothing.
+    /// closed, because its reads would return nothing. So does one that has to enable auth first.
     pub async fn open_without_leader(&self, member: &MemberContext) -> Infallible {
         let mut status = member.node.status();
         while !self.is_open() && member.store.applied().is_some() {
@@ -58,7 +85,7 @@ impl Opening {
                 break;
             }
             let led = status.wait_for(|now| now.leader.is_some());
-            if timeout(LEADER_WAIT, led).await.is_err() {
+            if timeout(LEADER_WAIT, led).await.is_err() && !self.awaits_root(member) {
                 warn!(
                     "no leader for {LEADER_WAIT:?}: serving only serializable reads and status; check \
                      that a majority of the members runs and can be reached"

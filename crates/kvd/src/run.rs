@@ -94,7 +94,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<()> {
             connections,
             metrics,
             security,
-            opening: Arc::default(),
+            opening: Arc::new(Opening::new(settings.root_password.clone())),
             tracer: OnceLock::new(),
         }
         .member(listeners),
@@ -142,7 +142,7 @@ impl Run<'_> {
         }
         clients.push(self.serve_metrics(&server, listeners.metrics)?);
         let early = tokio::select! {
-            () = server.ready() => None,
+            () = self.opening.prepare(&server) => None,
             ending = server.ended() => Some(ending),
             ending = self.removed_early(&server) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},

@@ -8,6 +8,7 @@ use super::parse::{Assignments, Source};
 use super::table::{self, Flag, Group, Kind};
 use super::{secrets, value};
 use crate::error::{Error, Result, excerpt, unusable};
+use crate::settings::root_password;
 
 /// The later prefix wins.
 const PREFIXES: [&str; 2] = ["ETCD", "KVD"];
@@ -30,7 +31,7 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
 /// An empty value counts as not set. A flag that is also on the command line is an error. Source:
 /// etcd `pkg/flags/flag.go`, `SetFlagsFromEnv`.
 pub fn apply(assignments: &mut Assignments, environment: &Environment) -> Result<()> {
-    let mut variables = Vec::new();
+    let mut variables = root_password::VARIABLES.map(str::to_owned).to_vec();
     for prefix in PREFIXES {
         for flag in table::all() {
             let variable = flag.variable(prefix);

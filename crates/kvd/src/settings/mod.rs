@@ -2,7 +2,8 @@
 //!
 //! [`resolve()`] is the entry. `reader` reads one flag as a type; `addresses`, `member`, `security`,
 //! `discovery`, `autopilot`, `backup`, `follow` and `logs` each read a group of flags; `telemetry` reads the
-//! variables of OpenTelemetry; `bootstrap` checks a member without data.
+//! variables of OpenTelemetry, `root_password` those of Bitnami's image; `bootstrap` checks a
+//! member without data.
 
 mod addresses;
 mod auth;
@@ -16,6 +17,7 @@ mod logs;
 mod member;
 mod reader;
 mod resolve;
+pub(crate) mod root_password;
 mod security;
 pub(crate) mod telemetry;
 mod types;

@@ -39,6 +39,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     let (keepalive_interval, keepalive_timeout) = keepalive(&read)?;
     let mut settings = Settings {
         member,
+        root_password: None,
         memory_mlock: read.bool("memory-mlock"),
         listen_peer_urls: addresses.listen_peer,
         listen_client_urls: addresses.listen_client,

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kvd_api::secret::Secret;
 use serde::Deserialize;
 
 use super::discovery::Discovery;
@@ -20,6 +21,8 @@ pub struct Settings {
     /// The member's own configuration. URLs, the first members and the dialer are filled in when it
     /// starts.
     pub member: kvd_server::Config,
+    /// `ETCD_ROOT_PASSWORD`.
+    pub root_password: Option<Secret>,
     /// `--memory-mlock`.
     pub memory_mlock: bool,
     /// `--listen-peer-urls`.

@@ -6,3 +6,4 @@ pub mod lease;
 pub mod members;
 pub(crate) mod no_space;
 pub(crate) mod removal;
+pub mod root_user;

@@ -9,6 +9,7 @@ mod keys;
 mod late;
 mod locks;
 mod prompts;
+mod root_password;
 mod rpcs;
 mod session;
 mod watches;

@@ -33,7 +33,7 @@ pub const COST: u32 = 10;
 /// Costs that bcrypt supports.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// Longest password, in bytes. Go's bcrypt refuses longer ones, because it would ignore the rest.
-const BYTES_MAX: usize = 72;
+pub const BYTES_MAX: usize = 72;
 /// Most passwords that may wait or be hashed at once.
 const WAITING_MAX: usize = 1_024;
 

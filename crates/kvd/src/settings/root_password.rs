@@ -1,0 +1,47 @@
+//! Reads `ETCD_ROOT_PASSWORD` and `ETCD_ROOT_PASSWORD_FILE`, which Compose files for Bitnami's image set.
+//!
+//! They have no flag. They also count beside a config file, as they do in that image.
+
+use std::path::Path;
+
+use kvd_api::secret::Secret;
+use kvd_server::state::auth::password::BYTES_MAX;
+
+use crate::error::{Result, unusable};
+use crate::flags::env::Environment;
+
+/// The variables. The first that is set wins.
+pub(crate) const VARIABLES: [&str; 4] = [
+    "KVD_ROOT_PASSWORD_FILE",
+    "KVD_ROOT_PASSWORD",
+    "ETCD_ROOT_PASSWORD_FILE",
+    "ETCD_ROOT_PASSWORD",
+];
+
+/// Returns the password, or `None` if no variable has a value.
+///
+/// Errors: the file cannot be read, or the password cannot be used.
+pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
+    let given = VARIABLES.into_iter().find_map(|name| {
+        let value = environment.get(name).filter(|value| !value.is_empty());
+        value.map(|value| (name, value))
+    });
+    let Some((name, value)) = given else {
+        return Ok(None);
+    };
+    let password = if name.ends_with("_FILE") {
+        // The error leaves the path out, because it may be the password by mistake.
+        let text = kvd_api::text_file::read(Path::new(value))
+            .map_err(|error| unusable(format!("{name}: cannot read the file: {error}")))?;
+        text.trim_end_matches(['\r', '\n']).to_owned()
+    } else {
+        value.clone()
+    };
+    if !(1..=BYTES_MAX).contains(&password.len()) || password.contains(char::REPLACEMENT_CHARACTER)
+    {
+        return Err(unusable(format!(
+            "{name}: the password must have 1 to {BYTES_MAX} bytes of UTF-8"
+        )));
+    }
+    Ok(Some(Secret::new(password)))
+}
