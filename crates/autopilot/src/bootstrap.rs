@@ -52,10 +52,13 @@
 //! names, and the proof above applies. It requires that this host does not lose its disk between
 //! its two promises. To rule that out, list the hosts by name.
 
+mod join;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::join::{JoinReply, JoinRequest};
 use crate::name;
 use crate::status::Seen;
 
@@ -112,6 +115,8 @@ pub struct Started {
     pub member_id: String,
     /// The leader's ID, in hexadecimal. Empty if the member knows no leader.
     pub leader: String,
+    /// True if auth is enabled in the cluster.
+    pub auth_enabled: bool,
     /// The members. Empty until the process has read its data.
     pub members: Vec<KnownMember>,
 }
@@ -147,48 +152,6 @@ pub struct ThisMember {
     pub first_ordinal: u32,
     /// The promise on its disk.
     pub promise: Option<Promise>,
-}
-
-/// A request to the leader to be added: `POST /autopilot/join` on the peer port.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct JoinRequest {
-    /// `--initial-cluster-token`.
-    pub token: String,
-    /// The cluster's ID, in hexadecimal.
-    pub cluster_id: String,
-    /// The name of the new member.
-    pub name: String,
-    /// Its URLs for peers.
-    pub peer_urls: Vec<String>,
-    /// Random number that identifies its disk.
-    pub nonce: String,
-}
-
-/// The answer to a [`JoinRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "result", rename_all = "snake_case")]
-pub enum JoinReply {
-    /// The process is a member and may start.
-    Member {
-        /// The cluster's ID, in hexadecimal.
-        cluster_id: String,
-        /// The member's ID, in hexadecimal.
-        member_id: String,
-    },
-    /// Ask again later.
-    Wait {
-        /// The reason.
-        reason: String,
-    },
-    /// Refused until an operator changes something.
-    Refused {
-        /// The reason.
-        reason: String,
-    },
-    /// This disk was a member before. The process must begin again with an empty disk and another
-    /// nonce.
-    Renew,
 }
 
 /// The wanted number of members.

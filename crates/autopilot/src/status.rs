@@ -27,6 +27,8 @@ pub struct Status {
     /// True if this member is in auto mode (`--initial-cluster-state auto`). The health below is
     /// reported in any case.
     pub enabled: bool,
+    /// True if auth is enabled in the cluster. Callers without a login then get only `healthy`.
+    pub auth_enabled: bool,
     /// The name of the reporting member.
     pub name: String,
     /// Its progress.

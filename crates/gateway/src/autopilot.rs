@@ -10,11 +10,12 @@ use axum::response::Response;
 use axum::routing::any;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, header};
 use kvd_api::error::WireError;
 
 use crate::error::{self, JSON};
-use crate::member::Member;
+use crate::login::{Logins, Summary};
 use crate::paths::with_not_found;
 
 /// Maximum size of a request to be added. axum's own limit is far higher.
@@ -80,10 +81,17 @@ fn json(body: String) -> Response {
 }
 
 /// Answers `/v1/autopilot` of a member.
-pub(crate) async fn status(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
-    match method {
-        Method::GET => json(member.autopilot().await),
-        _ => error::only_get(),
+pub(crate) async fn status(State(logins): State<Logins>, head: Parts) -> Response {
+    if head.method != Method::GET {
+        return error::only_get();
+    }
+    let status = logins.member.autopilot().await;
+    let summary = Summary::of(&status);
+    // The leader may know of users that this member has not received.
+    let is_private = logins.member.requires_login() || summary.auth_enabled;
+    match is_private && !logins.is_user(&head).await {
+        true => json(summary.public()),
+        false => json(status),
     }
 }
 
@@ -119,8 +127,11 @@ async fn join(
 }
 
 async fn waiting_status(State(process): State<Arc<dyn Waiting>>, method: Method) -> Response {
+    let status = process.status();
+    let summary = Summary::of(&status);
     match method {
-        Method::GET => json(process.status()),
+        Method::GET if summary.auth_enabled => json(summary.public()),
+        Method::GET => json(status),
         _ => error::only_get(),
     }
 }

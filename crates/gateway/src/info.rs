@@ -5,10 +5,12 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
+use http::request::Parts;
 use http::{HeaderValue, Method, header};
 use serde_json::json;
 
 use crate::error::{self, JSON};
+use crate::login::Logins;
 use crate::member::Member;
 
 /// Answers `/version` with etcd's three versions. Source: etcd `etcdhttp/version.go`.
@@ -36,10 +38,11 @@ pub(crate) async fn version(State(member): State<Arc<dyn Member>>, method: Metho
 /// `memstats` uses the names of Go's heap for the process's own numbers. `Alloc`, `HeapAlloc` and
 /// `HeapInuse` are the resident memory without file mappings. `Sys` and `HeapSys` are all resident
 /// memory. Go's counters of garbage collections have no counterpart and are left out.
-pub(crate) async fn vars(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
-    if method != Method::GET {
+pub(crate) async fn vars(State(logins): State<Logins>, head: Parts) -> Response {
+    if head.method != Method::GET {
         return error::only_get();
     }
+    let member = &logins.member;
     let stats = member.process_stats();
     let memory = json!({
         "Alloc": stats.private_bytes,
@@ -49,12 +52,12 @@ pub(crate) async fn vars(State(member): State<Arc<dyn Member>>, method: Method) 
         "Sys": stats.resident_bytes,
     });
     let mut vars = vec![
-        ("cmdline", json!(member.command_line())),
         ("file_descriptor_limit", json!(stats.fd_limit)),
         ("memstats", memory),
     ];
-    if let Some(status) = member.raft_status() {
-        vars.push(("raft.status", status));
+    if logins.may_see_command_line(&head).await {
+        vars.insert(0, ("cmdline", json!(member.command_line())));
+        vars.extend(member.raft_status().map(|status| ("raft.status", status)));
     }
     let lines: Vec<String> = vars
         .iter()

@@ -33,6 +33,7 @@ pub mod fuzzing;
 mod hangup;
 mod info;
 mod json;
+mod login;
 mod member;
 mod metrics;
 mod paths;

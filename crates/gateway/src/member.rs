@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kvd_api::call::PeerInfo;
 use kvd_api::folders::{FolderQuery, Folders};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
@@ -154,6 +155,21 @@ pub trait Member: Send + Sync + 'static {
     /// certificates with a common name, because the name would be taken for a user.
     fn auth_enabled(&self) -> bool {
         false
+    }
+
+    /// Returns true if auth is enabled, or may turn out to be.
+    fn requires_login(&self) -> bool {
+        self.auth_enabled()
+    }
+
+    /// Returns true if the certificate of `peer` stands for a user.
+    fn is_certified_user(&self, _peer: &PeerInfo) -> bool {
+        false
+    }
+
+    /// Returns once the member serves clients. Before that, it may not know that auth is enabled.
+    fn opened(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Time limit of a probe. It is etcd's request timeout.

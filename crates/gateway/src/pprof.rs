@@ -5,17 +5,16 @@
 //!
 //! Source: etcd `pkg/debugutil/pprof.go`; Go `net/http/pprof`.
 
-use std::sync::Arc;
-
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::any;
+use http::request::Parts;
 use http::{Method, StatusCode, header};
 
 use crate::error::{self, NOSNIFF, TEXT};
-use crate::member::Member;
+use crate::login::Logins;
 
 /// Names of Go's profiles. None of them is served.
 const PROFILES: &[&str] = &[
@@ -31,12 +30,12 @@ const PROFILES: &[&str] = &[
 ];
 
 /// Creates the routes.
-pub(crate) fn router(member: &Arc<dyn Member>) -> Router {
+pub(crate) fn router(logins: &Logins) -> Router {
     Router::new()
         .route("/debug/pprof/", any(index))
         .route("/debug/pprof/cmdline", any(command_line))
         .route("/debug/pprof/{profile}", any(profile))
-        .with_state(member.clone())
+        .with_state(logins.clone())
 }
 
 fn text(body: String) -> Response {
@@ -48,11 +47,11 @@ fn text(body: String) -> Response {
 }
 
 /// Answers with the available pages and the process's memory in bytes.
-async fn index(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
+async fn index(State(logins): State<Logins>, method: Method) -> Response {
     if method != Method::GET {
         return error::only_get();
     }
-    let stats = member.process_stats();
+    let stats = logins.member.process_stats();
     text(format!(
         "/debug/pprof/cmdline  the command line, with NUL bytes between its words\n\
          /debug/vars           file descriptors and memory, as JSON\n\
@@ -67,11 +66,16 @@ async fn index(State(member): State<Arc<dyn Member>>, method: Method) -> Respons
     ))
 }
 
-async fn command_line(State(member): State<Arc<dyn Member>>, method: Method) -> Response {
-    if method != Method::GET {
+async fn command_line(State(logins): State<Logins>, head: Parts) -> Response {
+    if head.method != Method::GET {
         return error::only_get();
     }
-    text(member.command_line().join("\0"))
+    if !logins.may_see_command_line(&head).await {
+        let line =
+            "the command line is shown once the member serves clients, and with auth only to users";
+        return error::page_text(StatusCode::UNAUTHORIZED, line);
+    }
+    text(logins.member.command_line().join("\0"))
 }
 
 async fn profile(Path(name): Path<String>, method: Method) -> Response {

@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, header};
 
 use crate::access::{self, Access};
 use crate::call::Rpcs;
+use crate::login::Logins;
 use crate::member::Member;
 use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
@@ -62,11 +63,15 @@ pub fn client_router(
     v2: Option<Arc<dyn V2>>,
     options: Options,
 ) -> Router {
+    let logins = Logins {
+        rpcs: rpcs.clone(),
+        member: member.clone(),
+    };
     let mut router = Router::new()
         .route("/version", any(info::version))
-        .route("/debug/vars", any(info::vars))
+        .route("/debug/vars", any(info::vars).with_state(logins.clone()))
         .with_state(member.clone())
-        .merge(monitoring(&member));
+        .merge(monitoring(&logins));
     let v1 = v1::router(rpcs.clone(), member.clone(), options.gateway_enabled);
     router = router.merge(v1);
     if options.ui_enabled {
@@ -80,7 +85,7 @@ pub fn client_router(
         router = router.merge(v2::router(tree, member.clone(), rpcs.clone()));
     }
     if options.pprof {
-        router = router.merge(pprof::router(&member));
+        router = router.merge(pprof::router(&logins));
     }
     if options.gateway_enabled {
         let gateway = Arc::new(Gateway::new(rpcs, options.max_request_bytes));
@@ -133,7 +138,10 @@ async fn serve_v3(State(gateway): State<Arc<Gateway>>, request: Request) -> Resp
 ///
 /// `rpcs` decide if a caller may see the state of the members.
 pub fn metrics_router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, ui_enabled: bool) -> Router {
-    let mut router = monitoring(&member);
+    let mut router = monitoring(&Logins {
+        rpcs: rpcs.clone(),
+        member: member.clone(),
+    });
     if ui_enabled {
         let port = kvd_ui::Port {
             gateway: false,
@@ -160,10 +168,14 @@ pub fn peer_router(member: Arc<dyn Member>) -> Router {
 }
 
 /// Metrics, the state of autopilot, and probes.
-fn monitoring(member: &Arc<dyn Member>) -> Router {
+fn monitoring(logins: &Logins) -> Router {
+    let member = &logins.member;
     Router::new()
         .route("/metrics", any(metrics::metrics))
-        .route("/v1/autopilot", any(autopilot::status))
+        .route(
+            "/v1/autopilot",
+            any(autopilot::status).with_state(logins.clone()),
+        )
         .with_state(member.clone())
         .merge(probes::router(member))
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
 use kvd_api::ETCD_VERSION;
+use kvd_api::call::PeerInfo;
 use kvd_api::folders::{FolderQuery, Folders};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
@@ -18,6 +19,7 @@ use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
+use kvd_server::state::auth::Credentials;
 
 use crate::auto;
 use crate::flags::secrets;
@@ -186,6 +188,22 @@ impl Member for ServedMember {
 
     fn auth_enabled(&self) -> bool {
         self.member.auth.is_enabled()
+    }
+
+    fn requires_login(&self) -> bool {
+        self.auth_enabled()
+            || self.opening.awaits_root(&self.member)
+            || self.member.following.check_whole().is_err()
+    }
+
+    fn is_certified_user(&self, peer: &PeerInfo) -> bool {
+        let auth = &self.member.auth;
+        let name = Credentials::name(peer, auth.by_certificate());
+        name.is_some_and(|name| auth.view().user(&name).is_some())
+    }
+
+    fn opened(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.opening.opened())
     }
 
     fn process_stats(&self) -> ProcessStats {

@@ -228,8 +228,10 @@ class ClusterView {
   async loadAutopilot(signal) {
     if (!api.port.autopilot) return;
     try {
-      showAutopilot(this.autopilot, await api.getJson('v1/autopilot', signal));
-      this.autopilot.hidden = false;
+      const status = await api.getJson('v1/autopilot', signal);
+      // Without a login the answer has only the health.
+      this.autopilot.hidden = !status.phase;
+      if (status.phase) showAutopilot(this.autopilot, status);
     } catch (error) {
       if (!api.isAborted(error)) this.autopilot.hidden = true;
     }

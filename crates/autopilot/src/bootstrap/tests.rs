@@ -49,6 +49,7 @@ fn started(name: &str, cluster: &str, leader: bool) -> PeerIdentity {
             member_id: "1".to_owned(),
             leader: if leader { "1" } else { "" }.to_owned(),
             members: vec![member],
+            ..Started::default()
         }),
         ..empty(name, &format!("disk of {name}"))
     }

@@ -24,6 +24,7 @@ pub(super) enum Passed {
 /// Decides about one request. Every v2 request that needs permission is checked here. Returns
 /// `None` if it is refused.
 pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
+    api.member.opened().await;
     if !api.member.auth_enabled() {
         return Some(Passed::Anybody);
     }

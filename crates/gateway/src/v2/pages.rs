@@ -5,15 +5,43 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
+use http::request::Parts;
 use http::{HeaderName, Method, StatusCode, header};
 
+use super::guard::{self, Passed};
 use super::{Api, error};
 use crate::error::{JSON, TEXT};
+use crate::login::{Logins, Summary};
+
+/// Returns the answer for a caller without a login, or `None` if the caller may see the page: root with its
+/// password, or any user with a token.
+async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
+    let logins = Logins {
+        rpcs: api.rpcs.clone(),
+        member: api.member.clone(),
+    };
+    api.member.opened().await;
+    let is_admitted = !api.member.requires_login()
+        || matches!(
+            guard::admit(api, &head.headers).await,
+            Some(Passed::Root(_))
+        )
+        || logins.is_user(head).await;
+    match is_admitted {
+        true => None,
+        false => Some(json(Summary::of(&api.member.autopilot().await).public())),
+    }
+}
 
 /// Lists the client URLs of all members.
-pub(super) async fn machines(State(api): State<Arc<Api>>, method: Method) -> Response {
-    if method != Method::GET && method != Method::HEAD {
+pub(super) async fn machines(State(api): State<Arc<Api>>, head: Parts) -> Response {
+    if head.method != Method::GET && head.method != Method::HEAD {
         return error::method_not_allowed("GET,HEAD");
+    }
+    if let Some(mut response) = without_login(&api, &head).await {
+        // Clients take the body of a success for URLs.
+        *response.status_mut() = StatusCode::UNAUTHORIZED;
+        return response;
     }
     let members = api.member.members().into_iter();
     let mut urls: Vec<String> = members.flat_map(|member| member.client_ur_ls).collect();
@@ -29,31 +57,31 @@ fn json(body: String) -> Response {
     response
 }
 
-/// Answers with this member's counts of operations.
-pub(super) async fn store_stats(State(api): State<Arc<Api>>, method: Method) -> Response {
-    match method {
-        Method::GET => json(api.tree.store_stats()),
-        _ => error::method_not_allowed("GET"),
+/// Answers a GET with `page`, if the caller may see it.
+async fn stats(api: &Api, head: &Parts, page: impl FnOnce() -> Response) -> Response {
+    if head.method != Method::GET {
+        return error::method_not_allowed("GET");
     }
+    without_login(api, head).await.unwrap_or_else(page)
+}
+
+/// Answers with this member's counts of operations.
+pub(super) async fn store_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
+    stats(&api, &head, || json(api.tree.store_stats())).await
 }
 
 /// Answers with this member and its leader.
-pub(super) async fn self_stats(State(api): State<Arc<Api>>, method: Method) -> Response {
-    match method {
-        Method::GET => json(api.tree.self_stats()),
-        _ => error::method_not_allowed("GET"),
-    }
+pub(super) async fn self_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
+    stats(&api, &head, || json(api.tree.self_stats())).await
 }
 
 /// Answers with the leader's followers.
-pub(super) async fn leader_stats(State(api): State<Arc<Api>>, method: Method) -> Response {
-    if method != Method::GET {
-        return error::method_not_allowed("GET");
-    }
-    match api.tree.leader_stats() {
+pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
+    let page = || match api.tree.leader_stats() {
         Some(stats) => json(stats),
         None => error::of_members(StatusCode::FORBIDDEN, "not current leader"),
-    }
+    };
+    stats(&api, &head, page).await
 }
 
 /// Answers if users are enabled. The v2 API cannot change that.

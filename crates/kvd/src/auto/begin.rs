@@ -101,6 +101,7 @@ impl<'a> Beginner<'a> {
         };
         let status = Status {
             enabled: true,
+            auth_enabled: settings.root_password.is_some(),
             name: settings.member.name.clone(),
             cluster_id: answer.started.clone().unwrap_or_default().cluster_id,
             member_id: answer.started.clone().unwrap_or_default().member_id,
@@ -137,6 +138,7 @@ impl<'a> Beginner<'a> {
                 read = Some(Instant::now());
             }
             let round = self.ask().await;
+            self.board.note_auth(&round);
             let this_disk = self.this_member();
             self.board
                 .see(bootstrap::seen(&this_disk, &round), &self.desired.last());
@@ -182,6 +184,7 @@ impl<'a> Beginner<'a> {
         let own_cluster = format!("{:x}", identity.cluster_id);
         loop {
             let round = self.ask().await;
+            self.board.note_auth(&round);
             let this_disk = self.this_member();
             self.board
                 .see(bootstrap::seen(&this_disk, &round), &self.desired.last());
@@ -219,6 +222,7 @@ impl<'a> Beginner<'a> {
 
     /// Reports that the data belongs to a cluster with another token. Never returns.
     pub async fn refuse_token(&self, identity: &Identity) {
+        self.board.note_auth(&self.ask().await);
         let why = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
              --initial-cluster-token is {:?}: give this member its own disk, or remove the data for \

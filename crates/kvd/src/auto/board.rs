@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvd_autopilot::bootstrap::PeerIdentity;
+use kvd_autopilot::bootstrap::{PeerIdentity, Round};
 use kvd_autopilot::status::{Phase, Seen, Status};
 use kvd_gateway::{AutopilotPeer, Waiting};
 use kvd_server::features::autopilot::Reading;
@@ -59,6 +59,16 @@ impl Board {
         status.desired_error = reading.error.clone().unwrap_or_default();
     }
 
+    /// Notes if a member in `round` has auth enabled. This process cannot check a login, so from then on
+    /// only its log has the details.
+    pub fn note_auth(&self, round: &Round) {
+        let mut members = round
+            .answers
+            .iter()
+            .filter_map(|(_, it)| it.started.as_ref());
+        self.answers.lock().status.auth_enabled |= members.any(|member| member.auth_enabled);
+    }
+
     fn json(value: &impl serde::Serialize) -> String {
         serde_json::to_string(value).unwrap_or_else(|error| {
             // Texts and numbers always become JSON, so this does not happen.
@@ -74,7 +84,11 @@ impl Waiting for Board {
     }
 
     fn reason(&self) -> String {
-        self.answers.lock().status.reason.clone()
+        let status = &self.answers.lock().status;
+        match status.auth_enabled {
+            true => "its log has the reason".to_owned(),
+            false => status.reason.clone(),
+        }
     }
 }
 

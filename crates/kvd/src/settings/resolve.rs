@@ -168,8 +168,8 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     if settings.monitoring.pprof {
         given.note(|| {
             warn!(
-                "pprof is enabled: /debug/pprof shows the command line and the memory in use to everyone \
-                 who reaches the client port; there are no Go profiles"
+                "pprof is enabled: /debug/pprof shows the memory in use to everyone who reaches the client \
+                 port, and without auth the command line; there are no Go profiles"
             );
         });
     }

@@ -227,14 +227,16 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
     let root = Admin::new(&["--user", "root:secret"]);
     root.joins_heals_and_leaves(&mut set).await?;
 
-    // Like /health, the status needs no user, and accepts one.
-    for admin in [&nobody, &root] {
-        let status = admin.status(&set, 2)?;
-        ensure!(
-            status["from_leader"] == true && status["voters"] == 3,
-            "{status:#}"
-        );
-    }
+    let status = root.status(&set, 2)?;
+    ensure!(
+        status["from_leader"] == true && status["voters"] == 3,
+        "{status:#}"
+    );
+    let status = nobody.status(&set, 2)?;
+    ensure!(
+        status == json!({ "healthy": status["healthy"] }),
+        "{status:#}"
+    );
     // The member that lost its disk knows the same users and tokens as the others.
     let address = set.members[2].client_address();
     let plain = http::get(&address, "/v1/autopilot")?;

@@ -194,6 +194,21 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
     add_user(&root, "alice", "staff").await?;
     root.auth().auth_enable(AuthEnableRequest {}).await?;
     let [mut root, mut alice] = [root, alice].map(|session| OperationsClient::new(session.channel));
+    for (name, is_user) in [("alice", true), ("mallory", false)] {
+        let leaf = setup.authority.issue(&Leaf::new(name, 101))?;
+        let file = |name: &str, text: &str| {
+            let path = setup.cluster.folder().join(name);
+            std::fs::write(&path, text).map(|()| format!("--{name}={}", path.display()))
+        };
+        let authority = file("cacert", &setup.authority.pem())?;
+        let (cert, key) = (file("cert", &leaf.cert)?, file("key", &leaf.key)?);
+        let status = member.kvctl(&[&authority, &cert, &key, "autopilot", "status"])?;
+        let has_members = String::from_utf8_lossy(&status.stdout).contains(&member.peer_url());
+        ensure!(
+            status.status.success() && has_members == is_user,
+            "{status:?}"
+        );
+    }
     let (report, take_over) = (ReportRequest {}, TakeOverRequest::default());
 
     alice.times(report).await?;

@@ -8,6 +8,7 @@ mod jwt;
 mod keys;
 mod late;
 mod locks;
+mod pages;
 mod prompts;
 mod root_password;
 mod rpcs;

@@ -38,6 +38,7 @@ pub fn identity(member: &MemberContext) -> PeerIdentity {
             cluster_id: format!("{:x}", member.cluster_id),
             member_id: format!("{:x}", member.member_id),
             leader,
+            auth_enabled: member.auth.is_enabled(),
             members: members
                 .into_iter()
                 .map(|member| KnownMember {

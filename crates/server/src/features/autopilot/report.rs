@@ -18,6 +18,7 @@ pub fn report(member: &MemberContext) -> Status {
     let reading = autopilot.desired().last();
     let mut report = Status {
         enabled: settings.enabled,
+        auth_enabled: member.auth.is_enabled(),
         name: member.config.name.clone(),
         phase: Phase::Member,
         cluster_id: format!("{:x}", member.cluster_id),

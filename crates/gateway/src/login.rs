@@ -1,0 +1,79 @@
+//! Decides who sees the pages that have no RPC and describe members: `/v1/autopilot`, `/v2/machines`,
+//! `/v2/stats` and the command line.
+//!
+//! While auth is enabled, they are for users, like `MemberList`. Other callers learn only whether the cluster
+//! is healthy.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use http::request::Parts;
+use http::{Version, header};
+use kvd_api::call::PeerInfo;
+use kvd_api::pb::etcdserverpb::StatusRequest;
+use prost::Message;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::call::{self, Rpcs};
+use crate::member::Member;
+
+/// An RPC that any user may call, and that needs no leader.
+const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+
+/// The member, and its services for checking a token.
+#[derive(Clone)]
+pub(crate) struct Logins {
+    pub(crate) rpcs: Arc<dyn Rpcs>,
+    pub(crate) member: Arc<dyn Member>,
+}
+
+impl Logins {
+    /// Reports whether the request comes from a user.
+    ///
+    /// A certificate counts only over HTTP/2, which kvctl uses. There it also counts for gRPC, while a proxy
+    /// for HTTP/1 may lend its certificate to all its clients.
+    pub(crate) async fn is_user(&self, head: &Parts) -> bool {
+        if !head.headers.contains_key(header::AUTHORIZATION) {
+            let peer = head.extensions.get::<PeerInfo>();
+            return head.version == Version::HTTP_2
+                && peer.is_some_and(|peer| self.member.is_certified_user(peer));
+        }
+        let deadline = Instant::now() + self.member.request_timeout();
+        let message = call::one(StatusRequest {}.encode_to_vec().into());
+        match call::call(&self.rpcs, STATUS, head, message, Some(deadline)).await {
+            Ok(mut replies) => replies.next().await.is_ok(),
+            Err(_) => false,
+        }
+    }
+
+    /// Reports whether the caller may see the command line, which lists the first members. A member that
+    /// does not serve clients may not know of the users, so it shows nothing.
+    pub(crate) async fn may_see_command_line(&self, head: &Parts) -> bool {
+        self.member.opened().now_or_never().is_some()
+            && (!self.member.requires_login() || self.is_user(head).await)
+    }
+}
+
+/// The fields of autopilot's status that decide what a caller without a login gets.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Summary {
+    pub(crate) auth_enabled: bool,
+    healthy: bool,
+}
+
+impl Summary {
+    /// Reads the JSON of a status. One that cannot be read is private and not healthy.
+    pub(crate) fn of(status: &str) -> Summary {
+        serde_json::from_str(status).unwrap_or(Summary {
+            auth_enabled: true,
+            healthy: false,
+        })
+    }
+
+    /// Returns the JSON for a caller without a login.
+    pub(crate) fn public(&self) -> String {
+        format!("{{\"healthy\":{}}}", self.healthy)
+    }
+}
