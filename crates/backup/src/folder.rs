@@ -1,10 +1,14 @@
 //! A folder as the place of a backup, for `file://` URLs.
 //!
 //! An object is written under a temporary name, synced and renamed, so that it is whole or missing after a
-//! power cut.
+//! power cut. Folders have mode 0700 and files 0600, as in the data directory.
+//!
+//! `object_store::LocalFileSystem` cannot set these modes, and it creates a missing root, which here means a
+//! disk that is not mounted.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -123,7 +127,9 @@ impl Objects for Folder {
 }
 
 fn write(path: &Path, body: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    let mut file = options.open(path)?;
     file.write_all(body)?;
     file.sync_all()
 }
@@ -135,7 +141,7 @@ fn create(root: &Path, folder: &Path) -> io::Result<()> {
     }
     let above = folder.parent().unwrap_or(root);
     create(root, above)?;
-    match fs::create_dir(folder) {
+    match fs::DirBuilder::new().mode(0o700).create(folder) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         _ => File::open(above)?.sync_all(),
     }

@@ -17,6 +17,8 @@ use crate::{commands, print};
 
 /// Runs the command that the arguments of this process name. Returns its exit code.
 pub fn run() -> ExitCode {
+    // Every file that a command writes, temporary ones too, has keys, values or hashes of passwords.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     CompleteEnv::with_factory(Cli::command)
         .var(commands::SUGGEST)
         .complete();

@@ -94,9 +94,11 @@ fn save(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
 }
 
 fn create(part: &Path) -> Outcome<File> {
-    let mut options = File::options();
-    options.read(true).write(true).create(true).truncate(true);
-    let file = options.open(part);
+    // A file that an interrupted run has left would keep its mode.
+    if part.is_file() {
+        fs::remove_file(part).with_context(|| part.display().to_string())?;
+    }
+    let file = File::create_new(part);
     Ok(file.with_context(|| part.display().to_string())?)
 }
 

@@ -1,8 +1,8 @@
 //! The operating system's disk.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ impl DiskLock for RealLock {}
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        std::fs::create_dir_all(dir)
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -47,6 +47,8 @@ impl Disk for RealDisk {
             .read(true)
             .write(true)
             .create_new(true)
+            // A separate directory for the log may be open to other accounts.
+            .mode(0o600)
             .open(path)?;
         Ok(self.file(file))
     }

@@ -1,6 +1,7 @@
 //! Places that fail, lose or damage what they have.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -261,4 +262,51 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     restore(URL, &["--revision", &before.to_string()], &dir, &variables)?;
     restore(URL, &[], &cluster.folder().join("newest"), &variables)?;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_restored_files_and_the_log_are_closed_to_other_accounts() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [destination, wal, restored] =
+        ["backup", "wal", "restored"].map(|name| folder.path().join(name));
+    for dir in [&destination, &wal, &restored] {
+        fs::create_dir(dir)?;
+    }
+    let url = format!("file://{}", destination.display());
+    let wal_flag = format!("--wal-dir={}", wal.display());
+    let arguments = ["--backup-to", &url, "--backup-interval=200ms", &wal_flag];
+    let cluster = Cluster::start(1, &arguments).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    put(&cluster.members[0], "a", "secret", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    // An interrupted run has left this one.
+    fs::write(restored.join("file.db.part"), "")?;
+    let file = restored.join("file.db").display().to_string();
+    let output = kvutl(&["restore", &url, "--to-file", &file], &[])?;
+    ensure!(output.status.success(), "{output:?}");
+    restore(&url, &[], &restored.join("data"), &[])?;
+    for dir in [&destination, &wal, &restored] {
+        ensure!(count_private_files(dir)? > 0, "{} is empty", dir.display());
+    }
+    Ok(())
+}
+
+/// Counts the files with content below `dir`. Fails if one of them, or a folder, is open to other accounts.
+fn count_private_files(dir: &Path) -> Result<usize> {
+    let mut count = 0;
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        let metadata = path.metadata()?;
+        let mode = metadata.permissions().mode() & 0o777;
+        ensure!(
+            mode & 0o077 == 0 || metadata.len() == 0,
+            "{} has mode {mode:o}",
+            path.display()
+        );
+        count += match metadata.is_dir() {
+            true => count_private_files(&path)?,
+            false => usize::from(metadata.len() > 0),
+        };
+    }
+    Ok(count)
 }
