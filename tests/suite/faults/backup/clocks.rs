@@ -10,7 +10,7 @@ use kvd_tests::member::Member;
 use kvd_tests::{shim, wait};
 
 use super::bucket::{Bucket, Mood};
-use super::{SOON, URL, put, restore, status, wait_fresh, wait_proof};
+use super::{SOON, URL, put, read, restore, status, wait_fresh, wait_proof};
 
 const DAY: i64 = 24 * 3600;
 
@@ -96,6 +96,11 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
             &dir,
             &variables,
         )?;
+        let (restored, value) = read(&dir, "a")?;
+        ensure!(
+            restored == *revision && value.is_some(),
+            "{restored}: {value:?}"
+        );
     }
     // The times of revisions stand still until the clock has caught up, but those of the bucket go on.
     let (time, dir) = (format!("@{}", now.as_secs()), cluster.folder().join("time"));
@@ -143,6 +148,11 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
             &dir,
             &variables,
         )?;
+        let (restored, value) = read(&dir, "a")?;
+        ensure!(
+            restored == *revision && value.is_some(),
+            "{restored}: {value:?}"
+        );
     }
     Ok(())
 }

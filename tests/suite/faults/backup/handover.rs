@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 
 use super::bucket::{Bucket, Mood};
-use super::{URL, open, put, restore, wait_fresh};
+use super::{URL, put, read, restore, wait_fresh};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -26,8 +26,9 @@ async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -
     // A member that waits for its turn would not upload in this time.
     while begin.elapsed() < INTERVAL * 5 / 2 {
         // There may be no leader for a moment.
-        if let Ok(revision) = put(&cluster.members[left], "a", "b", 0).await {
-            written.push((revision, Instant::now()));
+        let value = format!("{:?}", begin.elapsed());
+        if let Ok(revision) = put(&cluster.members[left], "a", &value, 0).await {
+            written.push((revision, Instant::now(), value));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -39,11 +40,17 @@ async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -
     }
     let dir = cluster.folder().join("restored");
     restore(&url, &[], &dir, &[])?;
-    let store = open(&dir)?;
-    let restored = store.current_revision();
-    store.close();
-    let lost = written.iter().find(|(revision, _)| *revision > restored);
-    let lost = lost.map_or(Duration::ZERO, |(_, time)| end - *time);
+    let (restored, value) = read(&dir, "a")?;
+    // A put whose answer was lost is not among them.
+    if let Some((_, _, wanted)) = written.iter().find(|(revision, ..)| *revision == restored) {
+        ensure!(
+            value.as_ref() == Some(wanted),
+            "{value:?} instead of {wanted}"
+        );
+    }
+    ensure!(value.is_some(), "the key is missing");
+    let lost = written.iter().find(|(revision, ..)| *revision > restored);
+    let lost = lost.map_or(Duration::ZERO, |(_, time, _)| end - *time);
     println!("{lost:?} of {:?} are lost", end - begin);
     // A busy machine may need some time more.
     ensure!(lost < INTERVAL * 2, "{lost:?} are lost");
@@ -64,7 +71,8 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
     let mut revisions = Vec::new();
     for is_killed in [false, true] {
         bucket.set(Mood::Fails(403, "AccessDenied"));
-        revisions.push(put(&cluster.members[0], "a", "compacted", 0).await?);
+        let value = format!("compacted, killed: {is_killed}");
+        revisions.push((put(&cluster.members[0], "a", &value, 0).await?, value));
         let request = CompactionRequest {
             revision: put(&cluster.members[0], "a", "kept", 0).await?,
             physical: false,
@@ -83,7 +91,7 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
     for member in &mut cluster.members {
         member.kill()?;
     }
-    for revision in revisions {
+    for (revision, value) in revisions {
         let dir = cluster.folder().join(revision.to_string());
         restore(
             URL,
@@ -91,6 +99,7 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
             &dir,
             &bucket.variables(),
         )?;
+        ensure!(read(&dir, "a")? == (revision, Some(value)));
     }
     Ok(())
 }

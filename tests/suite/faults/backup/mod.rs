@@ -16,10 +16,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::PutRequest;
-use kvd_mvcc::{Options, Store, Table};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_mvcc::{Options, RangeOptions, Store, Table};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::{http, wait};
+use prost::Message;
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -57,6 +59,21 @@ fn refused(url: &str, point: &[&str], dir: &Path, variables: &[(&str, String)]) 
 
 fn open(data_dir: &Path) -> Result<Store> {
     Ok(kvd_mvcc::open(&data_dir.join("member/store"), Options::default())?.0)
+}
+
+/// Returns the revision of a restored directory, and the value of a key in it.
+fn read(data_dir: &Path, key: &str) -> Result<(i64, Option<String>)> {
+    let store = open(data_dir)?;
+    let range = store.range(key.as_bytes(), b"", &RangeOptions::default())?;
+    store.close();
+    let kv = range
+        .kvs
+        .first()
+        .cloned()
+        .map(KeyValue::decode)
+        .transpose()?;
+    let value = kv.map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
+    Ok((range.revision, value))
 }
 
 fn names(store: &Store, table: Table) -> Vec<Bytes> {

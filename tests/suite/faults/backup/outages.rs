@@ -14,7 +14,7 @@ use rand::RngCore;
 
 use super::bucket::{Bucket, Mood};
 use super::places::wait_failure;
-use super::{SOON, URL, open, put, restore, status, wait_fresh};
+use super::{SOON, URL, open, put, read, restore, status, wait_fresh};
 
 /// Restores the newest state and compares it with the hash that a member had.
 async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)]) -> Result<()> {
@@ -83,7 +83,9 @@ async fn a_full_folder_is_told_and_goes_on_when_there_is_room() -> Result<()> {
     put_random(&cluster.members[0], 1_200_000).await?;
     wait_failure(&cluster.members[0], "No space left").await?;
     // What was there before is whole.
-    restore(&url, &[], &cluster.folder().join("before"), &[])?;
+    let dir = cluster.folder().join("before");
+    restore(&url, &[], &dir, &[])?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("1"));
     disk.resize(32)?;
     wait_fresh(&cluster.members[0]).await?;
     compare(&mut cluster, &url, &[]).await

@@ -12,7 +12,7 @@ use kvd_tests::member::Member;
 use kvd_tests::wait;
 
 use super::bucket::{Bucket, Mood, SECRET};
-use super::{SOON, URL, kvutl, open, put, refused, restore, status, wait_fresh, wait_proof};
+use super::{SOON, URL, kvutl, open, put, read, refused, restore, status, wait_fresh, wait_proof};
 
 /// Waits until the member reports a failure that contains `text`.
 pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
@@ -111,6 +111,7 @@ async fn a_missing_part_is_told_and_what_is_there_comes_back() -> Result<()> {
     );
     let point = revisions[2].to_string();
     restore(URL, &["--revision", &point], &dir, &variables)?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("2"));
 
     // The same part, damaged.
     let mut damaged = part.to_vec();
@@ -160,7 +161,9 @@ async fn a_proof_finds_planted_damage_and_a_new_copy_heals_it() -> Result<()> {
     .await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
-    restore(&url, &[], &cluster.folder().join("restored"), &[])?;
+    let dir = cluster.folder().join("restored");
+    restore(&url, &[], &dir, &[])?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("1"));
     Ok(())
 }
 
@@ -203,6 +206,7 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
         ensure!(error.contains("--backup-key-file"), "{error}");
     }
     restore(&url, &["--backup-key-file", &key], &dir, &[])?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("visible"));
 
     // As a file for the snapshot tools.
     let snapshot = cluster.folder().join("snapshot.db").display().to_string();
@@ -260,7 +264,10 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
         "{error}"
     );
     restore(URL, &["--revision", &before.to_string()], &dir, &variables)?;
-    restore(URL, &[], &cluster.folder().join("newest"), &variables)?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("before"));
+    let dir = cluster.folder().join("newest");
+    restore(URL, &[], &dir, &variables)?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("kept"));
     Ok(())
 }
 
