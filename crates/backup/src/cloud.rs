@@ -1,4 +1,4 @@
-//! Buckets of S3, Google Cloud Storage and Azure as the place of a backup.
+//! Buckets of S3, Google Cloud Storage and Azure as the destination of a backup.
 //!
 //! Credentials come from where the tools of these clouds look: variables, files, and the identity of the
 //! workload. The answer of a store may repeat a key ID or a signature, so errors have its code and message
@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::objects::{ListedObject, Objects};
 use crate::profile;
 
-/// Time limit of a request that reads. A piece is some MiB, so this allows for 100 KB/s.
+/// Time limit of a request that reads. A chunk is some MiB, so this allows for 100 KB/s.
 const REQUEST: Duration = Duration::from_secs(120);
 const CONNECT: Duration = Duration::from_secs(10);
 /// Time limit of a write or removal with all its tries, so that a store that works again is used soon.
@@ -52,7 +52,7 @@ impl Cloud {
     /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub(crate) fn open(url: &str, path: &str) -> Result<Cloud> {
         let wrong = |error: object_store::Error| Error::Store {
-            place: url.to_owned(),
+            destination: url.to_owned(),
             action: "use the settings in the environment".to_owned(),
             problem: describe(&error),
         };
@@ -115,7 +115,7 @@ impl Cloud {
         match tokio::time::timeout(limit, caught(request)).await {
             Ok(done) => done.map_err(|error| self.error(action, &error)),
             Err(_) => Err(Error::Store {
-                place: self.url.clone(),
+                destination: self.url.clone(),
                 action,
                 problem: format!("no answer within {} s", limit.as_secs()),
             }),
@@ -124,7 +124,7 @@ impl Cloud {
 
     fn error(&self, action: String, error: &object_store::Error) -> Error {
         Error::Store {
-            place: self.url.clone(),
+            destination: self.url.clone(),
             action,
             problem: with_remedy(&self.url, describe(error)),
         }

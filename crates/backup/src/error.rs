@@ -6,7 +6,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// An error of a backup. No text has credentials or keys in it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The URL names no place for backups.
+    /// The URL names no destination for backups.
     #[error(
         "backup URL {url:?}: {problem}; use s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH \
          or file:///FOLDER"
@@ -17,11 +17,11 @@ pub enum Error {
         /// The reason.
         problem: String,
     },
-    /// The place did not do what was asked.
-    #[error("{place}: cannot {action}: {problem}")]
+    /// The destination did not do what was asked.
+    #[error("{destination}: cannot {action}: {problem}")]
     Store {
         /// The URL.
-        place: String,
+        destination: String,
         /// The operation, such as `write full/…`.
         action: String,
         /// The answer.

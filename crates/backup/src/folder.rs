@@ -1,4 +1,4 @@
-//! A folder as the place of a backup, for `file://` URLs.
+//! A folder as the destination of a backup, for `file://` URLs.
 //!
 //! An object is written under a temporary name, synced and renamed, so that it is whole or missing after a
 //! power cut. Folders have mode 0700 and files 0600, as in the data directory.
@@ -33,7 +33,7 @@ impl Folder {
 
     fn error(&self, action: &str, error: &io::Error) -> Error {
         Error::Store {
-            place: format!("file://{}", self.0.display()),
+            destination: format!("file://{}", self.0.display()),
             action: action.to_owned(),
             problem: error.to_string(),
         }

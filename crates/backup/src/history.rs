@@ -1,39 +1,43 @@
-//! A chosen history of a place, ready to read.
+//! A chosen history of a destination, ready to read.
 
 use tokio::runtime::Handle;
 
+use crate::catalog::{Catalog, Plan, Target};
 use crate::dates::time;
-use crate::depot::Depot;
 use crate::error::{Error, Result};
-use crate::survey::{Plan, Survey, Target};
+use crate::repository::Repository;
 
-/// A history, with the nodes that it had when it was opened.
+/// A history, with the segments that it had when it was opened.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// The place.
-    pub depot: Depot,
+    /// The destination.
+    pub repository: Repository,
     /// The name.
     pub name: String,
-    /// The nodes.
-    pub survey: Survey,
+    /// The segments.
+    pub catalog: Catalog,
 }
 
 impl History {
-    /// Opens the only history of a place, or the one with this name. `branch` is the link of the end to read,
-    /// if two clusters have written to it.
+    /// Opens the only history of a destination, or the one with this name. `branch` is the link of the end to
+    /// read, if two clusters have written to it.
     ///
     /// Errors: [`Error::Unreachable`] if there is none, or a choice is missing. The text lists what there is.
-    pub async fn open(depot: &Depot, name: Option<&str>, branch: Option<&str>) -> Result<History> {
-        let names = depot.histories().await?;
+    pub async fn open(
+        repository: &Repository,
+        name: Option<&str>,
+        branch: Option<&str>,
+    ) -> Result<History> {
+        let names = repository.histories().await?;
         let name = match (name, &names[..]) {
             (_, []) => {
                 return Err(Error::Unreachable(
-                    "there is no backup in this place".to_owned(),
+                    "there is no backup in this destination".to_owned(),
                 ));
             }
             (None, [only]) => only.clone(),
             (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
-            _ => return Err(choice(depot, &names).await),
+            _ => return Err(choice(repository, &names).await),
         };
         let link = |text| {
             let complaint =
@@ -41,8 +45,8 @@ impl History {
             u64::from_str_radix(text, 16).map_err(|_| complaint())
         };
         let branch = branch.map(link).transpose()?;
-        let survey = Survey::read(depot, &name, branch).await?;
-        if let (Some(other), Some(end)) = (survey.branches().first(), survey.line_end()) {
+        let catalog = Catalog::read(repository, &name, branch).await?;
+        if let (Some(other), Some(end)) = (catalog.branches().first(), catalog.lineage_end()) {
             return Err(Error::Unreachable(format!(
                 "two clusters have written to history {name}, because one was copied with its data. \
                  Choose an end: --branch {:016x} with revision {} of {}, or --branch {:016x} with \
@@ -55,11 +59,11 @@ impl History {
                 time(other.seconds)
             )));
         }
-        let depot = depot.clone();
+        let repository = repository.clone();
         Ok(History {
-            depot,
+            repository,
             name,
-            survey,
+            catalog,
         })
     }
 
@@ -71,28 +75,28 @@ impl History {
             Target::Newest => None,
             Target::Revision(revision) => Some(revision),
             Target::Time(seconds) => {
-                let survey = &self.survey;
-                Some(survey.revision_at(&self.depot, &self.name, seconds, runtime)?)
+                let catalog = &self.catalog;
+                Some(catalog.revision_at(&self.repository, &self.name, seconds, runtime)?)
             }
         };
-        self.survey.plan(revision)
+        self.catalog.plan(revision)
     }
 }
 
 /// Asks for one of several histories.
-async fn choice(depot: &Depot, names: &[String]) -> Error {
+async fn choice(repository: &Repository, names: &[String]) -> Error {
     let mut text = String::from(
-        "each cluster begins a history of its own, and this place has several. Choose one with --history:",
+        "each cluster begins a history of its own, and this destination has several. Choose one with --history:",
     );
     for name in names {
-        let survey = Survey::read(depot, name, None).await;
-        let newest = survey.as_ref().ok().and_then(Survey::newest);
-        text += &match newest.map(|newest| newest.node) {
-            Some(node) => {
-                let (revision, time) = (node.revision, time(node.seconds));
+        let catalog = Catalog::read(repository, name, None).await;
+        let newest = catalog.as_ref().ok().and_then(Catalog::newest);
+        text += &match newest.map(|newest| newest.segment) {
+            Some(segment) => {
+                let (revision, time) = (segment.revision, time(segment.seconds));
                 format!("\n  {name}  up to revision {revision} of {time}")
             }
-            None => format!("\n  {name}  without a complete copy"),
+            None => format!("\n  {name}  without a complete full backup"),
         };
     }
     Error::Unreachable(text)

@@ -1,4 +1,4 @@
-//! The user's key, with which pieces are encrypted: AES-256-GCM with a random nonce for each piece.
+//! The user's key, with which chunks are encrypted: AES-256-GCM with a random nonce for each chunk.
 
 use std::fmt;
 use std::path::Path;

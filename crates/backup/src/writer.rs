@@ -1,62 +1,68 @@
-//! Writes a node, piece by piece.
+//! Writes a segment, chunk by chunk.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::depot::Depot;
+use crate::chunk::{self, Entry};
 use crate::error::{Error, Result};
-use crate::node::Node;
-use crate::piece::{self, Entry};
+use crate::repository::Repository;
+use crate::segment::Segment;
 
-/// Size of the entries after which a piece ends.
-const PIECE_BYTES: usize = 8 << 20;
+/// Size of the entries after which a chunk ends.
+const CHUNK_BYTES: usize = 8 << 20;
 
-/// Writes the entries of a node. Needs memory for one piece.
-pub struct NodeWriter {
-    depot: Depot,
+/// Writes the entries of a segment. Needs memory for one chunk.
+pub struct SegmentWriter {
+    repository: Repository,
     history: String,
-    node: Node,
+    segment: Segment,
     entries: BytesMut,
-    pieces: u32,
-    /// Bytes of the pieces so far.
+    chunks: u32,
+    /// Bytes of the chunks so far.
     written: u64,
     is_closed: bool,
     waiting: Option<Waiting>,
 }
 
-/// Pieces that wait in a file for their upload.
+/// Chunks that wait in a file for their upload.
 struct Waiting {
     file: File,
-    pieces: Vec<(String, usize)>,
+    chunks: Vec<(String, usize)>,
 }
 
-impl NodeWriter {
-    /// Begins a node of a history. With a `file`, an empty one, the pieces wait there until
-    /// [`finish`](NodeWriter::finish). So a slow place does not hold up the caller who reads the store.
-    pub fn new(depot: &Depot, history: &str, node: Node, file: Option<File>) -> NodeWriter {
-        NodeWriter {
-            depot: depot.clone(),
+impl SegmentWriter {
+    /// Begins a segment of a history. With a `file`, an empty one, the chunks wait there until
+    /// [`finish`](SegmentWriter::finish). So a slow destination does not hold up the caller who reads the
+    /// store.
+    pub fn new(
+        repository: &Repository,
+        history: &str,
+        segment: Segment,
+        file: Option<File>,
+    ) -> SegmentWriter {
+        SegmentWriter {
+            repository: repository.clone(),
             history: history.to_owned(),
-            node,
+            segment,
             entries: BytesMut::new(),
-            pieces: 0,
+            chunks: 0,
             written: 0,
             is_closed: false,
             waiting: file.map(|file| Waiting {
                 file,
-                pieces: Vec::new(),
+                chunks: Vec::new(),
             }),
         }
     }
 
     /// Adds an entry. Records come first, in order of revision.
     ///
-    /// Errors: [`Error::Store`]. The node is then useless.
+    /// Errors: [`Error::Store`]. The segment is then useless.
     pub async fn add(&mut self, entry: &Entry) -> Result<()> {
-        piece::encode(entry, &mut self.entries);
-        if self.entries.len() < PIECE_BYTES {
+        chunk::encode(entry, &mut self.entries);
+        if self.entries.len() < CHUNK_BYTES {
             return Ok(());
         }
         self.put(false).await
@@ -64,35 +70,35 @@ impl NodeWriter {
 
     /// Takes no more entries.
     ///
-    /// Errors: those of [`add`](NodeWriter::add).
+    /// Errors: those of [`add`](SegmentWriter::add).
     pub async fn close(&mut self) -> Result<()> {
         self.is_closed = true;
         self.put(true).await
     }
 
-    /// Ends the upload, after which the node counts. Returns the number of bytes in the store.
+    /// Ends the upload, after which the segment counts. Returns the number of bytes in the store.
     ///
-    /// Errors: [`Error::Store`]. The node may count even so.
+    /// Errors: [`Error::Store`]. The segment may count even so.
     pub async fn finish(mut self) -> Result<u64> {
         if !self.is_closed {
             self.put(true).await?;
         }
         if let Some(mut waiting) = self.waiting.take() {
             waiting.file.rewind().map_err(unreadable)?;
-            for (path, length) in waiting.pieces {
+            for (path, length) in waiting.chunks {
                 let mut object = vec![0; length];
                 waiting.file.read_exact(&mut object).map_err(unreadable)?;
-                self.depot.objects.put(&path, object.into()).await?;
+                self.repository.objects.put(&path, object.into()).await?;
             }
         }
         Ok(self.written)
     }
 
     async fn put(&mut self, is_last: bool) -> Result<()> {
-        let name = self.node.piece(self.pieces, is_last);
-        let object = piece::seal(&name, &self.entries, self.depot.key.as_deref())?;
+        let name = self.segment.chunk(self.chunks, is_last);
+        let object = chunk::seal(&name, &self.entries, self.repository.key.as_deref())?;
         self.entries.clear();
-        self.pieces += 1;
+        self.chunks += 1;
         self.written += object.len() as u64;
         let path = format!("{}/{name}", self.history);
         self.send(path, object).await
@@ -100,17 +106,17 @@ impl NodeWriter {
 
     async fn send(&mut self, path: String, object: Bytes) -> Result<()> {
         let Some(waiting) = &mut self.waiting else {
-            return self.depot.objects.put(&path, object).await;
+            return self.repository.objects.put(&path, object).await;
         };
         waiting.file.write_all(&object).map_err(unreadable)?;
-        waiting.pieces.push((path, object.len()));
+        waiting.chunks.push((path, object.len()));
         Ok(())
     }
 }
 
 fn unreadable(error: io::Error) -> Error {
     Error::Store {
-        place: "the temporary file of a full copy".to_owned(),
+        destination: "the temporary file of a full backup".to_owned(),
         action: "write or read it".to_owned(),
         problem: error.to_string(),
     }

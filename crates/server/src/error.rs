@@ -27,12 +27,12 @@ pub enum Error {
     /// A snapshot file cannot be written, is damaged or cannot be restored with these options.
     #[error("{0}")]
     Backup(String),
-    /// The continuous backup cannot be proved, for a reason that says nothing about it.
+    /// The continuous backup cannot be verified, for a reason that says nothing about it.
     #[error("{0}")]
-    Unproved(String),
+    Unverified(String),
     /// The continuous backup cannot be written or read.
     #[error(transparent)]
-    Depot(#[from] kvd_backup::Error),
+    Repository(#[from] kvd_backup::Error),
     /// The other cluster cannot be followed, or not taken over from.
     #[error("{0}")]
     Follow(String),
@@ -101,8 +101,8 @@ impl From<Error> for Status {
             | Error::Io { .. }
             | Error::Config(_)
             | Error::Backup(_)
-            | Error::Depot(_)
-            | Error::Unproved(_)
+            | Error::Repository(_)
+            | Error::Unverified(_)
             | Error::Inconsistent { .. }
             | Error::Internal(_)) => return internal(other.to_string()),
         };

@@ -361,7 +361,7 @@ function store(member) {
   return [bar, ' ', text];
 }
 
-/** Fills the panel of the continuous backup: its age, what can be restored, and the last proof. */
+/** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */
 function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, restorable_since: since, proof, failure }) {
   const when = (seconds) => new Date(seconds * 1_000).toLocaleString();
   const lag = whole ? 'complete' : `${duration(age)} behind`;
@@ -369,7 +369,7 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
     ['Place', to, ''],
     ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing so far', age > BACKUP_AGE_MAX ? 'bad' : ''],
     ['Restorable', since ? `since ${when(since)}` : 'nothing so far', ''],
-    ['Proof', proof ? `${when(proof.time)}: ${proof.ok ? 'equal' : proof.error}` : 'none so far', proof?.ok === false ? 'bad' : ''],
+    ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'equal' : proof.error}` : 'none so far', proof?.ok === false ? 'bad' : ''],
   ];
   if (failure) rows.push(['Failure', `cannot ${failure.action}: ${failure.error}`, 'bad']);
   panel.replaceChildren(

@@ -318,14 +318,14 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "autopilot-min-quorum", Uint, "3", Works,
         "Minimum number of voters that stay when dead members are removed."),
     row(Own, "backup-to", Text, "", Works,
-        "Place of a continuous backup: s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or \
+        "Destination of a continuous backup: s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or \
          file:///FOLDER. The same for all members. Credentials come from the environment."),
     row(Own, "backup-interval", Duration, "10s", Works,
         "Longest time until a change is in the backup."),
     row(Own, "backup-keep", Duration, "336h", Works,
         "Time for which every moment can be restored (0 keeps everything)."),
     row(Own, "backup-verify-interval", Duration, "24h", Works,
-        "Time between two proofs, which read the backup back and compare it with the data (0 to disable)."),
+        "Time between two verifications, which compare the backup with the data (0 to disable)."),
     row(Own, "backup-rate-limit", Uint, "0", Works,
         "Maximum number of bytes uploaded a second (0 means no limit)."),
     row(Own, "backup-key-file", Text, "", Works,

@@ -1,6 +1,6 @@
 //! The flags of the continuous backup.
 
-use kvd_backup::{Depot, Key, Location};
+use kvd_backup::{Key, Location, Repository};
 use kvd_server::features::backup::Settings;
 
 use super::reader::Reader;
@@ -17,10 +17,10 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     let to = Location::parse(&url).map_err(wrong)?;
     let key = read.path("backup-key-file");
     let key = key.as_deref().map(Key::read).transpose().map_err(wrong)?;
-    let depot = Depot::new(to.open().map_err(wrong)?, key);
+    let repository = Repository::new(to.open().map_err(wrong)?, key);
     Ok(Some(Settings {
         to,
-        depot,
+        repository,
         interval: read.duration_above_zero("backup-interval")?,
         keep: read.positive_duration("backup-keep")?,
         verify_interval: read.positive_duration("backup-verify-interval")?,

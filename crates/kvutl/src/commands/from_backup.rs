@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::SystemTime;
 
-use kvd_backup::{Depot, History, Key, Location, Plan, Target, read_date, time};
+use kvd_backup::{History, Key, Location, Plan, Repository, Target, read_date, time};
 use kvd_server::datadir::snapshot::Restore;
 use kvd_server::features::backup::{Notes, Point};
 use tokio::runtime::Runtime;
@@ -29,8 +29,8 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         (None, Some(revision)) => Target::Revision(revision),
     };
     let key = args.backup_key_file.as_deref().map(Key::read).transpose()?;
-    let depot = Depot::new(Location::parse(&args.url)?.open()?, key);
-    let opening = History::open(&depot, args.history.as_deref(), args.branch.as_deref());
+    let repository = Repository::new(Location::parse(&args.url)?.open()?, key);
+    let opening = History::open(&repository, args.history.as_deref(), args.branch.as_deref());
     let history = runtime.block_on(opening)?;
     let plan = history.plan(target, runtime.handle())?;
     let revision = plan.revision;
@@ -58,7 +58,7 @@ fn to_directory(
         || {
             let runtime = runtime.handle().clone();
             Ok(Point::new(
-                &history.depot,
+                &history.repository,
                 &history.name,
                 plan,
                 runtime,
@@ -97,7 +97,7 @@ fn tell(history: &History, revision: i64, notes: Notes, out: &mut dyn Write) -> 
         "Restored revision {revision} of history {}",
         history.name
     )?;
-    if let Some(newest) = history.survey.newest().map(|newest| newest.node) {
+    if let Some(newest) = history.catalog.newest().map(|newest| newest.segment) {
         let (last, time) = (newest.revision, time(newest.seconds));
         writeln!(out, "The backup ends with revision {last} of {time}")?;
     }

@@ -7,5 +7,5 @@ spec:
   accessModes: [ReadWriteMany]
   resources:
     requests:
-      # 16 full copies, and the changes of 14 days.
+      # 16 full backups, and the changes of 14 days.
       storage: 10Gi

@@ -207,7 +207,7 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: The last proof of the continuous backup failed.
+            summary: The last verification of the continuous backup failed.
             description: >-
               What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status tells more.
         - alert: kvdFollowTrouble

@@ -24,7 +24,7 @@ pub const SECRET: &str = "hunter2hunter2";
 
 /// The behaviour of the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mood {
+pub enum Behavior {
     Works,
     /// Every answer is an error with this status and code.
     Fails(u16, &'static str),
@@ -50,7 +50,7 @@ pub struct Bucket {
 struct Content {
     objects: BTreeMap<String, Bytes>,
     written: BTreeMap<String, SystemTime>,
-    mood: Mood,
+    behavior: Behavior,
     /// The time by which the clock of the bucket is ahead.
     ahead: Duration,
 }
@@ -68,7 +68,7 @@ impl Bucket {
             content: Arc::new(Mutex::new(Content {
                 objects: BTreeMap::new(),
                 written: BTreeMap::new(),
-                mood: Mood::Works,
+                behavior: Behavior::Works,
                 ahead: Duration::ZERO,
             })),
             serving: None,
@@ -122,8 +122,8 @@ impl Bucket {
         }
     }
 
-    pub fn set(&self, mood: Mood) {
-        self.content.lock().mood = mood;
+    pub fn set(&self, behavior: Behavior) {
+        self.content.lock().behavior = behavior;
     }
 
     /// Moves the clock of the bucket.
@@ -159,18 +159,18 @@ async fn answer(
         Ok(body) => body.to_bytes(),
         Err(_) => return Ok(reply(400, String::new())),
     };
-    let mood = content.lock().mood;
-    match mood {
-        Mood::Works | Mood::Retains | Mood::ListsLate(_) => {}
-        Mood::Silent => std::future::pending().await,
-        Mood::Fails(status, code) => {
+    let behavior = content.lock().behavior;
+    match behavior {
+        Behavior::Works | Behavior::Retains | Behavior::ListsLate(_) => {}
+        Behavior::Silent => std::future::pending().await,
+        Behavior::Fails(status, code) => {
             let secret = "<AWSAccessKeyId>test</AWSAccessKeyId>";
             return Ok(reply(
                 status,
                 format!("<Error><Code>{code}</Code>{secret}</Error>"),
             ));
         }
-        Mood::Slow(time) => tokio::time::sleep(time).await,
+        Behavior::Slow(time) => tokio::time::sleep(time).await,
     }
     let mut content = content.lock();
     let content = &mut *content;
@@ -195,7 +195,7 @@ async fn answer(
             let names = names.filter_map(|part| part.split('<').next());
             let mut refused = String::new();
             for name in names {
-                if mood == Mood::Retains {
+                if behavior == Behavior::Retains {
                     refused += &format!(
                         "<Error><Key>{name}</Key><Code>AccessDenied</Code>\
                          <Message>The object is locked</Message></Error>"
@@ -234,8 +234,8 @@ fn list(content: &Content, query: &str) -> String {
     let (prefix, delimiter) = (field("prefix"), field("delimiter"));
     let mut xml = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
     let mut folder = String::new();
-    let late = match content.mood {
-        Mood::ListsLate(late) => late,
+    let late = match content.behavior {
+        Behavior::ListsLate(late) => late,
         _ => Duration::ZERO,
     };
     let listed = content.objects.iter().filter(|(key, _)| {

@@ -9,8 +9,8 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::{shim, wait};
 
-use super::bucket::{Bucket, Mood};
-use super::{SOON, URL, put, read, restore, status, wait_fresh, wait_proof};
+use super::bucket::{Behavior, Bucket};
+use super::{SOON, URL, put, read, restore, status, wait_fresh, wait_verification};
 
 const DAY: i64 = 24 * 3600;
 
@@ -40,9 +40,9 @@ fn set_both_ahead(bucket: &Bucket, clock: &Clock, hours: u32) -> Result<()> {
     clock.set_ahead(3600 * i64::from(hours))
 }
 
-/// Waits for a full copy that has a revision.
-async fn wait_copy(member: &Member, revision: i64) -> Result<()> {
-    wait::until("a full copy", SOON, || async {
+/// Waits for a full backup that has a revision.
+async fn wait_full(member: &Member, revision: i64) -> Result<()> {
+    wait::until("a full backup", SOON, || async {
         let status = status(member)?;
         let copied = status["full_copy"]["revision"].as_i64();
         ensure!(copied.is_some_and(|copied| copied >= revision), "{status}");
@@ -73,13 +73,13 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
     let (mut cluster, clock) = start(&bucket).await?;
     let member = &cluster.members[0];
     let mut revisions = Vec::new();
-    // Each jump is longer than the time between two full copies, so one follows, and old objects would go.
+    // Each jump is longer than the time between two full backups, so one follows, and old objects would go.
     revisions.push(put(member, "a", "0", 0).await?);
     wait_fresh(member).await?;
     for days in [400, 0, -400, 0] {
         clock.set_ahead(days * DAY)?;
         revisions.push(put(member, "a", &days.to_string(), 0).await?);
-        wait_copy(member, revisions[revisions.len() - 1]).await?;
+        wait_full(member, revisions[revisions.len() - 1]).await?;
     }
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
@@ -117,11 +117,16 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
     let member = &cluster.members[0];
     let mut revisions = Vec::new();
     let mut first = Vec::new();
-    for (day, mood) in [Mood::Works, Mood::Works, Mood::Retains, Mood::Works]
-        .into_iter()
-        .enumerate()
+    for (day, behavior) in [
+        Behavior::Works,
+        Behavior::Works,
+        Behavior::Retains,
+        Behavior::Works,
+    ]
+    .into_iter()
+    .enumerate()
     {
-        bucket.set(mood);
+        bucket.set(behavior);
         set_both_ahead(&bucket, &clock, 25 * u32::try_from(day)?)?;
         revisions.push(put(member, "a", &day.to_string(), 0).await?);
         if day == 0 {
@@ -129,8 +134,8 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
             first = bucket.names();
             continue;
         }
-        wait_copy(member, revisions[day]).await?;
-        if mood == Mood::Retains {
+        wait_full(member, revisions[day]).await?;
+        if behavior == Behavior::Retains {
             ensure!(member.log().contains("cannot be removed"));
             ensure!(first.iter().all(|name| bucket.names().contains(name)));
         }
@@ -139,7 +144,7 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
     wait_fresh(member).await?;
     cluster.members[0].kill()?;
     let variables = bucket.variables();
-    // The oldest copy that is left has all revisions, because none was compacted.
+    // The oldest full backup that is left has all revisions, because none was compacted.
     for revision in &revisions {
         let dir = cluster.folder().join(revision.to_string());
         restore(
@@ -166,28 +171,28 @@ async fn old_objects_go_soon_if_they_are_kept_for_less_than_a_day() -> Result<()
     let first = bucket.names();
     for hours in [2, 4] {
         set_both_ahead(&bucket, &clock, hours)?;
-        wait_copy(member, put(member, "a", "1", 0).await?).await?;
+        wait_full(member, put(member, "a", "1", 0).await?).await?;
     }
     ensure!(!first.iter().any(|name| bucket.names().contains(name)));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proof_finds_damage_from_before_the_newest_copy() -> Result<()> {
+async fn a_verification_finds_damage_from_before_the_newest_full_backup() -> Result<()> {
     let bucket = Bucket::start().await?;
     let (cluster, clock) = start(&bucket).await?;
     let member = &cluster.members[0];
-    wait_proof(member, true).await?;
+    wait_verification(member, true).await?;
     put(member, "a", "1", 0).await?;
     wait_fresh(member).await?;
     bucket.change(|objects| {
-        let parts = objects
+        let deltas = objects
             .iter_mut()
             .filter(|(name, _)| name.contains("/part/"));
-        parts.for_each(|(_, part)| part.truncate(part.len() - 1));
+        deltas.for_each(|(_, delta)| delta.truncate(delta.len() - 1));
     });
     set_both_ahead(&bucket, &clock, 25)?;
-    let status = wait_proof(member, false).await?;
+    let status = wait_verification(member, false).await?;
     let error = status["proof"]["error"].to_string();
     ensure!(
         error.contains("part/") && error.contains("damaged"),

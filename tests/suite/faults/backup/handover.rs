@@ -6,15 +6,15 @@ use anyhow::{Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 
-use super::bucket::{Bucket, Mood};
+use super::bucket::{Behavior, Bucket};
 use super::{URL, put, read, restore, wait_fresh};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_loss_of_the_uploading_member_and_then_of_all_costs_one_interval() -> Result<()> {
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let mut cluster = Cluster::start(3, &["--backup-to", &url, "--backup-interval", "2s"]).await?;
     put(&cluster.members[0], "a", "0", 0).await?;
     wait_fresh(&cluster.members[0]).await?;
@@ -70,7 +70,7 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
     wait_fresh(&cluster.members[0]).await?;
     let mut revisions = Vec::new();
     for is_killed in [false, true] {
-        bucket.set(Mood::Fails(403, "AccessDenied"));
+        bucket.set(Behavior::Fails(403, "AccessDenied"));
         let value = format!("compacted, killed: {is_killed}");
         revisions.push((put(&cluster.members[0], "a", &value, 0).await?, value));
         let request = CompactionRequest {
@@ -84,7 +84,7 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
                 false => drop(member.terminate(Duration::from_secs(20)).await?),
             }
         }
-        bucket.set(Mood::Works);
+        bucket.set(Behavior::Works);
         cluster.start_all().await?;
         wait_fresh(&cluster.members[0]).await?;
     }

@@ -1,11 +1,11 @@
-//! The continuous backup: any moment comes back, whatever happens to members and to the place.
+//! The continuous backup: any moment comes back, whatever happens to members and to the destination.
 
 mod bucket;
 mod clocks;
+mod destinations;
 mod handover;
 mod moments;
 mod outages;
-mod places;
 mod servers;
 mod update;
 
@@ -25,7 +25,7 @@ use prost::Message;
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
-/// The place of the backup in a [`Bucket`](bucket::Bucket).
+/// The destination of the backup in a [`Bucket`](bucket::Bucket).
 const URL: &str = "s3://bucket/some/path";
 
 fn kvutl(arguments: &[&str], variables: &[(&str, String)]) -> Result<Output> {
@@ -107,9 +107,9 @@ async fn wait_fresh(member: &Member) -> Result<Value> {
     .await
 }
 
-/// Waits until the last proof has passed, or has failed.
-async fn wait_proof(member: &Member, has_passed: bool) -> Result<Value> {
-    wait::until("a proof", SOON, || async {
+/// Waits until the last verification has passed, or has failed.
+async fn wait_verification(member: &Member, has_passed: bool) -> Result<Value> {
+    wait::until("a verification", SOON, || async {
         let status = status(member)?;
         ensure!(status["proof"]["ok"] == has_passed, "{status}");
         Ok(status)
@@ -117,7 +117,7 @@ async fn wait_proof(member: &Member, has_passed: bool) -> Result<Value> {
     .await
 }
 
-/// Waits for the first full copy. Returns the place of the member that uploads.
+/// Waits for the first full backup. Returns the place of the member that uploads.
 async fn uploader(cluster: &Cluster) -> Result<usize> {
     let status = wait_fresh(&cluster.members[0]).await?;
     for (index, member) in cluster.members.iter().enumerate() {

@@ -156,8 +156,8 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
     let seed: u64 = seed.unwrap_or_else(rand::random);
     println!("KVD_SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let arguments = ["--backup-to", &url, "--backup-interval", "300ms"];
     let mut cluster = Cluster::start(3, &arguments).await?;
     wait_fresh(&cluster.members[0]).await?;
@@ -216,8 +216,8 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
 /// A restored cluster serves, and its backup goes to a history of its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let arguments = ["--backup-to", &url, "--backup-interval", "300ms"];
     let mut old = Cluster::start(1, &arguments).await?;
     put(&old.members[0], "a", "1", 0).await?;

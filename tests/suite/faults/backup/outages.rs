@@ -1,4 +1,4 @@
-//! Places that are away, full or late for a while.
+//! Destinations that are away, full or late for a while.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
 use rand::RngCore;
 
-use super::bucket::{Bucket, Mood};
-use super::places::wait_failure;
+use super::bucket::{Behavior, Bucket};
+use super::destinations::wait_failure;
 use super::{SOON, URL, open, put, read, restore, status, wait_fresh};
 
 /// Restores the newest state and compares it with the hash that a member had.
@@ -30,14 +30,14 @@ async fn compare(cluster: &mut Cluster, url: &str, variables: &[(&str, String)])
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_that_was_silent_or_gone_is_used_again_soon() -> Result<()> {
+async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()> {
     let mut bucket = Bucket::start().await?;
     let mut cluster = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval", "300ms"])?;
     bucket.give_to(&mut cluster.members[0]);
     cluster.start_all().await?;
     put(&cluster.members[0], "a", "0", 0).await?;
     wait_fresh(&cluster.members[0]).await?;
-    bucket.set(Mood::Silent);
+    bucket.set(Behavior::Silent);
     for _ in 0..20 {
         let begin = Instant::now();
         put(&cluster.members[0], "a", "silent", 0).await?;
@@ -51,7 +51,7 @@ async fn a_place_that_was_silent_or_gone_is_used_again_soon() -> Result<()> {
     cluster.start_all().await?;
     put(&cluster.members[0], "a", "gone", 0).await?;
     wait_failure(&cluster.members[0], "error sending request").await?;
-    bucket.set(Mood::Works);
+    bucket.set(Behavior::Works);
     bucket.accept().await?;
     wait_fresh(&cluster.members[0]).await?;
     compare(&mut cluster, URL, &bucket.variables()).await
@@ -94,7 +94,7 @@ async fn a_full_folder_is_told_and_goes_on_when_there_is_room() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bucket_that_lists_late_is_neither_damaged_nor_another_one() -> Result<()> {
     let bucket = Bucket::start().await?;
-    bucket.set(Mood::ListsLate(Duration::from_secs(2)));
+    bucket.set(Behavior::ListsLate(Duration::from_secs(2)));
     let arguments = [
         "--backup-to",
         URL,
@@ -116,7 +116,7 @@ async fn a_bucket_that_lists_late_is_neither_damaged_nor_another_one() -> Result
         put(&cluster.members[left], "a", &number.to_string(), 0).await?;
     }
     wait_fresh(&cluster.members[left]).await?;
-    wait::until("a proof", SOON, || async {
+    wait::until("a verification", SOON, || async {
         let status = status(&cluster.members[left])?;
         ensure!(status["proof"]["ok"] == true, "{status}");
         Ok(())

@@ -61,7 +61,7 @@ async fn works(url: &str, variables: &[(&str, String)]) -> Result<()> {
     }
     wait_fresh(&cluster.members[0]).await?;
     let member = &cluster.members[0];
-    wait::until("a proof", SOON, || async {
+    wait::until("a verification", SOON, || async {
         ensure!(
             member.metric("kvd_backup_last_proof_ok")? == 1.0,
             "{}",
@@ -164,10 +164,10 @@ async fn seaweedfs_holds_a_backup() -> Result<()> {
     command.env_remove("AWS_SECRET_ACCESS_KEY");
     command.arg(format!("-dir={}", data.display()));
     let mut ports = Vec::new();
-    for part in ["s3", "filer", "master", "volume"] {
+    for delta in ["s3", "filer", "master", "volume"] {
         let (http, grpc) = (Port::reserve()?, Port::reserve()?);
-        command.arg(format!("-{part}.port={}", http.number()));
-        command.arg(format!("-{part}.port.grpc={}", grpc.number()));
+        command.arg(format!("-{delta}.port={}", http.number()));
+        command.arg(format!("-{delta}.port.grpc={}", grpc.number()));
         ports.extend([http, grpc]);
     }
     let _weed = Process::start(command, folder.path(), "log")?;

@@ -15,8 +15,8 @@ async fn old_and_new_members_serve_together_and_the_new_ones_back_up() -> Result
         return Ok(());
     };
     let mut cluster = Cluster::start_program(Some(&released.join("kvd")), 3, &[]).await?;
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let mut earlier = Histories::new();
     for index in 0..3 {
         let member = &mut cluster.members[index];

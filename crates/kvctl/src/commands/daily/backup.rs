@@ -59,12 +59,12 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
     if let Some(since) = since {
         rows.push(("restorable", format!("since {}", time(since))));
     }
-    let proof = &status["proof"];
+    let verification = &status["proof"];
     rows.push((
         "proof",
-        match proof["time"].as_i64() {
-            Some(at) if proof["ok"] == true => format!("{}, equal", time(at)),
-            Some(at) => format!("{}, FAILED: {}", time(at), text(&proof["error"])),
+        match verification["time"].as_i64() {
+            Some(at) if verification["ok"] == true => format!("{}, equal", time(at)),
+            Some(at) => format!("{}, FAILED: {}", time(at), text(&verification["error"])),
             None => "none so far".to_owned(),
         },
     ));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_tells_age_range_and_proof() {
+    fn a_status_tells_age_range_and_verification() {
         let status = json!({
             "to": "s3://bucket/prod",
             "age_seconds": 2,
@@ -121,7 +121,7 @@ mod tests {
         let text = lines(&json!({ "to": "file:///mnt", "age_seconds": 30 }));
         assert!(text.contains("nothing so far, 30 s"), "{text}");
         assert!(text.contains("nothing can be restored"), "{text}");
-        // After a failed proof.
+        // After a failed verification.
         let text = lines(&json!({ "to": "file:///mnt", "restorable_since": 5 }));
         assert!(text.contains("a new one follows"), "{text}");
     }

@@ -330,7 +330,7 @@ fn of_backup(answers: &[Examined], findings: &mut Vec<Finding>) {
         findings.push(Finding {
             problem,
             remedy: "`kvctl backup status` on each member tells the last failure. Check credentials, space \
-                     and network of the place in --backup-to."
+                     and network of the destination in --backup-to."
                 .into(),
         });
     };
@@ -342,7 +342,9 @@ fn of_backup(answers: &[Examined], findings: &mut Vec<Finding>) {
     }
     let proved = one.metrics.sum("kvd_backup_last_proof_timestamp_seconds");
     if proved > 0.0 && one.metrics.sum("kvd_backup_last_proof_ok") == 0.0 {
-        find("the last proof of the backup failed: some moments may not come back".to_owned());
+        find(
+            "the last verification of the backup failed: some moments may not come back".to_owned(),
+        );
     }
 }
 

@@ -1,6 +1,6 @@
 //! The changes of keys in a continuous backup, without a server.
 
-use kvd_backup::{Depot, Entry, History, Key, Location, Pages};
+use kvd_backup::{Entry, History, Key, Location, Pages, Repository};
 use kvd_client::{Event, EventType, KeyValue};
 use prost::Message;
 use tokio::runtime::Handle;
@@ -38,29 +38,29 @@ pub(super) async fn changes(
         .map(Key::read)
         .transpose()
         .map_err(failed)?;
-    let place = Location::parse(url).and_then(|place| place.open());
-    let depot = Depot::new(place.map_err(failed)?, key);
+    let destination = Location::parse(url).and_then(|destination| destination.open());
+    let repository = Repository::new(destination.map_err(failed)?, key);
     let name = args.backup_history.as_deref();
-    let listing = History::open(&depot, name, None);
+    let listing = History::open(&repository, name, None);
     let history = progress::during("listing the backup", listing)
         .await
         .map_err(failed)?;
-    let stretches = history.survey.restorable();
-    for pair in stretches.windows(2) {
+    let ranges = history.catalog.restorable();
+    for pair in ranges.windows(2) {
         let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
         say(
             to,
             &format!("The backup lacks revisions {from} to {until}."),
         )?;
     }
-    let nodes = history.survey.all_records();
-    let mut pages = Pages::new(&depot, &history.name, nodes, Handle::current());
+    let segments = history.catalog.all_records();
+    let mut pages = Pages::new(&repository, &history.name, segments, Handle::current());
     let (mut events, mut times, mut last) = (Vec::new(), Vec::new(), Vec::new());
     let _sign = progress::busy("reading the backup".to_owned());
     while let Some(entries) = pages.next().await.map_err(failed)? {
         for entry in entries {
             match entry {
-                // Nodes may overlap.
+                // Segments may overlap.
                 Entry::Record { key, value } if key[..] > last[..] => {
                     last = key.to_vec();
                     let kv = KeyValue::decode(value)
@@ -76,7 +76,7 @@ pub(super) async fn changes(
     }
     Ok(Changes {
         events,
-        compacted: stretches
+        compacted: ranges
             .first()
             .map(|(first, _)| *first)
             .filter(|first| *first > 1),

@@ -6,19 +6,19 @@
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | uploads it, and notes that in the log |
 //! | `turns` | decides which member uploads |
-//! | `upload` | writes full copies and parts |
-//! | `proof` | rebuilds the newest point beside the data and compares it |
-//! | `line` | the threads and the rate of uploads |
+//! | `upload` | writes full backups and deltas |
+//! | `verification` | rebuilds the newest point beside the data and compares it |
+//! | `throttle` | the threads and the rate of uploads |
 //! | `report` | tells the state, as JSON and metrics |
 
-mod line;
 mod point;
-mod proof;
 mod report;
 mod schedule;
+mod throttle;
 mod turns;
 mod upload;
 mod uploader;
+mod verification;
 
 pub use point::{Notes, Point};
 pub use report::{Status, collect, report};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvd_backup::{Depot, Entry, Pages, Plan};
+use kvd_backup::{Entry, Pages, Plan, Repository};
 use kvd_mvcc::{Builder, RevKey, Revision, Table};
 use tokio::runtime::Handle;
 
@@ -35,17 +35,17 @@ pub struct Point<'a> {
 }
 
 impl<'a> Point<'a> {
-    /// Reads the nodes of `plan`. `runtime` does the requests. Writes what the caller should know into
+    /// Reads the segments of `plan`. `runtime` does the requests. Writes what the caller should know into
     /// `notes`.
     pub fn new(
-        depot: &Depot,
+        repository: &Repository,
         history: &str,
         plan: Plan,
         runtime: Handle,
         notes: &'a mut Notes,
     ) -> Point<'a> {
         Point {
-            pages: Pages::new(depot, history, plan.nodes.clone(), runtime),
+            pages: Pages::new(repository, history, plan.segments.clone(), runtime),
             plan,
             notes,
             tables: BTreeMap::new(),
@@ -65,10 +65,10 @@ impl<'a> Point<'a> {
             self.is_later = true;
         }
         if revision > self.plan.revision {
-            let mut nodes = self.plan.nodes.iter().map(|stored| stored.node);
-            let before = nodes
-                .find(|node| node.index == index)
-                .map(|node| node.since);
+            let mut segments = self.plan.segments.iter().map(|stored| stored.segment);
+            let before = segments
+                .find(|segment| segment.index == index)
+                .map(|segment| segment.since);
             self.notes.tables_of = before.filter(|_| !is_first).or(Some(revision));
         }
     }
@@ -126,7 +126,7 @@ impl Source for Point<'_> {
                     Entry::Record { key, value } => {
                         let key = RevKey::decode(&key)?;
                         let revision = key.revision();
-                        // A part may begin before the end of the full copy.
+                        // A delta may begin before the end of the full backup.
                         if revision.main > self.plan.revision || revision <= last {
                             continue;
                         }

@@ -117,8 +117,8 @@ pub fn collect(member: &MemberContext) {
     };
     metrics.backup_age.set(age(member, &state));
     metrics.backup_proved.set(state.proved);
-    let is_proved = state.proved > 0 && state.proof_failure.is_empty();
-    metrics.backup_proof_ok.set(i64::from(is_proved));
+    let is_verified = state.proved > 0 && state.proof_failure.is_empty();
+    metrics.backup_proof_ok.set(i64::from(is_verified));
 }
 
 /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.

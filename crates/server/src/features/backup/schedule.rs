@@ -1,5 +1,5 @@
-//! Decides when this member uploads changes, makes a full copy, or proves the backup. The members take turns;
-//! see `turns`.
+//! Decides when this member uploads changes, makes a full backup, or verifies the backup. The members take
+//! turns; see `turns`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,25 +7,25 @@ use std::time::Duration;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use tokio::time::Instant;
 
-use super::line::Threads;
-use super::proof;
+use super::throttle::Threads;
 use super::uploader::Uploader;
+use super::verification;
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 
-/// Longest time between two looks for changes, so that a compaction does not wait long.
-const LOOK: Duration = Duration::from_millis(500);
-/// Shortest time between two looks.
-const LOOK_MIN: Duration = Duration::from_millis(10);
-/// Longest time between two full copies, if there were changes.
+/// Longest time between two polls for changes, so that a compaction does not wait long.
+const POLL: Duration = Duration::from_millis(500);
+/// Shortest time between two polls.
+const POLL_MIN: Duration = Duration::from_millis(10);
+/// Longest time between two full backups, if there were changes.
 const FULL_AGE: u64 = 24 * 3600;
-/// Shortest time between two full copies, and the bytes of parts that are worth one.
+/// Shortest time between two full backups, and the bytes of deltas that are worth one.
 const FULL_AGE_MIN: u64 = 3600;
 const FULL_BYTES_MIN: u64 = 256 << 20;
-/// Seconds after a failed proof until the next one, at most.
-const PROOF_RETRY: u64 = 3600;
-/// Longest pause after a failed full copy or proof. The first one is the interval of uploads.
+/// Seconds after a failed verification until the next one, at most.
+const VERIFICATION_RETRY: u64 = 3600;
+/// Longest pause after a failed full backup or verification. The first one is the interval of uploads.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Uploads until the task is aborted. Returns at once if there is no backup.
@@ -45,7 +45,7 @@ pub async fn run(member: Arc<MemberContext>) {
     };
     let uploader = Uploader::new(member, settings, threads.stop.clone());
     let working = threads.spawn(async move {
-        tokio::join!(uploader.upload_parts(), uploader.copy_and_prove());
+        tokio::join!(uploader.upload_deltas(), uploader.run_full_backups());
     });
     if let Err(error) = working.await {
         tracing::error!(%error, "the backup of this member ended");
@@ -56,43 +56,43 @@ pub async fn run(member: Arc<MemberContext>) {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Work {
     Begin,
-    Copy,
-    Prove,
+    Full,
+    Verify,
 }
 
 impl Work {
     fn name(self) -> &'static str {
         match self {
             Work::Begin => "begin a backup",
-            Work::Copy => "upload a full copy",
-            Work::Prove => "prove the backup",
+            Work::Full => "upload a full backup",
+            Work::Verify => "verify the backup",
         }
     }
 }
 
 /// Returns the seconds between a time and now. A time in the future counts, too: a clock that was ahead for a
-/// while must not stop copies and proofs for as long.
+/// while must not stop full backups and verifications for as long.
 fn age(seconds: i64) -> u64 {
     unix_seconds().abs_diff(seconds)
 }
 
 impl Uploader {
-    /// Returns true if the state is about another place than that of this member.
+    /// Returns true if the state is about another destination than that of this member.
     fn is_elsewhere(&self, state: &BackupState) -> bool {
         state.place != self.settings.to.to_string()
     }
 
     /// Uploads the changes every interval, when it is this member's turn.
-    async fn upload_parts(&self) {
+    async fn upload_deltas(&self) {
         let store = &self.member.store;
-        let look = (self.settings.interval / 10).clamp(LOOK_MIN, LOOK);
+        let poll = (self.settings.interval / 10).clamp(POLL_MIN, POLL);
         let mut last_try: Option<Instant> = None;
         let mut waiting: Option<(u64, Instant)> = None;
         loop {
-            tokio::time::sleep(look).await;
+            tokio::time::sleep(poll).await;
             let Ok(state) = self.state() else { continue };
             if state.number == 0 || self.is_elsewhere(&state) {
-                continue; // a full copy begins the history
+                continue; // a full backup begins the history
             }
             store.note_backup(state.index, state.revision);
             let has_changed = store.has_changed(state.revision, state.index);
@@ -115,7 +115,7 @@ impl Uploader {
             }
             last_try = Some(Instant::now());
             let is_last = had_turns && before.len() + 1 == self.member.status().voters.len();
-            let uploaded = self.upload_part(&state, is_last).await;
+            let uploaded = self.upload_delta(&state, is_last).await;
             if uploaded.is_err() {
                 self.member.backup.note_stuck(&state);
             }
@@ -125,12 +125,12 @@ impl Uploader {
         }
     }
 
-    /// Makes full copies, removes what is too old, and proves the backup, when it is this member's turn.
-    async fn copy_and_prove(&self) {
+    /// Makes full backups, removes what is too old, and verifies the backup, when it is this member's turn.
+    async fn run_full_backups(&self) {
         let (started, mut pause) = (Instant::now(), self.settings.interval);
         let mut is_split = self.member.config.force_new_cluster;
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL).await;
             let Ok(state) = self.state() else { continue };
             let has_version = apply::cluster_version(&self.member.store).is_some();
             let Some(before) = self.before(&state).filter(|_| has_version) else {
@@ -139,21 +139,21 @@ impl Uploader {
             let work = if state.number == 0 || is_split || self.is_elsewhere(&state) {
                 Work::Begin
             } else if self.full_is_due(&state) {
-                Work::Copy
-            } else if self.proof_is_due(&state) {
-                Work::Prove
+                Work::Full
+            } else if self.verification_is_due(&state) {
+                Work::Verify
             } else {
                 continue;
             };
-            // The first member may be there and not reach the place.
+            // The first member may be there and not reach the destination.
             let is_late = state.number == 0 && self.had_their_turns(&before, started);
             if !is_late && !self.are_away(&before).await {
                 continue;
             }
             let done = match work {
                 Work::Begin => self.begin(&state).await,
-                Work::Copy => self.copy(&state).await,
-                Work::Prove => proof::prove(self).await,
+                Work::Full => self.upload_full(&state).await,
+                Work::Verify => verification::verify(self).await,
             };
             let failed = done.is_err();
             self.member.backup.note(&self.member, work.name(), done);
@@ -171,7 +171,7 @@ impl Uploader {
         let age = age(state.full_uploaded);
         let has_changed = state.revision > state.full_revision;
         let is_worth_it = state.part_bytes > state.full_bytes.max(FULL_BYTES_MIN);
-        // Nothing can be removed before a later full copy is old enough.
+        // Nothing can be removed before a later full backup is old enough.
         let age_max = self
             .settings
             .keep
@@ -180,13 +180,13 @@ impl Uploader {
             || has_changed && (age >= age_max || is_worth_it && age >= FULL_AGE_MIN)
     }
 
-    fn proof_is_due(&self, state: &BackupState) -> bool {
+    fn verification_is_due(&self, state: &BackupState) -> bool {
         let Some(interval) = self.settings.verify_interval else {
             return false;
         };
         let mut interval = interval.as_secs();
         if !state.proof_failure.is_empty() {
-            interval = interval.min(PROOF_RETRY);
+            interval = interval.min(VERIFICATION_RETRY);
         }
         age(state.proved) >= interval
     }

@@ -5,12 +5,12 @@
 //!
 //! - *Changes*: a member uploads for those before it in time if each of them is silent, or has just failed to
 //!   upload. If they answer and nothing happens, it waits some intervals, because they may be busy.
-//! - *Full copies and proofs* take long. The first member that answers makes them.
+//! - *Full backups and verifications* take long. The first member that answers makes them.
 //!
 //! ```text
 //! change                pace()                       interval
 //!   ├─────────────────────┼──────────────────────────────┤
-//!                         an upload begins, also by      it has ended, if the place
+//!                         an upload begins, also by      it has ended, if the destination
 //!                         the next member                answers in time
 //! ```
 

@@ -1,10 +1,10 @@
-//! Writes nodes of the continuous backup from the store. Everything here blocks.
+//! Writes segments of the continuous backup from the store. Everything here blocks.
 
 use std::fs::File;
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Depot, Entry, Hash, Kind, Node, NodeWriter};
+use kvd_backup::{Entry, Hash, Kind, Repository, Segment, SegmentWriter};
 use kvd_mvcc::{Content, HashKv, Store};
 use tokio::runtime::Handle;
 
@@ -16,31 +16,31 @@ const ATTEMPTS: usize = 10;
 
 /// A history to write to and read from.
 #[derive(Clone)]
-pub(super) struct Outlet {
-    pub(super) depot: Depot,
+pub(super) struct Sink {
+    pub(super) repository: Repository,
     pub(super) history: String,
     pub(super) runtime: Handle,
 }
 
-impl Outlet {
-    fn writer(&self, node: Node, file: Option<File>) -> NodeWriter {
-        NodeWriter::new(&self.depot, &self.history, node, file)
+impl Sink {
+    fn writer(&self, segment: Segment, file: Option<File>) -> SegmentWriter {
+        SegmentWriter::new(&self.repository, &self.history, segment, file)
     }
 }
 
-/// A full copy that is ready to be uploaded. It holds compactions back.
-pub(super) struct FullCopy {
+/// A full backup that is ready to be uploaded. It holds compactions back.
+pub(super) struct FullBackup {
     content: Content,
     hash: HashKv,
     times: Vec<(i64, i64)>,
-    pub(super) node: Node,
+    pub(super) segment: Segment,
 }
 
-impl FullCopy {
-    /// Reads the current state after the node with the link `after`.
+impl FullBackup {
+    /// Reads the current state after the segment with the link `after`.
     ///
     /// Errors: those of the store.
-    pub(super) fn begin(store: &Store, after: u64, seconds: i64) -> Result<FullCopy> {
+    pub(super) fn begin(store: &Store, after: u64, seconds: i64) -> Result<FullBackup> {
         for _ in 0..ATTEMPTS {
             let compacted = store.compacted_revision();
             let content = store.content()?;
@@ -52,34 +52,34 @@ impl FullCopy {
             if hash.compact_revision != compacted {
                 continue;
             }
-            let node = Node {
+            let segment = Segment {
                 kind: Kind::Full,
                 index: content.position().index,
                 revision: content.revision(),
                 since: compacted.max(0),
                 seconds: last_time(&times, content.revision(), seconds),
                 after,
-                link: Node::new_link(),
+                link: Segment::new_link(),
             };
-            return Ok(FullCopy {
+            return Ok(FullBackup {
                 content,
                 hash,
                 times,
-                node,
+                segment,
             });
         }
         Err(Error::Backup(
-            "compactions follow each other too fast for a full copy".to_owned(),
+            "compactions follow each other too fast for a full backup".to_owned(),
         ))
     }
 
-    /// Writes it. Returns its size in the place. It waits in `file` for the upload, so that compactions go on
-    /// in this time.
-    pub(super) fn upload(mut self, outlet: &Outlet, file: Option<File>) -> Result<u64> {
-        let (runtime, mut writer) = (&outlet.runtime, outlet.writer(self.node, file));
+    /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions
+    /// go on in this time.
+    pub(super) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
+        let (runtime, mut writer) = (&sink.runtime, sink.writer(self.segment, file));
         records(&mut self.content, &mut writer, runtime)?;
         all_tables(&self.content, &mut writer, runtime)?;
-        times(&self.times, self.node.revision, &mut writer, runtime)?;
+        times(&self.times, self.segment.revision, &mut writer, runtime)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
@@ -92,21 +92,21 @@ impl FullCopy {
     }
 }
 
-/// Writes the changes since `before`. Returns the node, and its size in the store.
+/// Writes the changes since `before`. Returns the segment, and its size in the store.
 ///
 /// Errors: [`kvd_mvcc::Error::Compacted`] if a compaction has removed some of them.
-pub(super) fn part(store: &Store, before: &BackupState, outlet: &Outlet) -> Result<(Node, u64)> {
+pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<(Segment, u64)> {
     let mut changes = store.changes(before.revision, before.index)?;
-    let node = Node {
-        kind: Kind::Part,
+    let segment = Segment {
+        kind: Kind::Delta,
         index: changes.content.position().index,
         revision: changes.content.revision(),
         since: before.revision,
         seconds: last_time(&changes.times, i64::MAX, before.seconds),
         after: before.link,
-        link: Node::new_link(),
+        link: Segment::new_link(),
     };
-    let (runtime, mut writer) = (&outlet.runtime, outlet.writer(node, None));
+    let (runtime, mut writer) = (&sink.runtime, sink.writer(segment, None));
     records(&mut changes.content, &mut writer, runtime)?;
     match changes.edits {
         None => all_tables(&changes.content, &mut writer, runtime)?,
@@ -124,7 +124,7 @@ pub(super) fn part(store: &Store, before: &BackupState, outlet: &Outlet) -> Resu
         }
     }
     times(&changes.times, i64::MAX, &mut writer, runtime)?;
-    Ok((node, runtime.block_on(writer.finish())?))
+    Ok((segment, runtime.block_on(writer.finish())?))
 }
 
 /// Returns the time of the newest revision. Times only grow.
@@ -137,7 +137,7 @@ fn last_time(times: &[(i64, i64)], revision: i64, before: i64) -> i64 {
     }
 }
 
-fn records(content: &mut Content, writer: &mut NodeWriter, runtime: &Handle) -> Result<()> {
+fn records(content: &mut Content, writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
     loop {
         let page = content.next_records()?;
         if page.is_empty() {
@@ -150,7 +150,7 @@ fn records(content: &mut Content, writer: &mut NodeWriter, runtime: &Handle) -> 
     }
 }
 
-fn all_tables(content: &Content, writer: &mut NodeWriter, runtime: &Handle) -> Result<()> {
+fn all_tables(content: &Content, writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
     let (index, revision) = (content.position().index, content.revision());
     runtime.block_on(writer.add(&Entry::AllTables { index, revision }))?;
     for (table, key, value) in content.tables() {
@@ -169,7 +169,7 @@ fn all_tables(content: &Content, writer: &mut NodeWriter, runtime: &Handle) -> R
 fn times(
     times: &[(i64, i64)],
     until: i64,
-    writer: &mut NodeWriter,
+    writer: &mut SegmentWriter,
     runtime: &Handle,
 ) -> Result<()> {
     for (revision, seconds) in times.iter().copied().filter(|(noted, _)| *noted <= until) {

@@ -1,4 +1,4 @@
-//! Uploads parts and full copies, and notes them in the log.
+//! Uploads deltas and full backups, and notes them in the log.
 //!
 //! Every member knows the state of the backup, because each upload ends with a log entry
 //! ([`BackupState`]). So every member can go on where another one has stopped.
@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
-use kvd_backup::{Depot, Location, Node, Survey, outdated};
+use kvd_backup::{Catalog, Location, Repository, Segment, expired};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::line::Line;
-use super::upload::{self, FullCopy, Outlet};
+use super::throttle::ThrottledStore;
+use super::upload::{self, FullBackup, Sink};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
@@ -28,7 +28,7 @@ use crate::state::apply::{self, Applied};
 
 /// Number of tries to change the state while other members do so, too.
 const ATTEMPTS: usize = 5;
-/// Pauses between looks for an object that the place may list late.
+/// Pauses between looks for an object that the destination may list late.
 pub(super) const LISTED_LATE: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -41,35 +41,35 @@ pub(super) const LISTED_LATE: [Duration; 4] = [
 pub struct Settings {
     /// The URL, for logs and the status.
     pub to: Location,
-    /// The place.
-    pub depot: Depot,
+    /// The destination.
+    pub repository: Repository,
     /// Longest time until a change is in the backup.
     pub interval: Duration,
     /// Time for which every moment can be restored. `None` keeps everything.
     pub keep: Option<Duration>,
-    /// Time between two proofs. `None` disables them.
+    /// Time between two verifications. `None` disables them.
     pub verify_interval: Option<Duration>,
     /// Maximum number of bytes uploaded a second. 0 means no limit.
     pub rate: u64,
 }
 
-/// The member, the settings and the place, which the tasks of a backup share.
+/// The member, the settings and the destination, which the tasks of a backup share.
 pub(super) struct Uploader {
     pub(super) member: Arc<MemberContext>,
     pub(super) settings: Settings,
-    /// The place, with the limits of [`Line`].
-    pub(super) depot: Depot,
-    /// Locked while this member makes a full copy.
-    copying: Mutex<()>,
+    /// The destination, with the limits of [`ThrottledStore`].
+    pub(super) repository: Repository,
+    /// Locked while this member makes a full backup.
+    full_upload: Mutex<()>,
 }
 
-/// Returns the state after `member` has added `node`.
-fn continued(state: &BackupState, node: &Node, member: u64) -> BackupState {
+/// Returns the state after `member` has added `segment`.
+fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState {
     BackupState {
-        link: node.link,
-        index: node.index,
-        revision: node.revision,
-        seconds: node.seconds,
+        link: segment.link,
+        index: segment.index,
+        revision: segment.revision,
+        seconds: segment.seconds,
         uploaded: unix_seconds(),
         member,
         ..state.clone()
@@ -83,12 +83,13 @@ impl Uploader {
         settings: Settings,
         stop: CancellationToken,
     ) -> Uploader {
-        let (depot, rate) = (&settings.depot, settings.rate);
+        let (repository, rate) = (&settings.repository, settings.rate);
         Uploader {
-            depot: depot.through(|objects| Arc::new(Line::new(objects, rate, stop))),
+            repository: repository
+                .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop))),
             member,
             settings,
-            copying: Mutex::new(()),
+            full_upload: Mutex::new(()),
         }
     }
 
@@ -97,9 +98,9 @@ impl Uploader {
         apply::backup(&self.member.store)
     }
 
-    pub(super) fn outlet(&self, history: &str) -> Outlet {
-        Outlet {
-            depot: self.depot.clone(),
+    pub(super) fn sink(&self, history: &str) -> Sink {
+        Sink {
+            repository: self.repository.clone(),
             history: history.to_owned(),
             runtime: Handle::current(),
         }
@@ -107,21 +108,21 @@ impl Uploader {
 
     /// Uploads the changes since `state`. If a compaction has removed some of them here, another member may
     /// still have them, because its compaction began later. So only the last one leaves a gap.
-    pub(super) async fn upload_part(&self, state: &BackupState, is_last: bool) -> Result<()> {
-        // A folder may be a disk of each member. Then the parts would go to different ones.
+    pub(super) async fn upload_delta(&self, state: &BackupState, is_last: bool) -> Result<()> {
+        // A folder may be a disk of each member. Then the deltas would go to different ones.
         if state.member != self.member.member_id && !self.has_history(&state.history).await? {
             tracing::warn!(
                 history = state.history,
                 member = format!("{:x}", state.member),
-                "the place of this member lacks the history that the other one uploads to, so a new one \
-                 begins. Name a place that all members share with --backup-to"
+                "the destination of this member lacks the history that the other one uploads to, so a new one \
+                 begins. Name a destination that all members share with --backup-to"
             );
             return self.begin_chain(state, true).await;
         }
         let (store, before) = (self.member.store.clone(), state.clone());
-        let outlet = self.outlet(&state.history);
-        let written = blocking(move || upload::part(&store, &before, &outlet)).await;
-        let (node, bytes) = match written {
+        let sink = self.sink(&state.history);
+        let written = blocking(move || upload::delta(&store, &before, &sink)).await;
+        let (segment, bytes) = match written {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
                 tracing::debug!(after = state.revision, compacted, "another member uploads");
                 self.member.backup.note_stuck(state);
@@ -132,7 +133,7 @@ impl Uploader {
                     after = state.revision,
                     compacted,
                     "a compaction removed changes before they were in the backup: revisions between \
-                     these two cannot be restored; a new full copy follows"
+                     these two cannot be restored; a new full backup follows"
                 );
                 return self.begin_chain(state, false).await;
             }
@@ -142,24 +143,24 @@ impl Uploader {
         let own_id = self.member.member_id;
         self.change(|state| {
             // Another member may have uploaded the same changes first.
-            (state.link == node.after).then(|| BackupState {
+            (state.link == segment.after).then(|| BackupState {
                 part_bytes: state.part_bytes + bytes,
-                ..continued(state, &node, own_id)
+                ..continued(state, &segment, own_id)
             })
         })
         .await
         .map(drop)
     }
 
-    /// Returns true if the place has a history. Some places list it a while after it was begun.
+    /// Returns true if the destination has a history. Some destinations list it a while after it was begun.
     async fn has_history(&self, name: &String) -> Result<bool> {
         for pause in LISTED_LATE {
-            if self.depot.histories().await?.contains(name) {
+            if self.repository.histories().await?.contains(name) {
                 return Ok(true);
             }
             tokio::time::sleep(pause).await;
         }
-        Ok(self.depot.histories().await?.contains(name))
+        Ok(self.repository.histories().await?.contains(name))
     }
 
     /// Begins a history, unless another member knows the one of this cluster.
@@ -181,20 +182,20 @@ impl Uploader {
         }
     }
 
-    /// Begins a history (`is_new`), or another chain after a gap, with a full copy. The changes after it can
-    /// be uploaded at once.
+    /// Begins a history (`is_new`), or another chain after a gap, with a full backup. The changes after it
+    /// can be uploaded at once.
     async fn begin_chain(&self, before: &BackupState, is_new: bool) -> Result<()> {
-        let _turn = self.copying.lock().await;
-        // Asks first, because reading the whole store is dear.
-        self.depot.histories().await?;
+        let _turn = self.full_upload.lock().await;
+        // Asks first, because reading the whole store is expensive.
+        self.repository.histories().await?;
         // The others of a cluster that was split may go on with the old history.
         let (history, after) = match is_new {
-            true => (Depot::new_history(), 0),
+            true => (Repository::new_history(), 0),
             false => (before.history.clone(), before.link),
         };
         let (store, seconds) = (self.member.store.clone(), before.seconds);
-        let copy = blocking(move || FullCopy::begin(&store, after, seconds)).await?;
-        let (node, own_id) = (copy.node, self.member.member_id);
+        let full = blocking(move || FullBackup::begin(&store, after, seconds)).await?;
+        let (segment, own_id) = (full.segment, self.member.member_id);
         let begun = history.clone();
         let begins = self.change(|state| {
             (state.link == before.link).then(|| BackupState {
@@ -205,7 +206,7 @@ impl Uploader {
                 full_uploaded: 0,
                 full_bytes: 0,
                 oldest: if is_new { 0 } else { state.oldest },
-                ..continued(state, &node, own_id)
+                ..continued(state, &segment, own_id)
             })
         });
         if !begins.await? {
@@ -213,54 +214,54 @@ impl Uploader {
         }
         tracing::info!(
             history,
-            revision = node.revision,
-            "a backup begins with a full copy"
+            revision = segment.revision,
+            "a backup begins with a full backup"
         );
-        self.finish_copy(copy, &history).await
+        self.finish_full(full, &history).await
     }
 
-    /// Uploads a full copy beside the chain, unless one has come since `before`.
-    pub(super) async fn copy(&self, before: &BackupState) -> Result<()> {
-        let _turn = self.copying.lock().await;
+    /// Uploads a full backup beside the chain, unless one has come since `before`.
+    pub(super) async fn upload_full(&self, before: &BackupState) -> Result<()> {
+        let _turn = self.full_upload.lock().await;
         let state = self.state()?;
         if state.full_uploaded != before.full_uploaded {
             return Ok(()); // the end of a gap has brought one
         }
-        self.depot.histories().await?;
+        self.repository.histories().await?;
         let (store, after, seconds) = (self.member.store.clone(), state.link, state.seconds);
-        let copy = blocking(move || FullCopy::begin(&store, after, seconds)).await?;
-        self.finish_copy(copy, &state.history).await
+        let full = blocking(move || FullBackup::begin(&store, after, seconds)).await?;
+        self.finish_full(full, &state.history).await
     }
 
-    async fn finish_copy(&self, copy: FullCopy, history: &str) -> Result<()> {
-        let (node, outlet) = (copy.node, self.outlet(history));
+    async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
+        let (segment, sink) = (full.segment, self.sink(history));
         let (space, size) = (&self.member.space, self.member.store.size_in_use());
         let folder = self.member.config.member_dir();
-        // Without room for it, the copy is uploaded while it is read, and compactions wait.
+        // Without room for it, the backup is uploaded while it is read, and compactions wait.
         let file = match space.lacks_for_copy(size) {
             Some(_) => None,
             None => tempfile::tempfile_in(folder).ok(),
         };
         let _room = file.as_ref().map(|_| space.copying(size));
-        let bytes = blocking(move || copy.upload(&outlet, file)).await?;
+        let bytes = blocking(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(
-            revision = node.revision,
+            revision = segment.revision,
             bytes,
-            "uploaded a full copy to the backup"
+            "uploaded a full backup to the backup"
         );
-        // The copy counts even if cleaning up fails, so that it is not made again.
+        // The full backup counts even if cleaning up fails, so that it is not made again.
         let cleaned = self.clean_up(history).await;
         let noted = self.change(|state| {
             (state.history == history).then(|| BackupState {
-                full_revision: node.revision,
+                full_revision: segment.revision,
                 full_uploaded: unix_seconds(),
                 full_bytes: bytes,
                 part_bytes: 0,
                 oldest: match cleaned {
                     Ok(Some(oldest)) => oldest,
-                    // The place may list this copy later.
-                    _ if state.oldest == 0 => node.seconds,
+                    // The destination may list this full backup later.
+                    _ if state.oldest == 0 => segment.seconds,
                     _ => state.oldest,
                 },
                 ..state.clone()
@@ -271,16 +272,16 @@ impl Uploader {
     }
 
     /// Removes what is older than the time to keep. Returns the time since which every moment can be
-    /// restored, or `None` if no copy is listed.
+    /// restored, or `None` if no full backup is listed.
     async fn clean_up(&self, history: &str) -> Result<Option<i64>> {
-        let depot = &self.depot;
-        let mut survey = Survey::read(depot, history, None).await?;
+        let repository = &self.repository;
+        let mut catalog = Catalog::read(repository, history, None).await?;
         if let Some(keep) = self.settings.keep {
             let keep = i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
-            let gone = outdated(&survey, unix_seconds(), keep);
+            let gone = expired(&catalog, unix_seconds(), keep);
             for (at, object) in gone.iter().enumerate() {
-                // A bucket may keep objects for a time. The next full copy tries again.
-                if let Err(error) = depot.delete(history, object).await {
+                // A bucket may keep objects for a time. The next full backup tries again.
+                if let Err(error) = repository.delete(history, object).await {
                     let left = gone.len() - at;
                     tracing::warn!(%error, left, "old objects of the backup cannot be removed so far");
                     break;
@@ -291,10 +292,10 @@ impl Uploader {
                     objects = gone.len(),
                     "removed what the backup keeps no longer"
                 );
-                survey = Survey::read(depot, history, None).await?;
+                catalog = Catalog::read(repository, history, None).await?;
             }
         }
-        Ok(survey.oldest())
+        Ok(catalog.oldest())
     }
 
     /// Changes the state on all members. Returns false if `next` returns `None`, because the change does not

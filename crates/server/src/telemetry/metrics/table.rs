@@ -299,11 +299,11 @@ metrics! {
     backup_enabled: IntGauge = "kvd_backup_enabled";
     /// The age in seconds of the oldest change that may be missing in the backup. 0 if it has everything.
     backup_age: IntGauge = "kvd_backup_age_seconds";
-    /// The time of the last proof of the backup in seconds since 1970. 0 if there was none.
+    /// The time of the last verification of the backup in seconds since 1970. 0 if there was none.
     backup_proved: IntGauge = "kvd_backup_last_proof_timestamp_seconds";
-    /// 1 if the last proof of the backup succeeded, 0 if it failed or there was none.
+    /// 1 if the last verification of the backup succeeded, 0 if it failed or there was none.
     backup_proof_ok: IntGauge = "kvd_backup_last_proof_ok";
-    /// The number of uploads and proofs of the backup that failed on this member.
+    /// The number of uploads and verifications of the backup that failed on this member.
     backup_failures: IntCounter = "kvd_backup_failures_total";
     /// The number of bytes that this member has uploaded to the backup.
     backup_uploaded: IntCounter = "kvd_backup_uploaded_bytes_total";

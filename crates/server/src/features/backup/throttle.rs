@@ -63,7 +63,7 @@ impl Drop for Threads {
 }
 
 /// Objects whose requests end when the member stops, and whose uploads keep to a rate.
-pub(super) struct Line {
+pub(super) struct ThrottledStore {
     objects: Arc<dyn Objects>,
     /// Maximum number of bytes a second. 0 means no limit.
     rate: u64,
@@ -72,9 +72,13 @@ pub(super) struct Line {
     stop: CancellationToken,
 }
 
-impl Line {
-    pub(super) fn new(objects: Arc<dyn Objects>, rate: u64, stop: CancellationToken) -> Line {
-        Line {
+impl ThrottledStore {
+    pub(super) fn new(
+        objects: Arc<dyn Objects>,
+        rate: u64,
+        stop: CancellationToken,
+    ) -> ThrottledStore {
+        ThrottledStore {
             objects,
             rate,
             free: Mutex::new(Instant::now()),
@@ -100,7 +104,7 @@ impl Line {
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => Err(Error::Store {
-                    place: "the backup".to_owned(),
+                    destination: "the backup".to_owned(),
                     action: "go on".to_owned(),
                     problem: "the member stops".to_owned(),
                 }),
@@ -111,13 +115,13 @@ impl Line {
     }
 }
 
-impl fmt::Debug for Line {
+impl fmt::Debug for ThrottledStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.objects.fmt(f)
     }
 }
 
-impl Objects for Line {
+impl Objects for ThrottledStore {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         self.until_stopped(async move {
             tokio::time::sleep(self.pause(body.len())).await;

@@ -1,7 +1,7 @@
 //! The content of an object.
 //!
 //! ```text
-//! piece    "KVDBACK" version(1)  flags(1)  body            flags: 1 if the body is encrypted
+//! chunk    "KVDBACK" version(1)  flags(1)  body            flags: 1 if the body is encrypted
 //! body     crc(4)  zstd(entries)                           crc: CRC-32C of the name and the entries
 //! sealed   nonce(12)  AES-256-GCM(body)                    with the name as additional data
 //!
@@ -26,7 +26,7 @@ const VERSION: u8 = 1;
 const ENCRYPTED: u8 = 1;
 /// Level of zstd. Higher ones take more time than they save.
 const LEVEL: i32 = 1;
-/// Largest decompressed piece. A revision may have hundreds of large values.
+/// Largest decompressed chunk. A revision may have hundreds of large values.
 const BYTES_MAX: usize = 1 << 30;
 
 /// The hash by which members compare their history.
@@ -40,7 +40,7 @@ pub struct Hash {
     pub hash: u32,
 }
 
-/// An entry of a piece.
+/// An entry of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// The record of a revision, as it is in the store.
@@ -77,7 +77,7 @@ pub enum Entry {
         /// Seconds since 1970.
         seconds: i64,
     },
-    /// The hash of a full copy.
+    /// The hash of a full backup.
     Hash(Hash),
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn open(name: &str, mut object: Bytes, key: Option<&Key>) -> Result<V
         problem: problem.to_owned(),
     };
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
-        return Err(damaged("it is no piece of a backup"));
+        return Err(damaged("it is no chunk of a backup"));
     }
     let (version, flags) = (object.get_u8(), object.get_u8());
     if version != VERSION {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_piece_needs_its_key() {
+    fn an_encrypted_chunk_needs_its_key() {
         let object = sealed(Some(&key("a")));
         assert!(!object.windows(5).any(|bytes| bytes == b"lease"));
         for other in [None, Some(&key("b"))] {

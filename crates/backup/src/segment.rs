@@ -1,62 +1,62 @@
-//! The names of nodes, which tell what the nodes have.
+//! The names of segments, which tell what the segments have.
 
 use std::fmt;
 
-/// The kind of a node.
+/// The kind of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {
     /// The whole content of the store.
     Full,
-    /// The changes since the node before.
-    Part,
+    /// The changes since the segment before.
+    Delta,
 }
 
 impl Kind {
-    /// The folder of the nodes.
+    /// The folder of the segments.
     pub fn folder(self) -> &'static str {
         match self {
             Kind::Full => "full",
-            Kind::Part => "part",
+            Kind::Delta => "part",
         }
     }
 }
 
-/// A full copy or a part, as its name describes it.
+/// A full backup or a delta, as its name describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Node {
+pub struct Segment {
     /// The kind.
     pub kind: Kind,
     /// The log index of its end.
     pub index: u64,
     /// The revision of its end.
     pub revision: i64,
-    /// A part has all revisions after this one. A full copy can be rewound to this one: it is the compacted
-    /// revision.
+    /// A delta has all revisions after this one. A full backup can be rewound to this one: it is the
+    /// compacted revision.
     pub since: i64,
     /// The time of its last revision, in seconds since 1970.
     pub seconds: i64,
-    /// The link of the node before, or 0 if there is none.
+    /// The link of the segment before, or 0 if there is none.
     pub after: u64,
-    /// Its own link, which no other node has.
+    /// Its own link, which no other segment has.
     pub link: u64,
 }
 
-impl Node {
+impl Segment {
     /// Returns a random link.
     pub fn new_link() -> u64 {
         rand::random::<u64>().max(1)
     }
 
-    /// Reads the name of a piece. Returns the node, the number of the piece, and true if it is the last.
-    pub(crate) fn parse(kind: Kind, name: &str) -> Option<(Node, u32, bool)> {
+    /// Reads the name of a chunk. Returns the segment, the number of the chunk, and true if it is the last.
+    pub(crate) fn parse(kind: Kind, name: &str) -> Option<(Segment, u32, bool)> {
         let (name, is_last) = match name.strip_suffix(".last") {
             Some(name) => (name, true),
             None => (name, false),
         };
-        let (name, piece) = name.split_once('.')?;
+        let (name, chunk) = name.split_once('.')?;
         let mut fields = name.split('-');
         let mut next = || fields.next();
-        let node = Node {
+        let segment = Segment {
             kind,
             index: next()?.parse().ok()?,
             revision: next()?.parse().ok()?,
@@ -66,19 +66,19 @@ impl Node {
             link: u64::from_str_radix(next()?, 16).ok()?,
         };
         next().is_none().then_some(())?;
-        Some((node, piece.parse().ok()?, is_last))
+        Some((segment, chunk.parse().ok()?, is_last))
     }
 
-    /// Returns the name of a piece, with the folder.
-    pub(crate) fn piece(&self, number: u32, is_last: bool) -> String {
+    /// Returns the name of a chunk, with the folder.
+    pub(crate) fn chunk(&self, number: u32, is_last: bool) -> String {
         let last = if is_last { ".last" } else { "" };
         format!("{self}.{number:06}{last}")
     }
 }
 
-impl fmt::Display for Node {
+impl fmt::Display for Segment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Node {
+        let Segment {
             kind,
             index,
             revision,
@@ -100,9 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_tells_its_node_and_sorts_by_index() {
-        let node = Node {
-            kind: Kind::Part,
+    fn a_name_tells_its_segment_and_sorts_by_index() {
+        let segment = Segment {
+            kind: Kind::Delta,
             index: 900,
             revision: 800,
             since: 700,
@@ -110,16 +110,19 @@ mod tests {
             after: 5,
             link: 0xabc,
         };
-        let name = node.piece(3, true);
+        let name = segment.chunk(3, true);
         let file_name = name.strip_prefix("part/").unwrap();
-        assert_eq!(Node::parse(Kind::Part, file_name), Some((node, 3, true)));
+        assert_eq!(
+            Segment::parse(Kind::Delta, file_name),
+            Some((segment, 3, true))
+        );
         assert!(
-            node.piece(0, false)
-                < Node {
+            segment.chunk(0, false)
+                < Segment {
                     index: 1000,
-                    ..node
+                    ..segment
                 }
-                .piece(0, false)
+                .chunk(0, false)
         );
         for foreign in [
             "",
@@ -128,7 +131,7 @@ mod tests {
             "1-2-3-4-5-6-7.0",
             "readme.txt",
         ] {
-            assert_eq!(Node::parse(Kind::Part, foreign), None, "{foreign}");
+            assert_eq!(Segment::parse(Kind::Delta, foreign), None, "{foreign}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A place with backups: its URL, its objects and the key.
+//! A destination with backups: its URL, its objects and the key.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -79,25 +79,25 @@ impl fmt::Display for Location {
     }
 }
 
-/// A place with the histories of one or more clusters.
+/// A destination with the histories of one or more clusters.
 #[derive(Clone, Debug)]
-pub struct Depot {
+pub struct Repository {
     pub(crate) objects: Arc<dyn Objects>,
     pub(crate) key: Option<Arc<Key>>,
 }
 
-impl Depot {
-    /// Uses `objects`. Pieces are encrypted if there is a key.
-    pub fn new(objects: Arc<dyn Objects>, key: Option<Key>) -> Depot {
-        Depot {
+impl Repository {
+    /// Uses `objects`. Chunks are encrypted if there is a key.
+    pub fn new(objects: Arc<dyn Objects>, key: Option<Key>) -> Repository {
+        Repository {
             objects,
             key: key.map(Arc::new),
         }
     }
 
-    /// Returns the same place, with `wrap` around its objects.
-    pub fn through(&self, wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>) -> Depot {
-        Depot {
+    /// Returns the same destination, with `wrap` around its objects.
+    pub fn through(&self, wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>) -> Repository {
+        Repository {
             objects: wrap(Arc::clone(&self.objects)),
             key: self.key.clone(),
         }
@@ -128,7 +128,7 @@ impl Depot {
     }
 }
 
-/// Returns true for a name of [`Depot::new_history`].
+/// Returns true for a name of [`Repository::new_history`].
 fn is_history(name: &str) -> bool {
     let pattern = "0000-00-00T00-00-00Z-";
     name.len() == pattern.len() + 8
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn names_of_histories_are_recognised() {
-        assert!(is_history(&Depot::new_history()));
+        assert!(is_history(&Repository::new_history()));
         for other in [
             "",
             "lost+found",

@@ -1,4 +1,4 @@
-//! Places that fail, lose or damage what they have.
+//! Destinations that fail, lose or damage what they have.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,8 +11,10 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::wait;
 
-use super::bucket::{Bucket, Mood, SECRET};
-use super::{SOON, URL, kvutl, open, put, read, refused, restore, status, wait_fresh, wait_proof};
+use super::bucket::{Behavior, Bucket, SECRET};
+use super::{
+    SOON, URL, kvutl, open, put, read, refused, restore, status, wait_fresh, wait_verification,
+};
 
 /// Waits until the member reports a failure that contains `text`.
 pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
@@ -41,7 +43,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
         (503, "SlowDown"),
         (507, "QuotaExceeded"),
     ] {
-        bucket.set(Mood::Fails(status, code));
+        bucket.set(Behavior::Fails(status, code));
         for _ in 0..20 {
             let begin = Instant::now();
             revisions.push(put(member, "a", code, 0).await?);
@@ -57,10 +59,10 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
             Ok(())
         })
         .await?;
-        bucket.set(Mood::Works);
+        bucket.set(Behavior::Works);
         wait_fresh(member).await?;
     }
-    bucket.set(Mood::Slow(Duration::from_millis(300)));
+    bucket.set(Behavior::Slow(Duration::from_millis(300)));
     let begin = Instant::now();
     revisions.push(put(member, "a", "slow", 0).await?);
     ensure!(
@@ -68,7 +70,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
         "a put waited for the backup"
     );
     wait_fresh(member).await?;
-    bucket.set(Mood::Works);
+    bucket.set(Behavior::Works);
     ensure!(!member.log().contains(SECRET), "the log has the secret");
     let hash = member.hash_kv(revisions[30]).await?;
     cluster.members[0].kill()?;
@@ -82,7 +84,7 @@ async fn a_bucket_that_fails_for_a_while_loses_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_part_is_told_and_what_is_there_comes_back() -> Result<()> {
+async fn a_missing_delta_is_told_and_what_is_there_comes_back() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval", "100ms"])?;
     bucket.give_to(&mut cluster.members[0]);
@@ -95,13 +97,13 @@ async fn a_missing_part_is_told_and_what_is_there_comes_back() -> Result<()> {
     cluster.members[0].kill()?;
     let variables = bucket.variables();
     let dir = cluster.folder().join("restored");
-    // The part with the fourth put.
+    // The delta with the fourth put.
     let lost = format!("-{:016}-{:016}-", revisions[3], revisions[2]);
-    let (name, part) = bucket.change(|objects| {
+    let (name, delta) = bucket.change(|objects| {
         let name = objects.keys().find(|name| name.contains(&lost)).cloned();
-        let name = name.context("no part of its own")?;
-        let part = objects.remove(&name).context("it is there")?;
-        anyhow::Ok((name, part))
+        let name = name.context("no delta of its own")?;
+        let delta = objects.remove(&name).context("it is there")?;
+        anyhow::Ok((name, delta))
     })?;
     let error = refused(URL, &[], &dir, &variables)?;
     let last = format!("to {}", revisions[2]);
@@ -113,8 +115,8 @@ async fn a_missing_part_is_told_and_what_is_there_comes_back() -> Result<()> {
     restore(URL, &["--revision", &point], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("2"));
 
-    // The same part, damaged.
-    let mut damaged = part.to_vec();
+    // The same delta, damaged.
+    let mut damaged = delta.to_vec();
     let middle = damaged.len() / 2;
     damaged[middle] ^= 1;
     bucket.change(|objects| objects.insert(name, damaged.into()));
@@ -128,9 +130,9 @@ async fn a_missing_part_is_told_and_what_is_there_comes_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proof_finds_planted_damage_and_a_new_copy_heals_it() -> Result<()> {
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+async fn a_verification_finds_planted_damage_and_a_new_full_backup_heals_it() -> Result<()> {
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let mut cluster = Cluster::start(
         1,
         &[
@@ -144,18 +146,18 @@ async fn a_proof_finds_planted_damage_and_a_new_copy_heals_it() -> Result<()> {
     )
     .await?;
     put(&cluster.members[0], "a", "1", 0).await?;
-    wait_proof(&cluster.members[0], true).await?;
+    wait_verification(&cluster.members[0], true).await?;
     ensure!(cluster.members[0].metric("kvd_backup_last_proof_ok")? == 1.0);
-    let copy = newest(place.path(), "full")?;
+    let copy = newest(destination.path(), "full")?;
     let mut object = fs::read(&copy)?;
     let middle = object.len() / 2;
     object[middle] ^= 1;
     fs::write(&copy, object)?;
-    let status = wait_proof(&cluster.members[0], false).await?;
+    let status = wait_verification(&cluster.members[0], false).await?;
     let error = status["proof"]["error"].as_str().unwrap_or_default();
     ensure!(error.contains("damaged"), "{status}");
-    wait::until("a new copy", SOON, || async {
-        ensure!(newest(place.path(), "full")? != copy);
+    wait::until("a new full backup", SOON, || async {
+        ensure!(newest(destination.path(), "full")? != copy);
         Ok(())
     })
     .await?;
@@ -168,8 +170,8 @@ async fn a_proof_finds_planted_damage_and_a_new_copy_heals_it() -> Result<()> {
 }
 
 /// Returns the newest object of a folder of the only history.
-fn newest(place: &Path, folder: &str) -> Result<PathBuf> {
-    let history = fs::read_dir(place)?.next().context("a history")??;
+fn newest(destination: &Path, folder: &str) -> Result<PathBuf> {
+    let history = fs::read_dir(destination)?.next().context("a history")??;
     let entries = fs::read_dir(history.path().join(folder))?;
     let paths: Result<Vec<PathBuf>, _> = entries
         .map(|entry| entry.map(|entry| entry.path()))
@@ -179,8 +181,8 @@ fn newest(place: &Path, folder: &str) -> Result<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_encrypted_backup_needs_its_key() -> Result<()> {
-    let place = tempfile::tempdir()?;
-    let url = format!("file://{}", place.path().display());
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
     let keys = tempfile::tempdir()?;
     let file = |name: &str, digit: &str| {
         let path = keys.path().join(name);
@@ -225,8 +227,8 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
     Ok(())
 }
 
-/// While the place does not answer, a compaction waits for half a minute, and then removes what is not in the
-/// backup.
+/// While the destination does not answer, a compaction waits for half a minute, and then removes what is not
+/// in the backup.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Result<()> {
     let bucket = Bucket::start().await?;
@@ -236,7 +238,7 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
     let member = &cluster.members[0];
     let before = put(member, "a", "before", 0).await?;
     wait_fresh(member).await?;
-    bucket.set(Mood::Fails(503, "SlowDown"));
+    bucket.set(Behavior::Fails(503, "SlowDown"));
     let lost = put(member, "a", "lost", 0).await?;
     let kept = put(member, "a", "kept", 0).await?;
     let request = CompactionRequest {
@@ -249,7 +251,7 @@ async fn a_compaction_that_overtakes_the_upload_leaves_a_gap_with_a_name() -> Re
         Ok(())
     })
     .await?;
-    bucket.set(Mood::Works);
+    bucket.set(Behavior::Works);
     wait_fresh(member).await?;
     ensure!(
         member.log().contains("cannot be restored"),
