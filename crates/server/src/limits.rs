@@ -54,6 +54,12 @@ pub const LONG_RANGE_HOLD: Duration = Duration::from_secs(60);
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
 /// Time between two looks of the leader for expired leases. etcd: 500 ms.
 pub const LEASE_TICK: Duration = Duration::from_millis(500);
+/// Time between two windings of the clock of leases.
+pub const LEASE_CLOCK_TICK: Duration = Duration::from_millis(100);
+/// Time for which the clock of leases runs after a winding. The rest of a stall does not count.
+pub const LEASE_CLOCK_RUN: Duration = Duration::from_millis(250);
+/// Shortest stall that is logged, and that the TTLs of the v2 tree make up for.
+pub const LEASE_STALL_LONG: Duration = Duration::from_secs(1);
 /// Most expired leases that the leader revokes at each look. etcd: 1,000 a second.
 pub const LEASE_EXPIRIES_PER_TICK: usize = 500;
 /// Most revokes of expired leases at once. etcd: `maxPendingRevokes`.

@@ -1,11 +1,18 @@
-//! Members whose disks stop answering for a time.
+//! Members that are paused, or whose disks stop answering for a time.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use futures_util::StreamExt;
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
 use kvd_tests::{http, shim, wait};
+use rustix::process::Signal;
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::IntervalStream;
 
 use crate::writers::{Writers, put};
 
@@ -143,4 +150,89 @@ async fn an_only_member_answers_new_connections_while_its_disk_stalls() -> Resul
     std::fs::remove_file(&switches[0])?;
     stalled.await??;
     Ok(())
+}
+
+/// Grants the leases 1 and 2. Renews the first one on one connection until the task is cancelled.
+async fn two_leases(member: &Member) -> Result<JoinSet<Result<()>>> {
+    let mut leases = LeaseClient::new(member.channel().await?);
+    for id in [1, 2] {
+        leases.lease_grant(LeaseGrantRequest { id, ttl: 4 }).await?;
+    }
+    let ticks = IntervalStream::new(tokio::time::interval(Duration::from_millis(300)));
+    let renewals = ticks.map(|_| LeaseKeepAliveRequest { id: 1 });
+    let mut replies = leases.lease_keep_alive(renewals).await?.into_inner();
+    let mut holder = JoinSet::new();
+    holder.spawn(async move {
+        while replies.message().await?.is_some() {}
+        Ok(())
+    });
+    Ok(holder)
+}
+
+async fn lease_ids(member: &Member) -> Result<Vec<i64>> {
+    let mut leases = LeaseClient::new(member.channel().await?);
+    let listed = leases.lease_leases(LeaseLeasesRequest {}).await?;
+    Ok(listed.get_ref().leases.iter().map(|it| it.id).collect())
+}
+
+/// Waits until the lease without a holder has expired, and checks that the other one has not.
+async fn only_the_renewed_lease_stays(member: &Member) -> Result<()> {
+    let left = wait::until("an expiry", AGREE, || async {
+        let ids = lease_ids(member).await?;
+        ensure!(!ids.contains(&2), "{ids:?}");
+        Ok(ids)
+    })
+    .await?;
+    assert_eq!(left, [1]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_of_a_single_member_does_not_count_against_leases() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let _holder = two_leases(member).await?;
+    member.signal(Signal::STOP)?;
+    tokio::time::sleep(Duration::from_secs(6)).await;
+    member.signal(Signal::CONT)?;
+    only_the_renewed_lease_stays(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_disk_of_a_single_member_does_not_count_against_leases() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let switches = stalling_disks(&mut cluster)?;
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    let _holder = two_leases(member).await?;
+    let mut kv = member.kv().await?;
+    std::fs::write(&switches[0], "")?;
+    let stall = async {
+        until_a_write_waits(&switches[0]).await?;
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        anyhow::Ok(std::fs::remove_file(&switches[0])?)
+    };
+    // The put may time out.
+    let (_, stalled) = tokio::join!(kv.put(put("k", "1")), stall);
+    stalled?;
+    only_the_renewed_lease_stays(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_of_dead_holders_expire_under_repeated_pauses() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let _holder = two_leases(member).await?;
+    let pauses = async {
+        loop {
+            member.signal(Signal::STOP)?;
+            tokio::time::sleep(Duration::from_millis(600)).await;
+            member.signal(Signal::CONT)?;
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+    };
+    tokio::select! {
+        failed = pauses => failed,
+        expired = only_the_renewed_lease_stays(member) => expired,
+    }
 }

@@ -3,6 +3,7 @@
 //! Applying entries grants, revokes and attaches keys. The expiry loop and renewals
 //! (`member/lease`) set deadlines by this member's clock, and nothing replicated depends on those.
 
+mod clock;
 pub(crate) mod memory;
 
 use std::collections::{BTreeSet, HashMap};
@@ -21,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::state::apply::v2;
 use crate::state::auth::LeaseKeys;
+use clock::LeaseClock;
 use memory::{Memory, Recalled, Reigns};
 
 /// The leases of this member.
@@ -61,10 +63,26 @@ struct Primary {
     term: u64,
     /// True if a quorum notes each renewal before it is answered.
     has_notes: bool,
+    /// The deadlines, in the time of `clock`.
     expiry: Expiry,
+    clock: LeaseClock,
     /// Renewals of expired leases wait here until the lease is revoked. Dropping the sender wakes
     /// them.
     waiting: HashMap<i64, watch::Sender<()>>,
+}
+
+impl Primary {
+    /// Gives a lease the time `left` from `now` on.
+    fn set(&mut self, id: i64, left: Duration, now: Instant) {
+        let now = self.clock.at(now);
+        self.expiry.set(id, now + left, now);
+    }
+
+    /// Returns the time that a lease has at `now`: zero if it has expired, `None` if it is unknown.
+    fn left(&self, id: i64, now: Instant) -> Option<Duration> {
+        let deadline = self.expiry.deadline(id)?;
+        Some(deadline.saturating_duration_since(self.clock.at(now)))
+    }
 }
 
 /// The result of a renewal.
@@ -167,7 +185,7 @@ impl Leases {
             let now = Instant::now();
             memory.renew(id, now);
             if let Some(primary) = primary {
-                primary.expiry.set(id, now + seconds(ttl), now);
+                primary.set(id, seconds(ttl), now);
             }
         }
         granted
@@ -384,8 +402,38 @@ impl Leases {
             term,
             has_notes: recalled.is_some(),
             expiry,
+            clock: LeaseClock::default(),
             waiting: HashMap::new(),
         });
+    }
+
+    /// Winds the [`clock`] of leases. Returns the length of the stall that ends at `now`, or zero.
+    pub(crate) fn wind_clock(&self, now: Instant) -> Duration {
+        let mut state = self.state.lock();
+        let LeaseState {
+            lessor,
+            primary: Some(primary),
+            memory,
+            ..
+        } = &mut *state
+        else {
+            return Duration::ZERO;
+        };
+        let stall = primary.clock.wind(now);
+        if stall < limits::LEASE_STALL_LONG {
+            return stall;
+        }
+        // Clients of the v2 API were told the time of day at which a node expires.
+        for (id, lease) in lessor.iter() {
+            if lease.keys().next().is_some_and(v2::is_reserved) {
+                let expires = memory.renewed(id) + seconds(lease.granted_ttl());
+                let left = expires.saturating_duration_since(now);
+                if primary.left(id, now).is_some_and(|longer| longer > left) {
+                    primary.set(id, left, now);
+                }
+            }
+        }
+        stall
     }
 
     /// Stops managing the leases and wakes the renewals that wait.
@@ -408,11 +456,7 @@ impl Leases {
         let Some(lease) = lessor.get(id) else {
             return Renewal::Unknown;
         };
-        if primary
-            .expiry
-            .deadline(id)
-            .is_none_or(|deadline| deadline <= now)
-        {
+        if primary.left(id, now).is_none_or(|left| left.is_zero()) {
             let waiting = primary.waiting.entry(id);
             let sender = waiting.or_insert_with(|| watch::channel(()).0);
             return Renewal::Expired(sender.subscribe());
@@ -421,7 +465,7 @@ impl Leases {
             return Renewal::Checkpointed;
         }
         let ttl = lease.granted_ttl();
-        primary.expiry.set(id, now + seconds(ttl), now);
+        primary.set(id, seconds(ttl), now);
         memory.renew(id, now);
         let to_note = primary.has_notes;
         Renewal::Renewed { ttl, to_note }
@@ -444,6 +488,7 @@ impl Leases {
         else {
             return TimeToLive::Unknown;
         };
+        let now = primary.clock.at(now);
         let ttl = if deadline >= now {
             whole_seconds(deadline - now)
         } else {
@@ -461,9 +506,11 @@ impl Leases {
     /// lead.
     pub(crate) fn take_expired(&self, now: Instant, limit: usize) -> Vec<i64> {
         match &mut self.state.lock().primary {
-            Some(primary) => primary
-                .expiry
-                .take_expired(now, limit, limits::LEASE_EXPIRY_RETRY),
+            Some(primary) => primary.expiry.take_expired(
+                primary.clock.at(now),
+                limit,
+                limits::LEASE_EXPIRY_RETRY,
+            ),
             None => Vec::new(),
         }
     }
@@ -471,8 +518,8 @@ impl Leases {
     /// Returns true if the lease exists and has expired at `now`.
     pub(crate) fn is_expired(&self, id: i64, now: Instant) -> bool {
         let state = self.state.lock();
-        let deadline = state.primary.as_ref().and_then(|p| p.expiry.deadline(id));
-        deadline.is_some_and(|deadline| deadline <= now)
+        let left = state.primary.as_ref().and_then(|p| p.left(id, now));
+        left.is_some_and(|left| left.is_zero())
     }
 
     /// Returns leases whose checkpoint is due at `now`, with their remaining seconds, rounded up.
@@ -484,7 +531,9 @@ impl Leases {
         let Some(primary) = primary else {
             return Vec::new();
         };
-        let due = primary.expiry.take_checkpoints(now, limit);
+        let due = primary
+            .expiry
+            .take_checkpoints(primary.clock.at(now), limit);
         let left = due.into_iter().map(|(id, left)| {
             let up = i64::from(left.subsec_nanos() > 0);
             (id, whole_seconds(left).saturating_add(up))

@@ -32,6 +32,7 @@ pub async fn run(member: Arc<MemberContext>) {
         };
         tokio::select! {
             () = lead(&member, term) => {}
+            () = wind_clock(&member) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
         member.leases.demote();
@@ -50,6 +51,8 @@ async fn lead(member: &Arc<MemberContext>, term: u64) {
     member
         .leases
         .promote(term, Instant::now(), extend, recalled.as_ref());
+    // A stall may begin before the next tick.
+    member.leases.wind_clock(Instant::now());
     let mut notes = Notes::of(recalled.as_ref());
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
@@ -57,6 +60,22 @@ async fn lead(member: &Arc<MemberContext>, term: u64) {
         notes.tend(member, term).await;
         revoke_expired(member, term).await;
         checkpoint(member, term).await;
+    }
+}
+
+/// Winds the clock of leases, and never returns. It runs on the thread of consensus, so it stalls whenever
+/// that thread cannot take renewals.
+async fn wind_clock(member: &MemberContext) {
+    let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
+    loop {
+        ticks.tick().await;
+        let stall = member.leases.wind_clock(Instant::now());
+        if stall >= limits::LEASE_STALL_LONG {
+            tracing::warn!(
+                ?stall,
+                "this leader was paused or its disk stalled; the time does not count against leases"
+            );
+        }
     }
 }
 

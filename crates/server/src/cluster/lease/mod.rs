@@ -17,6 +17,7 @@
 //! - A leader manages leases only after it has applied all entries of earlier terms
 //!   ([`expiry_loop`]).
 //! - It confirms with a quorum that it leads before each renewal and each round of expiries.
+//! - Time in which the leader stood still does not count (`state/leases/clock.rs`).
 //! - An expiry counts only if it is applied in the term of the leader that proposed it
 //!   (`state/apply/lease.rs`).
 

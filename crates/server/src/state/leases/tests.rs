@@ -218,3 +218,20 @@ fn declarations_about_renewals_count_for_the_previous_term() {
     leases.enter(7);
     assert!(!noted(&leases));
 }
+
+#[test]
+fn a_stall_does_not_count_and_repeated_stalls_do_not_keep_a_lease() {
+    let start = Instant::now();
+    let leases = leases(&[(1, 2), (2, 2)]);
+    leases.promote(3, start, Duration::ZERO, None);
+    leases.wind_clock(start);
+    // The clock runs for a quarter of a second after each winding.
+    for stall in 1..=8 {
+        let now = after(start, 10 * stall);
+        // The renewal may run before the task that winds the clock.
+        assert!(matches!(leases.renew(1, 3, now), Renewal::Renewed { .. }));
+        assert_eq!(leases.wind_clock(now), Duration::from_millis(9_750));
+        let expired: &[i64] = if stall == 8 { &[2] } else { &[] };
+        assert_eq!(leases.take_expired(now, 10), expired, "stall {stall}");
+    }
+}
