@@ -50,6 +50,8 @@ pub const MEMORY_PERCENT: u64 = 80;
 /// Time for which compaction waits until a long range is sent. If the client takes longer, the rest
 /// may be compacted.
 pub const LONG_RANGE_HOLD: Duration = Duration::from_secs(60);
+/// Most times that a request is repeated because users or roles have changed under it.
+pub const AUTH_RETRIES_MAX: u8 = 64;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.
 pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
 /// Time between two looks of the leader for expired leases. etcd: 500 ms.

@@ -17,6 +17,7 @@ use tonic::Status;
 
 use super::count::Count;
 use super::head::{Head, On};
+use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::services::call::Call;
 use crate::services::leader_check;
@@ -44,22 +45,22 @@ impl Head {
             token: self.token.clone(),
             common_name: Credentials::name(&peer, auth.by_certificate()),
         };
-        let mut caller = None;
-        if auth.is_enabled() {
-            let rule = self.rpc.rule;
-            if !matches!(rule, Rule::Open | Rule::Messages) {
-                caller = member.identify(&credentials).await?;
-                count.called_by(caller.as_ref());
-            }
-            rule.check(&auth.view(), caller.as_ref())?;
-        }
-        Ok(Call {
+        let mut call = Call {
             member: Arc::clone(member),
             rpc: self.rpc.path,
-            caller,
+            caller: None,
             credentials,
             peer,
             wants_leader: self.wants_leader,
-        })
+            rule: self.rpc.rule,
+            auth_revision: 0,
+            retries_left: limits::AUTH_RETRIES_MAX,
+        };
+        if auth.is_enabled() && !matches!(call.rule, Rule::Open | Rule::Messages) {
+            let identified = call.identify().await;
+            count.called_by(call.caller.as_ref());
+            identified?;
+        }
+        Ok(call)
     }
 }

@@ -49,7 +49,8 @@ impl Count {
     /// Adds the content of the message.
     pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
         let busiest = &call.member.busiest;
-        if self.line.is_none() && !busiest.is_on() {
+        // A request that is repeated has its visit already.
+        if self.visit.is_some() || (self.line.is_none() && !busiest.is_on()) {
             return;
         }
         let about = message.about();

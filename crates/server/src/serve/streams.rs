@@ -48,7 +48,7 @@ pub(super) type Passing = BoxFuture<'static, Result<Replies<Bytes>, Status>>;
 /// Makes the handler for a function that takes one message.
 pub(super) fn of_one<T, M, E, F>(service: fn(Call, T) -> F) -> Handler
 where
-    T: Message + Default + Describe + 'static,
+    T: Message + Default + Clone + Describe + 'static,
     M: Message + 'static,
     E: Into<Status> + 'static,
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
@@ -56,7 +56,7 @@ where
     handler(move |opening, requests: Requests<T>| {
         opening.open(only(requests), move |call, request, count| {
             count.note(&call, &request);
-            service(call, request)
+            call.retrying(move |call| service(call, request.clone()))
         })
     })
 }

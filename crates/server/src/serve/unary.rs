@@ -161,6 +161,9 @@ impl Route {
                 };
                 head.rpc.counters.received(message.len());
                 let call = head.admit(&host.member, peer, &mut count).await?;
+                if call.caller.is_some() {
+                    return Box::pin(self.answer_user(call, message, &mut count)).await;
+                }
                 let answering = handler(call, message, &mut count)?;
                 count.trace(answering).await
             });
@@ -177,6 +180,22 @@ impl Route {
         };
         count.ended(code);
         answer
+    }
+
+    /// Answers the call of a user, who may become outdated on the way.
+    async fn answer_user(
+        &self,
+        mut call: Call,
+        message: Bytes,
+        count: &mut Count,
+    ) -> Result<Encoded, Status> {
+        loop {
+            let answering = (self.handler)(call.clone(), message.clone(), count)?;
+            match count.trace(answering).await {
+                Err(refusal) => call.recover(refusal).await?,
+                answer => return answer,
+            }
+        }
     }
 
     /// Answers a call by HTTP/2: with the body of a plain answer, or with any other response.

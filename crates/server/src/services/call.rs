@@ -1,13 +1,19 @@
 //! A call as the services see it.
+//!
+//! The caller is identified at an auth revision, and any change of users or roles outdates it. A request of
+//! an outdated caller is refused and has no effect. The member then identifies the caller again and
+//! [repeats](Call::recover) the request, so the client only gets an error if its token or permission is gone.
 
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
+use kvd_api::error::WireError;
 use tonic::Status;
 
+use crate::error::Result;
 use crate::replica::context::MemberContext;
-use crate::state::auth::{Caller, Credentials};
+use crate::state::auth::{Caller, Credentials, Rule};
 
 /// A call that was admitted.
 #[derive(Clone)]
@@ -24,6 +30,81 @@ pub struct Call {
     pub peer: PeerInfo,
     /// True if the client wants an error while there is no leader.
     pub wants_leader: bool,
+    /// The permission that the RPC needs.
+    pub rule: Rule,
+    /// The auth revision before the caller was identified.
+    pub auth_revision: u64,
+    /// Number of times that the request may be repeated.
+    pub retries_left: u8,
+}
+
+impl Call {
+    /// Identifies the caller, and checks the permission for the RPC.
+    ///
+    /// Errors: those of [`MemberContext::identify`] and [`Rule::check`].
+    pub(crate) async fn identify(&mut self) -> Result<()> {
+        loop {
+            self.auth_revision = self.member.auth.view().revision();
+            self.caller = self.member.identify(&self.credentials).await?;
+            let verdict = (self.rule).check(&self.member.auth.view(), self.caller.as_ref());
+            if verdict != Err(WireError::RevisionOfAuthStoreIsOld) || !self.take_retry() {
+                return Ok(verdict?);
+            }
+        }
+    }
+
+    /// Prepares another attempt, if the last one was refused because the caller became outdated.
+    ///
+    /// Errors: any other `refusal`; those of [`Call::identify`].
+    pub(crate) async fn recover(&mut self, refusal: Status) -> Result<(), Status> {
+        let is_outdated = WireError::of(&refusal) == Some(WireError::RevisionOfAuthStoreIsOld);
+        if !is_outdated || !self.take_retry() {
+            return Err(refusal);
+        }
+        Ok(Box::pin(self.identify()).await?)
+    }
+
+    /// Runs `attempt`, and repeats it while it can [recover](Call::recover).
+    ///
+    /// Errors: those of the last attempt.
+    pub(crate) async fn retrying<T, E, F>(
+        mut self,
+        mut attempt: impl FnMut(Call) -> F,
+    ) -> Result<T, Status>
+    where
+        E: Into<Status>,
+        F: Future<Output = Result<T, E>>,
+    {
+        loop {
+            let refusal = match attempt(self.clone()).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error.into(),
+            };
+            self.recover(refusal).await?;
+        }
+    }
+
+    /// Returns the caller, identified again if it is outdated. A read calls this after the barrier, because
+    /// each attempt could meet another change there.
+    ///
+    /// Errors: [`WireError::InvalidAuthToken`].
+    pub(crate) fn current_caller(&self) -> Result<Option<Caller>> {
+        let auth = &self.member.auth;
+        if !auth.is_enabled() || auth.view().fresh(self.caller.as_ref()).is_ok() {
+            return Ok(self.caller.clone());
+        }
+        Ok(auth.identify(&self.credentials, self.member.applied_index())?)
+    }
+
+    /// Counts a retry. Returns false if none is left, or if users and roles are the same as before the caller
+    /// was identified. An outdated JSON web token is refused that way.
+    fn take_retry(&mut self) -> bool {
+        if self.retries_left == 0 || self.member.auth.view().revision() == self.auth_revision {
+            return false;
+        }
+        self.retries_left -= 1;
+        true
+    }
 }
 
 /// The messages of a client that streams.

@@ -24,6 +24,7 @@ use super::call::Call;
 use super::leader_check::{self, LeaderCheck, Replies};
 use super::on_behalf::{OnBehalf, pairs_of};
 use super::queue::{self, QueuedKey};
+use crate::state::auth::{Held, View};
 
 /// Answers Campaign.
 pub(crate) async fn campaign(
@@ -134,6 +135,7 @@ pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderR
 /// Returns every leader of an election and all of its proclamations.
 struct Observation {
     caller: OnBehalf,
+    held: Held,
     name: Bytes,
     /// The watch on the leader's key. `None` until the leader is known.
     following: Option<WatchStream>,
@@ -147,7 +149,7 @@ impl Observation {
             if let Some(response) = self.ready.pop_front() {
                 // The watch does not check permissions.
                 let (prefix, end) = queue::bounds(&self.name);
-                self.caller.still_reads(&prefix, &end)?;
+                self.held.check(&self.caller.member().auth, &prefix, &end)?;
                 return Ok(response);
             }
             let Some(watches) = &self.following else {
@@ -266,7 +268,11 @@ pub(crate) async fn observe(
     request: LeaderRequest,
 ) -> Result<Replies<LeaderResponse>, Status> {
     let leader = LeaderCheck::wanted(&call);
+    let (prefix, end) = queue::bounds(&request.name);
+    let check = |view: &View| view.read(call.caller.as_ref(), &prefix, &end);
+    call.member.authorize(check).await?;
     let observation = Observation {
+        held: Held::new(&call.member.auth, call.caller.clone())?,
         caller: OnBehalf::new(call),
         name: request.name,
         following: None,

@@ -31,7 +31,7 @@ use crate::replica::budget::Share;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{off_thread, read_off_thread};
 use crate::state::apply::{self, Applied, v2};
-use crate::state::auth::{Caller, View};
+use crate::state::auth::{Held, View};
 use crate::state::quota;
 use crate::telemetry::traces;
 
@@ -47,21 +47,18 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<Ra
 }
 
 async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
-    let Call {
-        member,
-        caller,
-        peer,
-        ..
-    } = call;
-    settle(&member, !request.serializable).await?;
+    let member = &call.member;
+    settle(member, !request.serializable).await?;
     if member.following.is_active() && !request.serializable {
-        migration::check_range(&member, caller.as_ref(), &request).await?;
+        migration::check_range(member, call.caller.as_ref(), &request).await?;
     }
-    let reading = member.auth.reading(caller, |view, caller| {
-        view.read(caller, &request.key, &request.range_end)
-    })?;
+    let reading = member
+        .auth
+        .reading(call.current_caller()?, |view, caller| {
+            view.read(caller, &request.key, &request.range_end)
+        })?;
     let started = Instant::now();
-    let result = local_range(&member, request, peer.gateway).await;
+    let result = local_range(member, request, call.peer.gateway).await;
     let durations = &member.metrics.reads.range;
     durations.observe(result.is_ok(), started.elapsed());
     reading.finish(&member.auth)?;
@@ -143,18 +140,20 @@ pub(crate) async fn range_stream(
     mut request: RangeRequest,
 ) -> Result<Replies<RangeStreamResponse>> {
     validate::range_stream(&request)?;
-    let Call { member, caller, .. } = call;
-    settle(&member, !request.serializable).await?;
+    let member = &call.member;
+    settle(member, !request.serializable).await?;
     if member.following.is_active() && !request.serializable {
-        migration::check_range(&member, caller.as_ref(), &request).await?;
+        migration::check_range(member, call.caller.as_ref(), &request).await?;
     }
+    let caller = call.current_caller()?;
     // Each chunk is checked; this is for the status of the call itself.
     let reading = member.auth.reading(caller.clone(), |view, caller| {
         view.read(caller, &request.key, &request.range_end)
     })?;
     reading.finish(&member.auth)?;
-    hide_v2(&member, &mut request);
-    Ok(range_stream::stream(member, caller, request))
+    let held = Held::new(&member.auth, caller)?;
+    hide_v2(member, &mut request);
+    Ok(range_stream::stream(call.member, held, request))
 }
 
 /// Answers Put.
@@ -203,7 +202,7 @@ pub(crate) async fn delete_range(
 
 /// Answers Txn.
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnResponse>> {
-    let Call { member, caller, .. } = call;
+    let Call { member, caller, .. } = &call;
     let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
     let permitted = member.authorize(check).await;
     if permitted.is_err() {
@@ -216,34 +215,33 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     member.check_alarms(cost)?;
     let mut response = if apply::is_read_only(&request) {
         let started = Instant::now();
-        let result = read_only_txn(&member, caller, request).await;
+        let result = read_only_txn(&call, request).await;
         let durations = &member.metrics.reads.read_only_txn_request;
         durations.observe(result.is_ok(), started.elapsed());
         result?
     } else {
         let request = command::Request::Txn(request);
-        match member.propose_for(caller, request).await?.applied {
+        match member.propose_for(call.caller, request).await?.applied {
             Applied::Txn(response) => response,
             other => return Err(mismatch("transaction", &other)),
         }
     };
-    header::fill(&mut response.header, &member);
+    header::fill(&mut response.header, member);
     long::txn(&member.store, response).await
 }
 
-async fn read_only_txn(
-    member: &MemberContext,
-    caller: Option<Caller>,
-    request: TxnRequest,
-) -> Result<TxnResponse> {
+async fn read_only_txn(call: &Call, request: TxnRequest) -> Result<TxnResponse> {
+    let Call { member, caller, .. } = call;
     let is_linearizable = !apply::is_serializable(&request);
     settle(member, is_linearizable).await?;
     if member.following.is_active() && is_linearizable {
         migration::check_reads(member, caller.as_ref(), request.clone()).await?;
     }
-    let reading = member.auth.reading(caller, |view, caller| {
-        view.txn(caller, &request, &*member.leases)
-    })?;
+    let reading = member
+        .auth
+        .reading(call.current_caller()?, |view, caller| {
+            view.txn(caller, &request, &*member.leases)
+        })?;
     let store = &member.store;
     let small = apply::txn_is_small(store, &request)
         .then(|| apply::read_only_txn_within(store, &request, limits::INLINE_RANGE_BYTES));

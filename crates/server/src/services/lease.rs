@@ -21,7 +21,7 @@ use crate::features::migration::{self, Passed};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::state::apply::{Applied, Reply};
-use crate::state::auth::{Access, Credentials, LeaseKeys, View};
+use crate::state::auth::{Access, LeaseKeys, View};
 use crate::state::leases::TimeToLive;
 use crate::state::quota;
 
@@ -131,17 +131,16 @@ pub(crate) async fn keep_alive(
     requests: Requests<LeaseKeepAliveRequest>,
 ) -> Result<Replies<LeaseKeepAliveResponse>> {
     let leader = LeaderCheck::wanted(&call);
-    let Call {
-        member,
-        credentials,
-        ..
-    } = call;
-    let stopping = Arc::clone(&member);
+    let stopping = Arc::clone(&call.member);
     // The replies come as they are ready, because a lease that has run out is answered only when
     // it is revoked. An error is the last item: the client opens another stream.
     let replies = requests.map(move |request| {
-        let (member, credentials) = (Arc::clone(&member), credentials.clone());
-        async move { Ok(renew(&member, &credentials, request?.id).await?) }
+        let mut call = call.clone();
+        async move {
+            let id = request?.id;
+            call.identify().await?;
+            call.retrying(|call| renew(call, id)).await
+        }
     });
     let replies = replies.buffer_unordered(limits::RENEWALS_AT_ONCE);
     let stopped = async move {
@@ -154,13 +153,9 @@ pub(crate) async fn keep_alive(
 
 /// Renews one lease. The header is taken before: a client must not see a keep-alive succeed at a
 /// revision at which the lease was revoked already.
-async fn renew(
-    member: &Arc<MemberContext>,
-    credentials: &Credentials,
-    id: i64,
-) -> Result<LeaseKeepAliveResponse> {
+async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
+    let Call { member, caller, .. } = &call;
     let header = header(member);
-    let caller = member.identify(credentials).await?;
     let check = |view: &View| {
         view.somebody(caller.as_ref())?;
         view.lease(caller.as_ref(), id, &*member.leases)

@@ -21,9 +21,9 @@ use tonic::{Code, Status};
 
 use super::call::Call;
 use super::{kv, lease};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::replica::context::MemberContext;
-use crate::state::auth::Held;
+use crate::state::auth::Rule;
 
 /// TTL in seconds of a lease that the server grants if the caller has none. Source: etcd
 /// `client/v3/concurrency/session.go`, `defaultSessionTTL`.
@@ -33,22 +33,14 @@ const SESSION_TTL_SECONDS: i64 = 60;
 #[derive(Clone)]
 pub(super) struct OnBehalf {
     call: Call,
-    held: Held,
 }
 
 impl OnBehalf {
     /// Makes further calls for the client of `call`.
-    pub(super) fn new(call: Call) -> OnBehalf {
-        let held = Held::new(&call.member.auth, call.caller.clone());
-        OnBehalf { call, held }
-    }
-
-    /// Checks that the caller still may read a range. Needed for events, because inner watches
-    /// check nothing.
-    ///
-    /// Errors: those of [`Held::check`].
-    pub(super) fn still_reads(&self, key: &[u8], range_end: &[u8]) -> Result<(), Status> {
-        Ok(self.held.check(&self.member().auth, key, range_end)?)
+    pub(super) fn new(mut call: Call) -> OnBehalf {
+        // The called services check each request.
+        call.rule = Rule::Messages;
+        OnBehalf { call }
     }
 
     /// The member's context.
@@ -59,13 +51,15 @@ impl OnBehalf {
     /// Makes a call as if the client had sent it, on the same connection and with the same token.
     /// Identifies the caller again, because much time may have passed since the last call.
     ///
-    /// Errors: those of [`MemberContext::identify`].
-    async fn call(&self) -> Result<Call, Status> {
-        let caller = self.member().identify(&self.call.credentials).await?;
-        Ok(Call {
-            caller,
-            ..self.call.clone()
-        })
+    /// Errors: those of [`Call::identify`] and of the service.
+    async fn call<R: Clone, T, F>(&self, service: fn(Call, R) -> F, request: R) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let mut call = self.call.clone();
+        call.identify().await?;
+        let answer = call.retrying(move |call| service(call, request.clone()));
+        answer.await.map_err(as_of_a_client)
     }
 
     /// Returns `lease`, or grants a new one if it is 0. The caller must keep it alive.
@@ -79,17 +73,14 @@ impl OnBehalf {
             ttl: SESSION_TTL_SECONDS,
             id: 0,
         };
-        let granted = lease::grant(self.call().await?, grant).await;
-        Ok(granted.map_err(as_of_a_client)?.id)
+        Ok(self.call(lease::grant, grant).await?.id)
     }
 
     /// Runs a transaction.
     ///
     /// Errors: those of Txn.
     pub(super) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Status> {
-        let answer = kv::txn(self.call().await?, txn)
-            .await
-            .map_err(as_of_a_client)?;
+        let answer = self.call(kv::txn, txn).await?;
         Ok(answer.message().await?)
     }
 
@@ -100,8 +91,7 @@ impl OnBehalf {
         &self,
         delete: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
-        let answer = kv::delete_range(self.call().await?, delete).await;
-        answer.map_err(as_of_a_client)
+        self.call(kv::delete_range, delete).await
     }
 
     /// Reads a range linearizably. Returns its header and pairs.
@@ -111,16 +101,14 @@ impl OnBehalf {
         &self,
         range: RangeRequest,
     ) -> Result<(ResponseHeader, Vec<KeyValue>), Status> {
-        let answer = kv::range(self.call().await?, range).await;
-        let answer = answer.map_err(as_of_a_client)?.message().await?;
+        let answer = self.call(kv::range, range).await?.message().await?;
         Ok((answer.header.unwrap_or_default(), pairs(&answer)?))
     }
 }
 
 /// Converts an error like etcd's inner client, which keeps only the text. An error for a caller
 /// that gave up keeps its code.
-fn as_of_a_client(error: Error) -> Status {
-    let status = Status::from(error);
+fn as_of_a_client(status: Status) -> Status {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => status,
         _ => unknown(status.message()),

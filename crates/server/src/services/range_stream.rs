@@ -26,7 +26,6 @@ use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply;
-use crate::state::auth::Caller;
 use crate::state::auth::Held;
 
 /// Keys in the first chunk.
@@ -35,14 +34,13 @@ const FIRST_CHUNK_KEYS: i64 = 10;
 /// Size of a chunk above which fewer pairs are read, relative to the wanted size.
 const TOO_LONG: usize = 16;
 
-/// Streams the answer to a checked `request`. Ends if `caller` loses the permission to read the
+/// Streams the answer to a checked `request`. Ends if the caller loses the permission to read the
 /// range.
 pub(super) fn stream(
     member: Arc<MemberContext>,
-    caller: Option<Caller>,
+    held: Held,
     request: RangeRequest,
 ) -> Replies<RangeStreamResponse> {
-    let held = Held::new(&member.auth, caller);
     let cursor = Cursor::new(request, member.config.request_bytes_max);
     let read = move |cursor| tokio::spawn(read_chunk(Arc::clone(&member), held.clone(), cursor));
     let first = read(cursor);

@@ -307,7 +307,7 @@ impl Session {
         }
         let held = match permitted(&self.call, &request).await {
             Ok(held) => held,
-            Err(refusal) => return self.refuse(auth_refusal(&refusal)),
+            Err(refusal) => return self.refuse(go_text(auth_refusal(&refusal))),
         };
         let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
@@ -501,26 +501,29 @@ async fn written(call: &Call, request: &WatchCreateRequest) -> Option<Box<Pendin
 /// Returns the caller if it may watch the range.
 ///
 /// Errors: the credentials are not valid, or the caller may not read the range.
-async fn permitted(call: &Call, request: &WatchCreateRequest) -> Result<Held> {
-    let member = &call.member;
-    let caller = member.identify(&call.credentials).await?;
+async fn permitted(call: &Call, request: &WatchCreateRequest) -> Result<Held, Status> {
     let (key, range_end) = (&request.key, &request.range_end);
-    let check = |view: &View| view.read(caller.as_ref(), key, range_end);
-    member.authorize(check).await?;
-    Ok(Held::new(&member.auth, caller))
+    let attempt = |Call { member, caller, .. }| async move {
+        let check = |view: &View| view.read(caller.as_ref(), key, range_end);
+        member.authorize(check).await?;
+        Ok::<_, Error>(Held::new(&member.auth, caller)?)
+    };
+    let mut call = call.clone();
+    call.identify().await?;
+    call.retrying(attempt).await
 }
 
 /// Returns the reason why a watcher is refused. Like etcd, it names three errors and reports all
 /// others as a lack of permission.
-fn auth_refusal(error: &Error) -> String {
-    go_text(match error {
-        Error::Wire(
+fn auth_refusal(refusal: &Status) -> WireError {
+    match WireError::of(refusal) {
+        Some(
             known @ (WireError::InvalidAuthToken
             | WireError::RevisionOfAuthStoreIsOld
             | WireError::UserNameIsEmpty),
-        ) => *known,
+        ) => known,
         _ => WireError::PermissionDenied,
-    })
+    }
 }
 
 /// A status as Go prints it.

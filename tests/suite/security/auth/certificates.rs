@@ -233,3 +233,16 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
     ensure!(refused.is_err_and(|status| status.message() == "this cluster follows no other one"));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_with_a_certificate_does_not_notice_changes_of_other_roles() -> Result<()> {
+    let setup = Setup::start(&[]).await?;
+    let root = setup.named("root", &setup.cluster.members[0]).await?;
+    add_user(&root, "root", "root").await?;
+    root.add_role("staff").await?;
+    add_user(&root, "alice", "staff").await?;
+    let enable = root.with(AuthEnableRequest {});
+    root.auth().auth_enable(enable).await?;
+    let alice = setup.named("alice", &setup.cluster.members[1]).await?;
+    super::changes::work_during_changes(&root, &alice).await
+}

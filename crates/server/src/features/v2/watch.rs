@@ -55,10 +55,8 @@ pub(super) async fn start(
     mut wish: Wish,
 ) -> Result<(Result<Watch, V2Error>, u64)> {
     wish.path = v2::clean(&wish.path);
-    let caller = wish
-        .as_root
-        .then(|| Caller::new(ROOT_USER.into(), member.auth.view().revision()));
-    let held = Held::new(&member.auth, caller);
+    let caller = wish.as_root.then(|| Caller::lasting(ROOT_USER.into()));
+    let held = Held::new(&member.auth, caller)?;
     let since = i64::try_from(wish.since).unwrap_or(i64::MAX);
     let mut live = member.store.watch_stream();
     let (key, range_end) = v2::ring();

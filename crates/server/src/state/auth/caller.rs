@@ -18,7 +18,7 @@ const AUTHORIZATION: &str = "authorization";
 pub struct Caller {
     /// The user's name. The user may have been deleted since.
     pub user: Arc<str>,
-    /// The auth revision. Any later change of users or roles makes the caller outdated.
+    /// The auth revision. A change of users or roles to a higher one makes the caller outdated.
     pub revision: u64,
     /// The caller's token, if the cluster that this one follows has made it.
     pub adopted_token: Option<Arc<str>>,
@@ -32,6 +32,12 @@ impl Caller {
             revision,
             adopted_token: None,
         }
+    }
+
+    /// Makes a caller that no change of users or roles outdates, such as the name in a certificate. Each
+    /// check uses the permissions that the user has at that moment.
+    pub fn lasting(user: Arc<str>) -> Caller {
+        Caller::new(user, u64::MAX)
     }
 }
 

@@ -1,16 +1,18 @@
 //! Permissions that must last for a whole read or a whole stream.
 
+use std::sync::Arc;
+
 use kvd_api::error::WireError;
 
 use super::caller::Caller;
 use super::store::Auth;
-use super::view::{Verdict, View};
+use super::view::{User, Verdict, View};
 
 /// A permitted read that is under way.
 #[must_use = "a read is permitted only if `finish` succeeds"]
 pub struct Reading {
-    /// The caller's auth revision. `None` if auth is disabled.
-    revision: Option<u64>,
+    /// The caller's name, and the user at the beginning. `None` if auth is disabled.
+    user: Option<(Arc<str>, Arc<User>)>,
 }
 
 impl Auth {
@@ -23,26 +25,30 @@ impl Auth {
         check: impl FnOnce(&View, Option<&Caller>) -> Verdict,
     ) -> Result<Reading, WireError> {
         if !self.is_enabled() {
-            return Ok(Reading { revision: None });
+            return Ok(Reading { user: None });
         }
-        check(&self.view(), caller.as_ref())?;
-        Ok(Reading {
-            revision: caller.map(|caller| caller.revision),
-        })
+        let view = self.view();
+        check(&view, caller.as_ref())?;
+        let user = caller.and_then(|caller| {
+            let user = Arc::clone(view.shared_user(&caller.user)?);
+            Some((caller.user, user))
+        });
+        Ok(Reading { user })
     }
 }
 
 impl Reading {
-    /// Refuses the result if users or roles have changed during the read. It may hold data that was
-    /// written after the permission was revoked.
+    /// Refuses the result if the user or its roles have changed during the read. It may hold data that
+    /// was written after the permission was revoked.
     ///
     /// Errors: [`WireError::RevisionOfAuthStoreIsOld`].
     pub fn finish(self, auth: &Auth) -> Verdict {
-        match self.revision {
-            Some(revision) if revision != auth.view().revision() => {
-                Err(WireError::RevisionOfAuthStoreIsOld)
-            }
-            _ => Ok(()),
+        let Some((name, before)) = self.user else {
+            return Ok(());
+        };
+        match auth.view().shared_user(&name) {
+            Some(user) if Arc::ptr_eq(user, &before) => Ok(()),
+            _ => Err(WireError::RevisionOfAuthStoreIsOld),
         }
     }
 }
@@ -56,10 +62,9 @@ pub struct Held {
 
 #[derive(Clone)]
 struct HeldUser {
-    name: std::sync::Arc<str>,
+    name: Arc<str>,
     /// The hash of the password at the beginning. A hash differs even if the same password is set
-    /// again. `None` if users or roles changed after the caller was identified; the stream is then
-    /// refused.
+    /// again. `None` if the user does not exist.
     password: Option<bytes::Bytes>,
 }
 
@@ -72,23 +77,25 @@ impl std::fmt::Debug for HeldUser {
 
 impl Held {
     /// Returns the name of the user, if there is one.
-    pub fn user(&self) -> Option<std::sync::Arc<str>> {
+    pub fn user(&self) -> Option<Arc<str>> {
         self.user.as_ref().map(|user| user.name.clone())
     }
 
     /// Holds `caller` for a stream.
-    pub fn new(auth: &Auth, caller: Option<Caller>) -> Held {
+    ///
+    /// Errors: those of [`View::fresh`], because the password may have changed since the caller was
+    /// identified.
+    pub fn new(auth: &Auth, caller: Option<Caller>) -> Result<Held, WireError> {
         let view = auth.view();
+        view.fresh(caller.as_ref())?;
         let user = caller.map(|caller| {
             let user = view.user(&caller.user);
-            // The password may have changed since the caller was identified.
-            let user = user.filter(|_| view.fresh(Some(&caller)).is_ok());
             HeldUser {
                 password: user.map(|user| user.record().password.clone()),
                 name: caller.user,
             }
         });
-        Held { user }
+        Ok(Held { user })
     }
 
     /// Checks that the caller still has permission to read a range.
@@ -106,7 +113,7 @@ impl Held {
         if password.is_none() || password != held.password.as_ref() {
             return Err(WireError::InvalidAuthToken);
         }
-        let caller = Caller::new(std::sync::Arc::clone(&held.name), view.revision());
+        let caller = Caller::new(Arc::clone(&held.name), view.revision());
         view.read(Some(&caller), key, range_end)
     }
 }
@@ -140,13 +147,12 @@ mod tests {
         let auth = Auth::restore(&store, &Settings::default()).expect("no users");
         let alice = Caller::new("alice".into(), 5);
         auth.publish(view(5, "old"));
-        let before = Held::new(&auth, Some(alice.clone()));
+        let before = Held::new(&auth, Some(alice.clone())).expect("not outdated");
         assert_eq!(before.check(&auth, b"key", b""), Ok(()));
         auth.publish(view(6, "new"));
-        let between = Held::new(&auth, Some(alice));
-        for held in [before, between] {
-            let refused = held.check(&auth, b"key", b"");
-            assert_eq!(refused, Err(WireError::InvalidAuthToken));
-        }
+        let refused = before.check(&auth, b"key", b"");
+        assert_eq!(refused, Err(WireError::InvalidAuthToken));
+        let outdated = Held::new(&auth, Some(alice)).err();
+        assert_eq!(outdated, Some(WireError::RevisionOfAuthStoreIsOld));
     }
 }

@@ -180,12 +180,8 @@ impl Auth {
         credentials: &Credentials,
         applied: u64,
     ) -> Result<Option<Caller>, Unidentified> {
-        let revision = || self.view().revision();
         let Some(token) = &credentials.token else {
-            return Ok(credentials
-                .common_name
-                .as_ref()
-                .map(|name| Caller::new(Arc::clone(name), revision())));
+            return Ok(credentials.common_name.clone().map(Caller::lasting));
         };
         if let Some(caller) = self.identify_adopted(token) {
             return Ok(Some(caller));
@@ -195,7 +191,7 @@ impl Auth {
             Tokens::Jwt(jwt) => jwt.caller(token).map(Some).ok_or(Unidentified::Invalid),
             Tokens::Simple(tokens) => {
                 // The revision is read first, so a change in between makes the caller outdated.
-                let revision = revision();
+                let revision = self.view().revision();
                 let token = SentToken::parse(token).ok_or(Unidentified::Invalid)?;
                 match tokens.user(&token.digest, Instant::now()) {
                     Some(user) => Ok(Some(Caller::new(user, revision))),

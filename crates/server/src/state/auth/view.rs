@@ -104,6 +104,11 @@ impl View {
         self.users.get(name).map(|user| &**user)
     }
 
+    /// Returns a user by name. A change of the user or of its roles replaces it by another one.
+    pub(super) fn shared_user(&self, name: &str) -> Option<&Arc<User>> {
+        self.users.get(name)
+    }
+
     /// Returns the names of the users in byte order.
     pub fn user_names(&self) -> Vec<String> {
         self.users.keys().map(|name| name.to_string()).collect()
