@@ -19,9 +19,10 @@ use tonic::Code;
 
 use crate::error::Error;
 
-/// RPCs that last until an event occurs, below `/v3/` and `/v3beta/`.
-const WAITING: [&str; 4] = [
+/// RPCs that wait for an event or for their turn, below `/v3/` and `/v3beta/`.
+const WAITING: [&str; 5] = [
     "watch",
+    "maintenance/snapshot",
     "lock/lock",
     "election/campaign",
     "election/observe",
@@ -56,7 +57,7 @@ fn waits(uri: &Uri) -> bool {
     let rpc = path
         .strip_prefix("/v3/")
         .or_else(|| path.strip_prefix("/v3beta/"));
-    rpc.is_some_and(|rpc| WAITING.contains(&rpc))
+    path == "/v1/snapshot" || rpc.is_some_and(|rpc| WAITING.contains(&rpc))
 }
 
 /// Passes a request on to `next`, and ends it when the client hangs up.

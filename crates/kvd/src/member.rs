@@ -149,14 +149,13 @@ impl Member for ServedMember {
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
-        let store = self.member.store.clone();
         Box::pin(async move {
-            let hashed = tokio::task::spawn_blocking(move || store.hash_kv(revision)).await;
-            let hash = match hashed {
-                Ok(Ok(hash)) => hash,
-                Ok(Err(kvd_mvcc::Error::Compacted { .. })) => return Err(COMPACTED.to_owned()),
-                Ok(Err(kvd_mvcc::Error::FutureRevision { .. })) => return Err(FUTURE.to_owned()),
-                Ok(Err(error)) => return Err(error.to_string()),
+            let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision));
+            let hashed = self.member.scans.hashes.run(&self.member.store, hash).await;
+            let hash = match hashed.map_err(text)? {
+                Ok(hash) => hash,
+                Err(kvd_mvcc::Error::Compacted { .. }) => return Err(COMPACTED.to_owned()),
+                Err(kvd_mvcc::Error::FutureRevision { .. }) => return Err(FUTURE.to_owned()),
                 Err(error) => return Err(error.to_string()),
             };
             Ok(HashKvResponse {

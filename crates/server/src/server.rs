@@ -117,6 +117,7 @@ impl Server {
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
             busiest: Arc::default(),
+            scans: Default::default(),
             lease_link: LeaseLink::new(),
             standings: Standings::default(),
             backup: backup::Status::default(),

@@ -4,3 +4,4 @@
 mod backup;
 mod disks;
 mod paused;
+mod snapshots;

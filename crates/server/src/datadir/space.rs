@@ -50,7 +50,8 @@ pub struct Space {
 }
 
 /// A temporary copy of the store, until this is dropped. Its bytes count as free, because a backup
-/// must not stop writes.
+/// must not stop writes. That holds up to half of the reserve, because a disk that is really full ends the
+/// member.
 #[derive(Debug)]
 pub struct PassingCopy {
     passing: Arc<AtomicU64>,
@@ -150,6 +151,13 @@ impl Space {
         (room.free < needed).then_some(room)
     }
 
+    /// Returns the disk of the store if `bytes` more of a snapshot would bring it near its reserve. The margin
+    /// is smaller than for other copies, because a snapshot is dropped when writes use it up.
+    pub fn lacks_for_snapshot(&self, bytes: u64) -> Option<Room> {
+        let room = self.disks.first()?.room().ok()?;
+        (room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4).then_some(room)
+    }
+
     /// Returns the flag that tells the log to keep only necessary files.
     pub fn is_tight(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.tight)
@@ -216,7 +224,7 @@ impl Space {
                     continue;
                 }
             };
-            let passing = self.passing.load(Ordering::Relaxed);
+            let passing = self.passing.load(Ordering::Relaxed).min(room.reserve / 2);
             let left = room.free.saturating_add(passing).saturating_sub(waiting);
             tight |= left < 2 * room.reserve;
             // A write takes room in the log, in the store and in copies of its pages.
@@ -252,9 +260,8 @@ mod tests {
         let space = Space::new(dir.path(), dir.path());
         assert_eq!(space.disks.len(), 1);
         assert_eq!(space.lacks(1, || 0), None);
-        let copy = space.copying(u64::MAX / 2);
-        assert_eq!(space.lacks(u64::MAX / 2, || 0), None);
-        drop(copy);
+        // A copy does not hide a full disk.
+        let _copy = space.copying(u64::MAX / 2);
         let room = space.lacks(u64::MAX / 2, || 0).expect("too much");
         assert!(space.is_tight().load(Ordering::Relaxed));
         assert_eq!(room.path, dir.path());

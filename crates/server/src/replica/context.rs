@@ -27,6 +27,7 @@ use crate::limits;
 use crate::replica::budget::Budget;
 use crate::replica::clock::Clock;
 use crate::replica::leaderless::Leaderless;
+use crate::replica::scans::Scans;
 use crate::replica::waiters::Waiters;
 use crate::state::apply::{self, Alarms, Durations, Following, Kind, Reply};
 use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
@@ -60,6 +61,8 @@ pub struct MemberContext {
     pub audit: Audit,
     /// The memory for long answers.
     pub budget: Arc<Budget>,
+    /// The queues for work that reads the whole store.
+    pub scans: Scans,
     /// The counts by prefix, user and address.
     pub busiest: Arc<Busiest>,
     /// The state of autopilot.

@@ -6,4 +6,5 @@ pub mod context;
 pub mod folders;
 pub(crate) mod leaderless;
 pub(crate) mod off_thread;
+pub mod scans;
 pub mod waiters;

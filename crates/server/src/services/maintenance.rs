@@ -57,7 +57,8 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
 pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let member = &call.member;
     let started = Instant::now();
-    let hash = off_thread(&member.store, |store| Ok(store.hash()?)).await?;
+    let hash = |store: &kvd_mvcc::Store| Ok(store.hash()?);
+    let hash = member.scans.hashes.run(&member.store, hash).await?;
     let metric = &member.metrics.mvcc_hash;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse {
@@ -71,7 +72,7 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKv
     let member = &call.member;
     let started = Instant::now();
     let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(request.revision)?);
-    let hashed = off_thread(&member.store, hash).await?;
+    let hashed = member.scans.hashes.run(&member.store, hash).await?;
     let metric = &member.metrics.mvcc_hash_rev;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
@@ -119,10 +120,11 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
         metrics.defrag_inflight.clone(),
         metrics.backend_defrag.clone(),
     );
+    let turn = member.scans.defragmentations.turn().await;
     let copying = member.space.copying(member.store.size());
     // All of this runs in the closure, because it must go on if the caller gives up.
     off_thread(&member.store, move |store| {
-        let _copying = copying;
+        let _until_done = (copying, turn);
         tracing::info!("starting defragment");
         let started = Instant::now();
         inflight.inc();

@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status};
 use super::tally::{PeerHash, Refusal};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
-use crate::replica::off_thread::off_thread;
 use crate::state::apply;
 
 /// Asks all other members for their hash at `revision`, in parallel.
@@ -88,11 +87,8 @@ impl Integrity for IntegrityService {
     ) -> Result<Response<HashKvPeerReply>, Status> {
         let HashKvPeerRequest { address, revision } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        let hashed = off_thread(
-            &self.member.store,
-            move |store| Ok(store.hash_kv(revision)?),
-        )
-        .await;
+        let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
+        let hashed = self.member.scans.hashes.run(&self.member.store, hash).await;
         let refused = |outcome: HashOutcome| HashKvPeerReply {
             outcome: outcome.into(),
             ..HashKvPeerReply::default()

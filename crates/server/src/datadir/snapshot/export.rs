@@ -1,6 +1,6 @@
 //! Writes the store as the database of an etcd member.
 
-use std::fs::File;
+use std::io::{Seek, Write};
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
@@ -22,7 +22,7 @@ type Pairs = Vec<(Bytes, Bytes)>;
 /// the disk.
 ///
 /// Errors: [`Error::Backup`] if the file cannot be written; those of reading the store.
-pub fn export(mut content: Content, file: File) -> Result<(File, u64)> {
+pub fn export<W: Write + Seek>(mut content: Content, file: W) -> Result<(W, u64)> {
     let mut writer = kvd_bbolt::Writer::new(file)?;
     for bucket in BUCKETS {
         writer.bucket(bucket.as_bytes())?;

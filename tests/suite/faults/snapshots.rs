@@ -1,0 +1,125 @@
+//! Clients that ask for many snapshots or hashes, stop reading, or leave.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use kvd_api::pb::etcdserverpb::{HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::tmpfs::Tmpfs;
+use kvd_tests::wait;
+use rand::RngCore;
+use tonic::Streaming;
+
+const SOON: Duration = Duration::from_secs(60);
+/// Size of the store in MiB. It is more than the buffers between the member and a client hold.
+const STORE: u32 = 24;
+
+async fn fill(member: &Member) -> Result<()> {
+    let mut kv = member.kv().await?;
+    for number in 0..STORE {
+        let mut value = vec![0; 1 << 20];
+        rand::rng().fill_bytes(&mut value);
+        let put = PutRequest {
+            key: format!("k{number}").into(),
+            value: value.into(),
+            ..PutRequest::default()
+        };
+        kv.put(put).await?;
+    }
+    Ok(())
+}
+
+async fn open(member: &Member) -> Result<Streaming<SnapshotResponse>> {
+    let mut maintenance = member.maintenance().await?;
+    Ok(maintenance.snapshot(SnapshotRequest {}).await?.into_inner())
+}
+
+async fn read_to_end(mut snapshot: Streaming<SnapshotResponse>) -> Result<usize> {
+    let mut bytes = 0;
+    while let Some(message) = snapshot.message().await? {
+        bytes += message.blob.len();
+    }
+    Ok(bytes)
+}
+
+/// Counts the files that the member has open in its directory for snapshots.
+fn copies(member: &Member) -> Result<usize> {
+    let open = fs::read_dir(format!("/proc/{}/fd", member.pid().context("it runs")?))?;
+    let paths = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    let in_snap = paths.filter(|path| path.parent().is_some_and(|dir| dir.ends_with("snap")));
+    Ok(in_snap.count())
+}
+
+async fn until_no_copy(member: &Member) -> Result<()> {
+    wait::until("the copy is dropped", SOON, || async {
+        ensure!(copies(member)? == 0);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let stalled = open(member).await?;
+    let next = tokio::time::timeout(SOON, open(member)).await??;
+    assert_eq!(copies(member)?, 1);
+    ensure!(read_to_end(next).await? > (STORE as usize) << 20);
+    let error = read_to_end(stalled).await.err().context("it is cut off")?;
+    ensure!(error.to_string().contains("another one waits"), "{error}");
+
+    drop(open(member).await?);
+    until_no_copy(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_stays_out_of_the_reserve() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let data = cluster.members[0].data_dir();
+    let Some(_disk) = Tmpfs::mount(&data, 400)? else {
+        return Ok(());
+    };
+    let wal = cluster.folder().join("m0/wal/log").display().to_string();
+    cluster.members[0].add_arguments(&["--wal-dir", &wal]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let slow = open(member).await?;
+    // The reserve is 100 MiB.
+    let file_system = rustix::fs::statvfs(&data)?;
+    let others = file_system.f_bavail * file_system.f_frsize - (110 << 20);
+    let file = fs::File::create(data.join("others"))?;
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, others)?;
+    until_no_copy(member).await?;
+    for refused in [read_to_end(slow).await.err(), open(member).await.err()] {
+        let error = refused.context("there is no room")?;
+        ensure!(error.to_string().contains("are reserved"), "{error}");
+    }
+    let put = member.kvctl(&["put", "after", "1"])?;
+    ensure!(put.status.success(), "{put:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_hashes_take_few_threads() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let tasks = format!("/proc/{}/task", member.pid().context("it runs")?);
+    let before = fs::read_dir(&tasks)?.count();
+    let maintenance = member.maintenance().await?;
+    let hashes = (0..40).map(|_| {
+        let mut maintenance = maintenance.clone();
+        async move { maintenance.hash_kv(HashKvRequest { revision: 0 }).await }
+    });
+    try_join_all(hashes).await?;
+    // Idle threads stay for some seconds.
+    let after = fs::read_dir(&tasks)?.count();
+    ensure!(after < before + 12, "{before} threads, then {after}");
+    Ok(())
+}
