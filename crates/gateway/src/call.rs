@@ -14,6 +14,7 @@ use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::audit;
 use crate::error::Result;
 
 /// Encoded messages. An error is the last item.
@@ -58,6 +59,7 @@ pub(crate) async fn call(
         .get::<PeerInfo>()
         .cloned()
         .unwrap_or_default();
+    audit::note_call();
     let call = rpcs.call(path, metadata(&head.headers), peer, messages);
     Ok(Replies {
         messages: before(deadline, call).await?,
@@ -78,9 +80,7 @@ pub(crate) async fn ask<M: Message + Default>(
     let metadata =
         HeaderMap::from_iter(token.map(|token| (HeaderName::from_static("token"), token)));
     let messages = one(request.encode_to_vec().into());
-    let mut replies = rpcs
-        .call(path, metadata, PeerInfo::default(), messages)
-        .await?;
+    let mut replies = rpcs.call(path, metadata, audit::peer(), messages).await?;
     let reply = replies
         .next()
         .await

@@ -95,6 +95,7 @@ impl Error {
         let mut response = Response::new(Body::from(self.to_stream_line()));
         *response.status_mut() = http_status(self.code());
         response.headers_mut().insert(header::CONTENT_TYPE, JSON);
+        response.extensions_mut().insert(self.code());
         response
     }
 }
@@ -110,6 +111,8 @@ impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let mut response = Response::new(Body::from(self.to_json()));
         *response.status_mut() = http_status(self.code());
+        // For the audit log.
+        response.extensions_mut().insert(self.code());
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, JSON);
         if self.code() == Code::Unauthenticated {

@@ -24,6 +24,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
+mod audit;
 mod autopilot;
 mod call;
 mod error;
@@ -48,6 +49,7 @@ mod v3;
 mod v3_stream;
 mod websocket;
 
+pub use audit::HttpCall;
 pub use autopilot::{
     AutopilotPeer, Waiting, autopilot_peer_router, waiting_peer_router, waiting_router,
 };

@@ -9,6 +9,8 @@ use kvd_api::folders::{FolderQuery, Folders};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
 
+use crate::audit::HttpCall;
+
 /// The versions that `/version` reports, each as `major.minor.patch`.
 #[derive(Clone, Debug, Default)]
 pub struct Versions {
@@ -171,6 +173,14 @@ pub trait Member: Send + Sync + 'static {
     fn opened(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
+
+    /// Returns true if the member has an audit log.
+    fn is_audited(&self) -> bool {
+        false
+    }
+
+    /// Writes the line of a request to the audit log.
+    fn audit(&self, _call: HttpCall) {}
 
     /// Time limit of a probe. It is etcd's request timeout.
     fn request_timeout(&self) -> Duration {

@@ -16,7 +16,7 @@ use crate::member::Member;
 use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
-use crate::{autopilot, error, hangup, info, metrics, peer, pprof, probes, v1, websocket};
+use crate::{audit, autopilot, error, hangup, info, metrics, peer, pprof, probes, v1, websocket};
 
 /// Settings of the client port.
 #[derive(Clone, Debug)]
@@ -96,18 +96,22 @@ pub fn client_router(
         router = router.merge(routes.with_state(gateway));
     }
     let access = Access {
-        member,
+        member: member.clone(),
         cors: options.cors,
         hosts: options.host_whitelist,
         client_cert_auth: options.client_cert_auth,
         gateway_enabled: options.gateway_enabled,
     };
-    with_not_found(router)
+    let router = with_not_found(router)
         .layer(axum::middleware::from_fn(hangup::control))
         .layer(axum::middleware::from_fn_with_state(
             Arc::new(access),
             access::control,
-        ))
+        ));
+    match member.is_audited() {
+        true => router.layer(axum::middleware::from_fn_with_state(member, audit::record)),
+        false => router,
+    }
 }
 
 /// Leads browsers to the page. Other clients find nothing at `/`, as in etcd.

@@ -12,14 +12,15 @@ use kvd_api::folders::{FolderQuery, Folders};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
-use kvd_gateway::{Check, Member, Probe, ProcessStats, V2, V2Watching, Versions};
+use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
 use kvd_server::cluster::members;
 use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
-use kvd_server::state::auth::Credentials;
+use kvd_server::state::auth::{Credentials, ROOT_USER};
+use kvd_server::telemetry::audit::{About, Pending};
 
 use crate::auto;
 use crate::flags::secrets;
@@ -203,6 +204,33 @@ impl Member for ServedMember {
 
     fn opened(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.opening.opened())
+    }
+
+    fn is_audited(&self) -> bool {
+        self.member.audit.is_on()
+    }
+
+    fn audit(&self, call: HttpCall) {
+        let member = &self.member;
+        let Some(mut line) = Pending::begin(&member.audit, call.route, &call.peer) else {
+            return;
+        };
+        line.backdate(call.began);
+        let credentials = Credentials {
+            token: Credentials::token(&call.metadata),
+            common_name: None,
+        };
+        let caller = member.auth.identify(&credentials, member.applied_index());
+        line.called_by(match call.is_root {
+            true => Some(ROOT_USER.into()),
+            false => caller.ok().flatten().map(|caller| caller.user),
+        });
+        if let Some((op, key)) = call.op {
+            line.note(About::of_key(op, &key));
+        }
+        if let Some((status, code)) = call.answer {
+            line.answered_by_http(status.as_u16(), code);
+        }
     }
 
     fn process_stats(&self) -> ProcessStats {

@@ -91,9 +91,8 @@ impl Server {
         let following = Arc::new(Following::restore(&store, config.follow.is_some())?);
         migration::check_start(&config, &following, &store)?;
         let leases = Arc::new(Leases::restore(&store)?);
-        let audit = Audit::open(&config.audit)?;
+        let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
         let auth = Arc::new(Auth::restore(&store, &config.auth)?);
-        let answers = Arc::clone(&waiters);
         let applier = Applier::new(apply::ApplierParts {
             writer,
             store: store.clone(),
@@ -101,7 +100,7 @@ impl Server {
             following: Arc::clone(&following),
             leases: Arc::clone(&leases),
             auth: Arc::clone(&auth),
-            answers,
+            answers: waiters.clone(),
             on_applied: Arc::new(move |index| {
                 applied_sender.send_replace(index);
             }),

@@ -9,7 +9,7 @@ use http::{HeaderMap, header};
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 use super::Api;
-use crate::call;
+use crate::{audit, call};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -34,7 +34,10 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
     }
     let request = AuthenticateRequest { name, password };
     match call::ask::<AuthenticateResponse>(&api.rpcs, AUTHENTICATE, None, &request).await {
-        Ok(reply) => Some(Passed::Root(reply.token)),
+        Ok(reply) => {
+            audit::note_root();
+            Some(Passed::Root(reply.token))
+        }
         Err(status) => {
             tracing::warn!(reason = status.message(), "refused a v2 request as root");
             None

@@ -1,20 +1,27 @@
 //! Turns events of `tracing` into log lines.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::line::{Fields, Head};
+use super::repeats::Repeats;
 use super::writer::{Guard, Queue, StartError, start};
 use crate::settings::{LogFormat, LogLevel, LogSettings};
 
 /// The target of the line that ends the process. It has the level `fatal` and is written with any
 /// `--log-level`.
 pub const FATAL: &str = "kvd::fatal";
+
+/// Most bytes of the message or of a field.
+const TEXT_BYTES_MAX: usize = 16 * 1024;
+/// The same for warnings and debug lines, which clients without a login can cause.
+const WARNING_BYTES_MAX: usize = 1024;
 
 /// True while the member stops in order.
 static STOPPING: AtomicBool = AtomicBool::new(false);
@@ -37,6 +44,7 @@ pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
         level: settings.level,
         format: settings.line_format(),
         queue,
+        repeats: Mutex::default(),
     };
     // A second call, as in tests, keeps the first subscriber.
     let _already_set = tracing_subscriber::registry().with(layer).try_init();
@@ -59,6 +67,7 @@ struct Lines {
     level: LogLevel,
     format: LogFormat,
     queue: Queue,
+    repeats: Mutex<Repeats>,
 }
 
 impl Lines {
@@ -82,6 +91,21 @@ impl Lines {
             (LogLevel::Fatal, _) => LevelFilter::OFF,
         };
         *metadata.level() <= lowest
+    }
+
+    /// Truncates the texts of a line. Returns false if the line must be left out.
+    fn limit(&self, metadata: &Metadata<'_>, fields: &mut Fields) -> bool {
+        let level = *metadata.level();
+        fields.truncate(match level {
+            Level::ERROR | Level::INFO => TEXT_BYTES_MAX,
+            _ => WARNING_BYTES_MAX,
+        });
+        // This crate warns of each flag at the start, and limits its lines about connections itself.
+        if level > Level::WARN || metadata.target().starts_with("kvd::") {
+            return true;
+        }
+        let admitted = self.repeats.lock().admit(fields.message(), Instant::now());
+        admitted.map(|lines| fields.note_left_out(lines)).is_some()
     }
 
     fn write(&self, metadata: &Metadata<'_>, fields: Fields) {
@@ -118,6 +142,9 @@ impl<S: Subscriber> Layer<S> for Lines {
         }
         let mut fields = Fields::default();
         event.record(&mut fields);
+        if !self.limit(event.metadata(), &mut fields) {
+            return;
+        }
         self.write(event.metadata(), fields);
         let dropped = self.queue.take_dropped();
         if dropped > 0 {

@@ -14,6 +14,9 @@ use tracing::field::{Field, Visit};
 
 use crate::settings::LogFormat;
 
+/// The field with the number of lines that were left out.
+const LEFT_OUT: &str = "repeats_left_out";
+
 /// The parts of a line besides the message and the fields.
 pub(super) struct Head<'a> {
     pub(super) time: SystemTime,
@@ -43,6 +46,35 @@ impl Fields {
         if !field.name().starts_with("log.") {
             self.order.push(field.name().to_owned());
             self.fields.insert(field.name().to_owned(), value);
+        }
+    }
+
+    pub(super) fn message(&self) -> &str {
+        &self.message
+    }
+
+    /// Truncates the message and each field to `bytes_max`.
+    pub(super) fn truncate(&mut self, bytes_max: usize) {
+        if let Some(short) = truncated(&self.message, bytes_max) {
+            self.message = short;
+        }
+        for value in self.fields.values_mut() {
+            let short = match &*value {
+                Value::String(text) => truncated(text, bytes_max),
+                list @ Value::Array(_) => truncated(&list.to_string(), bytes_max),
+                _ => None,
+            };
+            if let Some(short) = short {
+                *value = short.into();
+            }
+        }
+    }
+
+    /// Adds the number of lines with this message that were left out, unless it is 0.
+    pub(super) fn note_left_out(&mut self, lines: u64) {
+        if lines > 0 {
+            self.order.push(LEFT_OUT.to_owned());
+            self.fields.insert(LEFT_OUT.to_owned(), lines.into());
         }
     }
 
@@ -111,6 +143,15 @@ impl Fields {
         let message = visible(self.message.trim_end_matches([' ', ':']));
         format!("{time} {mark}{message}{fields}\n")
     }
+}
+
+/// Returns the start of a text and its length, or `None` if it has `bytes_max` at most.
+fn truncated(text: &str, bytes_max: usize) -> Option<String> {
+    if text.len() <= bytes_max {
+        return None;
+    }
+    let start = (0..=bytes_max).rev().find_map(|end| text.get(..end))?;
+    Some(format!("{start}… ({} bytes)", text.len()))
 }
 
 /// Escapes control characters. Clients choose some texts, and a terminal would obey them.

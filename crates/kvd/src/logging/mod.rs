@@ -3,9 +3,13 @@
 //! The thread that logs formats the line. Another thread writes it (`writer`), behind a bounded
 //! queue, so that a slow disk or a blocked pipe never delays the async runtime. If the queue is
 //! full, lines are dropped, and the next line that is written reports their number.
+//!
+//! Clients choose some texts and cause some warnings. So long texts are truncated (`line`), and warnings that
+//! repeat are limited (`repeats`), here for all places that log.
 
 mod layer;
 mod line;
+mod repeats;
 mod rotate;
 mod writer;
 

@@ -64,7 +64,7 @@ impl Drop for PassingCopy {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Disk {
     path: PathBuf,
     part: u64,
@@ -98,6 +98,10 @@ impl Disk {
     }
 }
 
+fn device(path: &Path) -> Option<u64> {
+    fs::metadata(path).map(|metadata| metadata.dev()).ok()
+}
+
 impl Space {
     /// Finds the disks of the store in `member_dir` and the log in `wal_dir`, which may be one
     /// disk. If one is nearly full, removes the reserve file and warns.
@@ -107,7 +111,6 @@ impl Space {
             part: STORE_PART,
             reserve_max: STORE_RESERVE_MAX,
         }];
-        let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
         if device(member_dir) != device(wal_dir) {
             disks.push(Disk {
                 path: wal_dir.to_owned(),
@@ -151,11 +154,25 @@ impl Space {
         (room.free < needed).then_some(room)
     }
 
-    /// Returns the disk of the store if `bytes` more of a snapshot would bring it near its reserve. The margin
-    /// is smaller than for other copies, because a snapshot is dropped when writes use it up.
+    /// Returns the disk of the store if `bytes` more of a snapshot would bring it near its reserve. The
+    /// margin is smaller than for other copies, because a snapshot is dropped when writes use it up.
     pub fn lacks_for_snapshot(&self, bytes: u64) -> Option<Room> {
         let room = self.disks.first()?.room().ok()?;
         (room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4).then_some(room)
+    }
+
+    /// Returns a test if a log file may grow by a number of bytes. On a disk of the member it must leave
+    /// one and a half reserves, so that writes go on when it has stopped.
+    pub fn room_for_logs(&self) -> impl Fn(&File, u64) -> bool + Send + use<> {
+        let (disks, passing) = (self.disks.clone(), Arc::clone(&self.passing));
+        move |file, bytes| {
+            let file_device = file.metadata().map(|metadata| metadata.dev()).ok();
+            let shared = disks.iter().find(|disk| device(&disk.path) == file_device);
+            shared.and_then(|disk| disk.room().ok()).is_none_or(|room| {
+                let passing = passing.load(Ordering::Relaxed).min(room.reserve / 2);
+                room.free.saturating_add(passing) >= room.reserve + room.reserve / 2 + bytes
+            })
+        }
     }
 
     /// Returns the flag that tells the log to keep only necessary files.

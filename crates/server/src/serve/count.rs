@@ -11,7 +11,7 @@ use tonic::Code;
 use super::head::{Head, Host};
 use crate::services::call::Call;
 use crate::state::auth::Caller;
-use crate::telemetry::audit::{Describe, Pending};
+use crate::telemetry::audit::{About, Describe, Pending};
 use crate::telemetry::busiest::{Client, Visit};
 use crate::telemetry::metrics::OpenCall;
 use crate::telemetry::traces::Span;
@@ -42,7 +42,7 @@ impl Count {
     /// Adds the caller.
     pub(super) fn called_by(&mut self, caller: Option<&Caller>) {
         if let Some(line) = &mut self.line {
-            line.called_by(caller);
+            line.called_by(caller.map(|caller| caller.user.clone()));
         }
     }
 
@@ -67,6 +67,13 @@ impl Count {
         }
     }
 
+    /// Adds the content of a message that was refused before its service saw it.
+    pub(super) fn note_refused(&mut self, about: impl FnOnce() -> About) {
+        if let Some(line) = &mut self.line {
+            line.note(about().brief());
+        }
+    }
+
     /// Runs the part of the call whose spans belong to it.
     pub(super) fn trace<F: Future + Unpin>(&self, part: F) -> impl Future<Output = F::Output> {
         match &self.span {
@@ -82,16 +89,18 @@ impl Count {
         }
     }
 
-    /// Ends the line in the audit log, which a stream has when it is opened.
-    pub(super) fn opened(&mut self, code: Code) {
-        if let Some(mut line) = self.line.take() {
-            line.answered(code);
+    /// Writes the line of a stream that has opened.
+    pub(super) fn opened(&mut self) {
+        if let Some(line) = &mut self.line {
+            line.opened();
         }
     }
 
     /// Counts the end of the call.
     pub(super) fn ended(&mut self, code: Code) {
-        self.opened(code);
+        if let Some(mut line) = self.line.take() {
+            line.answered(code);
+        }
         self.open.handled(code);
         if let Some(span) = &mut self.span {
             span.answered(code);

@@ -23,7 +23,8 @@ use super::head::{Head, Host};
 use super::unary::{only, response};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
-use crate::telemetry::audit::Describe;
+use crate::state::auth::Rule;
+use crate::telemetry::audit::{About, Describe};
 use crate::telemetry::metrics::Method;
 
 /// A call that begins.
@@ -54,7 +55,7 @@ where
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
 {
     handler(move |opening, requests: Requests<T>| {
-        opening.open(only(requests), move |call, request, count| {
+        opening.open(only(requests), T::about, move |call, request, count| {
             count.note(&call, &request);
             call.retrying(move |call| service(call, request.clone()))
         })
@@ -71,7 +72,10 @@ where
 {
     handler(move |opening, requests: Requests<T>| {
         let requests = std::future::ready(Ok(requests));
-        opening.open(requests, move |call, requests, _| service(call, requests))
+        let describe = |_: &Requests<T>| About::default();
+        opening.open(requests, describe, move |call, requests, _| {
+            service(call, requests)
+        })
     })
 }
 
@@ -138,6 +142,7 @@ impl Opening {
     async fn open<R, M, E, F>(
         self,
         request: impl Future<Output = Result<R, Status>>,
+        describe: fn(&R) -> About,
         serve: impl FnOnce(Call, R, &mut Count) -> F,
     ) -> Result<Counted<M>, Status>
     where
@@ -151,7 +156,8 @@ impl Opening {
         let opening = async {
             head.check_encoding()?;
             let request = request.await?;
-            let call = head.admit(&host.member, peer, &mut count).await?;
+            let admitted = head.admit(&host.member, peer, &mut count).await;
+            let call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =
                 count.trace(opening).await.map_err(Into::into);
@@ -159,7 +165,10 @@ impl Opening {
         };
         match before(deadline, opening).await {
             Ok(replies) => {
-                count.opened(Code::Ok);
+                // Nothing is permitted yet on a stream whose messages are checked, and each has a line.
+                if head.rpc.rule != Rule::Messages {
+                    count.opened();
+                }
                 let end = deadline.map(|at| sleep_until(at).map(|()| deadline_exceeded()).boxed());
                 let replies = leader_check::until(end, replies);
                 Ok(Counted { replies, count })

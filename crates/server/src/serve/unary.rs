@@ -28,7 +28,7 @@ use super::head::{Head, Host};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
 use crate::services::long::{Answer, Pieces};
-use crate::telemetry::audit::Describe;
+use crate::telemetry::audit::{About, Describe};
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -82,8 +82,14 @@ impl<M: Message> Encode for Answer<M> {
 type Answering = BoxFuture<'static, Result<Encoded, Status>>;
 
 /// Decodes a message and passes it to the service.
-pub(super) type Handler =
-    Box<dyn Fn(Call, Bytes, &mut Count) -> Result<Answering, Status> + Send + Sync>;
+type Start = Box<dyn Fn(Call, Bytes, &mut Count) -> Result<Answering, Status> + Send + Sync>;
+
+/// Takes the messages of an RPC.
+pub(super) struct Handler {
+    start: Start,
+    /// Returns the content of a message, for the audit log.
+    describe: fn(Bytes) -> About,
+}
 
 /// Makes the handler for a function of a service.
 pub(super) fn handler<T, A, E, F>(service: fn(Call, T) -> F) -> Handler
@@ -93,12 +99,14 @@ where
     E: Into<Status> + 'static,
     F: Future<Output = Result<A, E>> + Send + 'static,
 {
-    Box::new(move |call, message, count| {
+    let start: Start = Box::new(move |call, message, count| {
         let request = T::decode(message).map_err(|error| undecodable(&error))?;
         count.note(&call, &request);
         let encode = |answer: Result<A, E>| answer.map_err(Into::into).and_then(Encode::encode);
         Ok(Box::pin(service(call, request).map(encode)))
-    })
+    });
+    let describe = |message| T::decode(message).map(|it| it.about()).unwrap_or_default();
+    Handler { start, describe }
 }
 
 /// The calls to an RPC that have the same headers.
@@ -160,11 +168,17 @@ impl Route {
                     Incoming::Reading(reading) => reading.await?,
                 };
                 head.rpc.counters.received(message.len());
-                let call = head.admit(&host.member, peer, &mut count).await?;
+                let call = match head.admit(&host.member, peer, &mut count).await {
+                    Ok(call) => call,
+                    Err(refusal) => {
+                        count.note_refused(|| (handler.describe)(message));
+                        return Err(refusal);
+                    }
+                };
                 if call.caller.is_some() {
                     return Box::pin(self.answer_user(call, message, &mut count)).await;
                 }
-                let answering = handler(call, message, &mut count)?;
+                let answering = (handler.start)(call, message, &mut count)?;
                 count.trace(answering).await
             });
             before(head.deadline(), answering).await
@@ -190,7 +204,7 @@ impl Route {
         count: &mut Count,
     ) -> Result<Encoded, Status> {
         loop {
-            let answering = (self.handler)(call.clone(), message.clone(), count)?;
+            let answering = (self.handler.start)(call.clone(), message.clone(), count)?;
             match count.trace(answering).await {
                 Err(refusal) => call.recover(refusal).await?,
                 answer => return answer,

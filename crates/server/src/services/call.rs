@@ -14,6 +14,7 @@ use tonic::Status;
 use crate::error::Result;
 use crate::replica::context::MemberContext;
 use crate::state::auth::{Caller, Credentials, Rule};
+use crate::telemetry::audit::{About, Pending};
 
 /// A call that was admitted.
 #[derive(Clone)]
@@ -94,6 +95,14 @@ impl Call {
             return Ok(self.caller.clone());
         }
         Ok(auth.identify(&self.credentials, self.member.applied_index())?)
+    }
+
+    /// Begins the line of one message of a stream in the audit log, if there is one.
+    pub(crate) fn audit(&self, about: impl FnOnce() -> About) -> Option<Box<Pending>> {
+        let mut line = Pending::begin(&self.member.audit, self.rpc, &self.peer)?;
+        line.called_by(self.caller.as_ref().map(|caller| caller.user.clone()));
+        line.note(about());
+        Some(line)
     }
 
     /// Counts a retry. Returns false if none is left, or if users and roles are the same as before the caller

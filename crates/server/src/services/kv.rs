@@ -221,7 +221,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
         result?
     } else {
         let request = command::Request::Txn(request);
-        match member.propose_for(call.caller, request).await?.applied {
+        match member.propose_for(caller.clone(), request).await?.applied {
             Applied::Txn(response) => response,
             other => return Err(mismatch("transaction", &other)),
         }

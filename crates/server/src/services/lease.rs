@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use tonic::{Code, Status};
 
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
@@ -24,6 +25,7 @@ use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Access, LeaseKeys, View};
 use crate::state::leases::TimeToLive;
 use crate::state::quota;
+use crate::telemetry::audit::Describe;
 
 /// Answers LeaseGrant.
 pub(crate) async fn grant(
@@ -137,9 +139,17 @@ pub(crate) async fn keep_alive(
     let replies = requests.map(move |request| {
         let mut call = call.clone();
         async move {
-            let id = request?.id;
-            call.identify().await?;
-            call.retrying(|call| renew(call, id)).await
+            let request = request?;
+            let identified = call.identify().await;
+            let line = call.audit(|| request.about());
+            let reply = match identified {
+                Ok(()) => call.retrying(|call| renew(call, request.id)).await,
+                Err(refusal) => Err(refusal.into()),
+            };
+            if let Some(mut line) = line {
+                line.answered(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
+            }
+            reply
         }
     });
     let replies = replies.buffer_unordered(limits::RENEWALS_AT_ONCE);

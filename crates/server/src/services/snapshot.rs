@@ -7,8 +7,8 @@
 //!   wait for the turn ─► write the copy ─► a task reads it back ─► one chunk ─► the client, as it has room
 //! ```
 //!
-//! There is one copy at a time. It is dropped when the client leaves, when the disk gets near its reserve, and
-//! when its client stalls while another one waits. A task owns the copy, because a stream is not polled
+//! There is one copy at a time. It is dropped when the client leaves, when the disk gets near its reserve,
+//! and when its client stalls while another one waits. A task owns the copy, because a stream is not polled
 //! while its client does not read.
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/maintenance.go`.

@@ -40,7 +40,7 @@ use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 use crate::state::apply::v2;
 use crate::state::auth::{Held, View};
-use crate::telemetry::audit::{Describe, Pending};
+use crate::telemetry::audit::{About, Describe};
 use crate::telemetry::busiest::{Client, Load};
 
 /// The watch ID of a response that is for no single watcher.
@@ -270,14 +270,16 @@ impl Session {
                     0 => migration::settle(&self.call.member).await?,
                     _ => self.call.member.following.check_whole()?,
                 }
-                let written = written(&self.call, &create).await;
-                let response = self.create(create).await;
-                if let Some(mut written) = written {
-                    written.answered(match response.canceled {
-                        // Whatever the reason is: nothing is watched.
-                        true => Code::FailedPrecondition,
-                        false => Code::Ok,
-                    });
+                let mut call = self.call.clone();
+                let identified = call.identify().await;
+                let line = call.audit(|| create.about());
+                let created = self.create(identified.map(|()| call), create).await;
+                let (code, response) = match created {
+                    Ok(response) => (Code::Ok, response),
+                    Err((code, reason)) => (code, self.refuse(reason)),
+                };
+                if let Some(mut line) = line {
+                    line.answered(code);
                 }
                 self.ready.push_back(response);
             }
@@ -297,21 +299,32 @@ impl Session {
         Ok(())
     }
 
-    async fn create(&mut self, mut request: WatchCreateRequest) -> WatchResponse {
+    /// Creates a watcher for the caller of `call`.
+    ///
+    /// Errors: the code for the audit log, and the reason for the client.
+    async fn create(
+        &mut self,
+        call: Result<Call>,
+        mut request: WatchCreateRequest,
+    ) -> Result<WatchResponse, (Code, String)> {
         if request.start_revision < 0 {
-            return self.refuse(WireError::Compacted.to_string());
+            return Err((
+                WireError::Compacted.code(),
+                WireError::Compacted.to_string(),
+            ));
         }
         if request.key.is_empty() {
             // The smallest key there is.
             request.key = Bytes::from_static(b"\0");
         }
-        let held = match permitted(&self.call, &request).await {
-            Ok(held) => held,
-            Err(refusal) => return self.refuse(go_text(auth_refusal(&refusal))),
-        };
+        let held = permitted(call, &request).await.map_err(|refusal| {
+            let refusal = auth_refusal(&refusal);
+            (refusal.code(), go_text(refusal))
+        })?;
         let most = self.call.member.config.watchers_per_stream_max;
         if self.watches.len() >= most {
-            return self.refuse(format!("kvd: a stream may have {most} watchers at most"));
+            let reason = format!("kvd: a stream may have {most} watchers at most");
+            return Err((Code::ResourceExhausted, reason));
         }
         let filters = |filter| request.filters.contains(&(filter as i32));
         let mut options = WatchOptions {
@@ -337,13 +350,13 @@ impl Session {
                     progress: request.progress_notify.then_some(true),
                 };
                 self.wishes.insert(made.id, wish);
-                WatchResponse {
+                Ok(WatchResponse {
                     watch_id: made.id,
                     created: true,
                     ..self.response(made.revision)
-                }
+                })
             }
-            Err(error) => self.refuse(error.to_string()),
+            Err(error) => Err((Code::InvalidArgument, error.to_string())),
         }
     }
 
@@ -358,7 +371,12 @@ impl Session {
         }
         forbidden.sort_by_key(|(id, _)| *id);
         for (id, refusal) in forbidden {
-            self.wishes.remove(&id);
+            if let Some(wish) = self.wishes.remove(&id)
+                && let Some(mut line) = self.call.audit(|| About::of_key("watch", &wish.key))
+            {
+                line.called_by(wish.held.user());
+                line.answered(refusal.code());
+            }
             self.watches.cancel(id);
             self.ready.push_back(WatchResponse {
                 watch_id: id,
@@ -489,28 +507,17 @@ impl Session {
     }
 }
 
-/// Begins the line of a watcher in the audit log, if there is one.
-async fn written(call: &Call, request: &WatchCreateRequest) -> Option<Box<Pending>> {
-    let mut written = Pending::begin(&call.member.audit, call.rpc, &call.peer)?;
-    let caller = call.member.identify(&call.credentials).await.ok().flatten();
-    written.called_by(caller.as_ref());
-    written.note(request.about());
-    Some(written)
-}
-
 /// Returns the caller if it may watch the range.
 ///
 /// Errors: the credentials are not valid, or the caller may not read the range.
-async fn permitted(call: &Call, request: &WatchCreateRequest) -> Result<Held, Status> {
+async fn permitted(call: Result<Call>, request: &WatchCreateRequest) -> Result<Held, Status> {
     let (key, range_end) = (&request.key, &request.range_end);
     let attempt = |Call { member, caller, .. }| async move {
         let check = |view: &View| view.read(caller.as_ref(), key, range_end);
         member.authorize(check).await?;
         Ok::<_, Error>(Held::new(&member.auth, caller)?)
     };
-    let mut call = call.clone();
-    call.identify().await?;
-    call.retrying(attempt).await
+    call?.retrying(attempt).await
 }
 
 /// Returns the reason why a watcher is refused. Like etcd, it names three errors and reports all

@@ -6,13 +6,21 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::authpb::permission::Type;
+use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::{http, wait};
+use prost::Message;
 use serde_json::{Value, json};
+use tonic::{Code, Status};
 
+use super::rpcs;
 use super::session::{CHEAP, Session, refusal};
 
 const DEADLINE: Duration = Duration::from_secs(20);
+const AUDITED: [&str; 4] = [CHEAP[0], CHEAP[1], "--audit-log-level", "metadata"];
+/// The header with `root:pw`.
+const AS_ROOT: &str = "Authorization: Basic cm9vdDpwdw==\r\n";
 
 /// Waits for the line for which `found` returns true.
 async fn line(path: &Path, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
@@ -30,8 +38,7 @@ async fn line(path: &Path, what: &str, is_wanted: impl Fn(&Value) -> bool) -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_written_down_without_what_is_secret() -> Result<()> {
-    let arguments = [CHEAP[0], CHEAP[1], "--audit-log-level", "metadata"];
-    let cluster = Cluster::start(1, &arguments).await?;
+    let cluster = Cluster::start(1, &AUDITED).await?;
     let member = &cluster.members[0];
     let path = member.data_dir().join("audit.log");
     let root = Session::enable(member).await?;
@@ -95,5 +102,143 @@ async fn requests_are_written_down_without_what_is_secret() -> Result<()> {
         line["rpc"] == "etcdserverpb.KV/Put"
     })
     .await?;
+    Ok(())
+}
+
+/// Returns the paths on the client port that the manual lists.
+fn paths() -> Vec<String> {
+    let manual = include_str!("../../../../docs/compatibility.md");
+    let rows = manual.lines().filter(|row| {
+        row.starts_with("| client") || (row.starts_with("| `") && row.contains("| `/v3/"))
+    });
+    let cells = rows.filter_map(|row| row.split('|').nth(2));
+    let paths = cells.flat_map(|cell| cell.split('`'));
+    let paths = paths.filter(|path| path.starts_with('/') && !path.contains('*'));
+    paths.map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_rpc_and_route_has_a_line_with_the_code_that_the_client_got() -> Result<()> {
+    let cluster = Cluster::start(1, &AUDITED).await?;
+    let member = &cluster.members[0];
+    let log = member.data_dir().join("audit.log");
+    let root = Session::enable(member).await?;
+    root.add_role("staff").await?;
+    root.add_user("alice", "staff").await?;
+    rpcs::restore(&root).await?;
+    let alice = Session::of(member, "alice").await?;
+
+    let all = [kvd_api::DESCRIPTORS, kvd_api::OTHER_DESCRIPTORS].concat();
+    for rpc in rpcs::rpcs(&all)? {
+        let code = match rpcs::call(&alice, &rpc, rpcs::request(&rpc)).await {
+            Ok(answer) if rpc.ends_with("Watch/Watch") => {
+                let reason = WatchResponse::decode(answer)?.cancel_reason;
+                ensure!(reason.contains("PermissionDenied"), "{reason}");
+                Code::PermissionDenied
+            }
+            answer => answer.as_ref().map_or_else(Status::code, |_| Code::Ok),
+        };
+        let is_open = rpc.starts_with("grpc.health") || rpc.ends_with("/Authenticate");
+        let code = format!("{code:?}");
+        let is_hers = |line: &Value| line["rpc"] == rpc && (is_open || line["user"] == "alice");
+        let what = format!("{rpc} with {code}");
+        line(&log, &what, |line| is_hers(line) && line["code"] == code).await?;
+        let other = |line: &Value| is_hers(line) && line["code"] != code;
+        let text = fs::read_to_string(&log)?;
+        let mut lines = text.lines().flat_map(serde_json::from_str::<Value>);
+        ensure!(is_open || !lines.any(|line| other(&line)), "{what}: {text}");
+    }
+
+    let token = format!("Authorization: {}\r\n", alice.token.context("a token")?);
+    ensure!(paths().len() > 60, "{:?}", paths());
+    for path in paths() {
+        // The gateway refuses this body before there is a call.
+        let method = if path.starts_with("/v3/") {
+            "POST"
+        } else {
+            "GET"
+        };
+        let reply = http::request_with(&member.client_address(), method, &path, &token, "[")?;
+        let route = format!("{method} {}", path.split('?').next().unwrap_or_default());
+        let logged = line(&log, &route, |line| line["rpc"] == route).await?;
+        assert_eq!(logged["status"], reply.status, "{logged}");
+        if path.starts_with("/v1/") || path.starts_with("/v3/") {
+            assert_eq!(logged["user"], "alice", "{logged}");
+        }
+    }
+
+    for (login, user, code) in [
+        (AS_ROOT, json!("root"), "Ok"),
+        ("", Value::Null, "Unauthenticated"),
+    ] {
+        let path = "/v2/keys/a%20b?value=hidden-value";
+        let reply = http::request_with(&member.client_address(), "PUT", path, login, "")?;
+        let is_put = |line: &Value| line["rpc"] == "PUT /v2/keys/a%20b" && line["code"] == code;
+        let put = line(&log, "a put by v2", is_put).await?;
+        assert_eq!(
+            (&put["user"], &put["status"]),
+            (&user, &json!(reply.status))
+        );
+        assert_eq!(put["ops"], json!([{"op": "put", "key": "/a b"}]));
+    }
+    ensure!(!fs::read_to_string(&log)?.contains("hidden-value"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_logins_with_long_names_write_little() -> Result<()> {
+    let cluster = Cluster::start(1, &AUDITED).await?;
+    let member = &cluster.members[0];
+    let root = Session::enable(member).await?;
+    let name = "ä".repeat(20_000);
+    let started = std::time::Instant::now();
+    for _ in 0..200 {
+        ensure!(root.authenticate(&name, "wrong").await.is_err());
+    }
+    let seconds = started.elapsed().as_secs() + 1;
+    root.put(&name, "v").await?;
+    let path = member.data_dir().join("audit.log");
+    let put = line(&path, "the put", |line| line["ops"][0]["op"] == "put").await?;
+    assert_eq!(put["ops"][0]["key"], "ä".repeat(512));
+    assert_eq!(put["truncated"], true);
+    ensure!(fs::metadata(&path)?.len() < 200_000);
+    let log = member.log();
+    let warnings = log.matches("invalid authentication").count() as u64;
+    ensure!(
+        (1..=10 * seconds).contains(&warnings),
+        "{warnings} in {seconds} s"
+    );
+    ensure!(log.lines().all(|line| line.len() < 10_000));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_audit_log_leaves_the_reserve_alone_and_counts_its_lost_lines() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &AUDITED)?;
+    let data = cluster.members[0].data_dir();
+    let Some(_disk) = Tmpfs::mount(&data, 400)? else {
+        return Ok(());
+    };
+    let wal = cluster.folder().join("m0/wal/log").display().to_string();
+    cluster.members[0].add_arguments(&["--wal-dir", &wal]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    // The reserve is 100 MiB, and the audit log wants 150.
+    let others = fs::File::create(data.join("others"))?;
+    let file_system = rustix::fs::statvfs(&data)?;
+    let bytes = file_system.f_bavail * file_system.f_frsize - (140 << 20);
+    rustix::fs::fallocate(&others, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
+    let client = Session::anonymous(member).await?;
+    client.put("not-logged", "v").await?;
+    wait::until("the error", DEADLINE, || async {
+        ensure!(member.log().contains("its disk is nearly full"));
+        Ok(())
+    })
+    .await?;
+    others.set_len(0)?;
+    client.put("logged", "v").await?;
+    let path = data.join("audit.log");
+    line(&path, "the count", |line| line["lost_lines"].is_number()).await?;
+    line(&path, "the put", |line| line["ops"][0]["key"] == "logged").await?;
     Ok(())
 }

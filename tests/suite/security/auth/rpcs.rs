@@ -82,6 +82,11 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
+/// Returns a request for an RPC.
+pub fn request(rpc: &str) -> Vec<u8> {
+    row(rpc).map(|(_, message)| message).unwrap_or_default()
+}
+
 /// Returns the row of an RPC: the callers that it admits, and a request.
 fn row(rpc: &str) -> Option<(May, Vec<u8>)> {
     let (service, method) = rpc.split_once('/')?;
@@ -266,7 +271,7 @@ fn lock_row(method: &str) -> Option<(May, Vec<u8>)> {
 }
 
 /// Calls an RPC with one message and returns the first answer.
-async fn call(session: &Session, rpc: &str, message: Vec<u8>) -> Result<Bytes, Status> {
+pub async fn call(session: &Session, rpc: &str, message: Vec<u8>) -> Result<Bytes, Status> {
     let mut client = tonic::client::Grpc::new(session.channel.clone());
     let ready = client.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -321,8 +326,8 @@ async fn refusal(session: &Session, rpc: &str, message: Vec<u8>) -> Result<Optio
     Ok(refusal.map(|refusal| (*refusal).to_owned()))
 }
 
-fn rpcs() -> Result<BTreeSet<String>> {
-    let files = FileDescriptorSet::decode(kvd_api::DESCRIPTORS)?;
+pub fn rpcs(descriptors: &[u8]) -> Result<BTreeSet<String>> {
+    let files = FileDescriptorSet::decode(descriptors)?;
     let mut rpcs = BTreeSet::new();
     for file in &files.file {
         for service in &file.service {
@@ -336,7 +341,7 @@ fn rpcs() -> Result<BTreeSet<String>> {
 }
 
 /// Restores the key and its lease after the earlier calls.
-async fn restore(root: &Session) -> Result<()> {
+pub async fn restore(root: &Session) -> Result<()> {
     let grant = LeaseGrantRequest {
         ttl: 600,
         id: LEASE,
@@ -374,7 +379,7 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
     );
     let mut failures = Vec::new();
     // AuthDisable comes last.
-    let (last, others): (Vec<_>, Vec<_>) = rpcs()?
+    let (last, others): (Vec<_>, Vec<_>) = rpcs(kvd_api::DESCRIPTORS)?
         .into_iter()
         .partition(|rpc| rpc.ends_with("AuthDisable"));
     for rpc in others.iter().chain(&last) {

@@ -12,6 +12,30 @@ use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 
 /// Most operations of a transaction in a line. The line tells the number of further ones.
 const OPS_MAX: usize = 128;
+/// Bytes of keys in a line after which further operations are only counted.
+const KEYS_BYTES_MAX: usize = 32 * 1024;
+/// Most bytes of a key.
+const KEY_BYTES_MAX: usize = 1024;
+/// Most bytes of a name or a path.
+pub(super) const NAME_BYTES_MAX: usize = 256;
+
+/// Returns the start of a text that has `bytes_max` at most.
+pub(super) fn start_of(text: &str, bytes_max: usize) -> &str {
+    let mut ends = (0..=bytes_max.min(text.len())).rev();
+    ends.find_map(|end| text.get(..end)).unwrap_or_default()
+}
+
+/// Returns the start of a key. A text is cut between two characters.
+fn start_of_key(key: &Bytes) -> Bytes {
+    if key.len() <= KEY_BYTES_MAX {
+        return key.clone();
+    }
+    let start = match std::str::from_utf8(key) {
+        Ok(text) => start_of(text, KEY_BYTES_MAX).as_bytes(),
+        Err(_) => &key[..KEY_BYTES_MAX],
+    };
+    Bytes::copy_from_slice(start)
+}
 
 /// An operation of a request on keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,11 +53,27 @@ pub struct About {
     pub(super) more: usize,
     pub(super) names: Vec<String>,
     pub(super) lease: i64,
+    /// True if a key or a name is truncated.
+    pub(super) is_truncated: bool,
+    /// Bytes of the keys in `ops`.
+    key_bytes: usize,
     /// True if the request may change a key.
     writes: bool,
 }
 
 impl About {
+    /// Describes one operation on one key.
+    pub fn of_key(op: &'static str, key: &Bytes) -> About {
+        About::default().op(op, key, &Bytes::new())
+    }
+
+    /// Keeps only the first operation, so that a caller without a login cannot write long lines.
+    pub fn brief(mut self) -> About {
+        self.more += self.ops.len().saturating_sub(1);
+        self.ops.truncate(1);
+        self
+    }
+
     /// Returns the first key of a request, and true if it may change one. Returns `None` if the request is
     /// not about keys.
     pub fn key(&self) -> Option<(&Bytes, bool)> {
@@ -43,12 +83,11 @@ impl About {
 
     fn op(mut self, op: &'static str, key: &Bytes, range_end: &Bytes) -> About {
         self.writes |= !matches!(op, "compare" | "range" | "watch" | "leader");
-        if self.ops.len() < OPS_MAX {
-            self.ops.push(Op {
-                op,
-                key: key.clone(),
-                range_end: range_end.clone(),
-            });
+        if self.ops.len() < OPS_MAX && self.key_bytes < KEYS_BYTES_MAX {
+            self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
+            let (key, range_end) = (start_of_key(key), start_of_key(range_end));
+            self.key_bytes += key.len() + range_end.len();
+            self.ops.push(Op { op, key, range_end });
         } else {
             self.more += 1;
         }
@@ -57,7 +96,10 @@ impl About {
 
     fn names<const N: usize>(names: [&str; N]) -> About {
         About {
-            names: names.map(str::to_owned).into(),
+            names: names
+                .map(|name| start_of(name, NAME_BYTES_MAX).to_owned())
+                .into(),
+            is_truncated: names.iter().any(|name| name.len() > NAME_BYTES_MAX),
             ..About::default()
         }
     }
@@ -135,6 +177,7 @@ describe! {
     TxnRequest(r) => About::default().txn(r);
     WatchCreateRequest(r) => About::default().op("watch", &r.key, &r.range_end);
     LeaseGrantRequest(r) => About::default().lease(r.id);
+    LeaseKeepAliveRequest(r) => About::default().lease(r.id);
     LeaseRevokeRequest(r) => About::default().lease(r.id);
     LeaseTimeToLiveRequest(r) => About::default().lease(r.id);
     LockRequest(r) => About::default().op("lock", &r.name, &Bytes::new()).lease(r.lease);

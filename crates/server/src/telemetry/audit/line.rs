@@ -31,6 +31,10 @@ pub(super) struct Line<'a> {
     #[serde(skip_serializing_if = "is_absent")]
     pub(super) lease: Option<String>,
     #[serde(skip_serializing_if = "is_absent")]
+    pub(super) truncated: bool,
+    #[serde(skip_serializing_if = "is_absent")]
+    pub(super) status: Option<u16>,
+    #[serde(skip_serializing_if = "is_absent")]
     pub(super) code: Option<String>,
     pub(super) ms: f64,
 }

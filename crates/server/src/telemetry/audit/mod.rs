@@ -11,26 +11,29 @@
 //! | Field | Content |
 //! |---|---|
 //! | `ts` | time of arrival |
-//! | `rpc`, `ms` | RPC and duration |
+//! | `rpc`, `ms` | RPC, or method and path of another HTTP request; duration |
 //! | `user`, `cn`, `client` | user, common name of the client's certificate, client's address |
 //! | `gateway` | `true` for a request in JSON |
 //! | `ops` | a list of `{op, key, range_end}`; keys that are no text are `key64` and `range_end64` |
 //! | `names` | users and roles |
 //! | `lease` | a lease ID in hexadecimal |
+//! | `truncated` | `true` if a key or a name is truncated |
+//! | `status` | the status of an HTTP request that is no RPC |
 //! | `code` | gRPC's code; absent if the client went away before the answer |
 //!
-//! Refused calls have a line too. A stream has one when it is opened, and a watch stream has one
-//! for each watcher.
+//! Refused calls have a line too. A stream of replies has one when it opens, and another if it ends
+//! with an error. A stream of requests has one for each watcher or renewal, and one at its end.
 //!
 //! The thread writes the lines of some milliseconds at once, and a crash may lose those. If the file
-//! is so slow that the buffer is full, lines are lost. The member's log and the audit log then tell
-//! their number.
+//! is so slow that the buffer is full, or its disk is near the reserve, lines are lost. The member's log
+//! and the audit log then tell their number.
 
 mod entry;
 mod line;
 mod pending;
 mod sink;
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -51,6 +54,9 @@ pub enum Settings {
     Metadata(PathBuf),
 }
 
+/// Returns true if the disk of a file has room for a number of bytes.
+pub type HasRoom = Box<dyn Fn(&File, u64) -> bool + Send>;
+
 /// The audit log of a member. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Audit {
@@ -61,10 +67,10 @@ impl Audit {
     /// Opens the file.
     ///
     /// Errors: [`crate::Error::Io`] if it cannot be opened.
-    pub fn open(settings: &Settings) -> Result<Audit> {
+    pub fn open(settings: &Settings, has_room: HasRoom) -> Result<Audit> {
         let sink = match settings {
             Settings::Off => None,
-            Settings::Metadata(path) => Some(Arc::new(Sink::open(path)?)),
+            Settings::Metadata(path) => Some(Arc::new(Sink::open(path, has_room)?)),
         };
         Ok(Audit { sink })
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use super::HasRoom;
 use crate::error::{Error, Result};
 
 /// Most bytes that wait for the file. Further lines are lost.
@@ -18,6 +19,8 @@ const WAITING_MAX: usize = 64 * 1024 * 1024;
 const GATHER: Duration = Duration::from_millis(10);
 /// Time between two checks that the path still names the open file.
 const REOPEN: Duration = Duration::from_secs(1);
+/// Time between two errors in the member's log while lines are lost.
+const REPORT: Duration = Duration::from_secs(10);
 
 /// Accepts lines and passes them to the writer.
 pub(super) struct Sink {
@@ -43,7 +46,7 @@ impl Sink {
     /// Opens the file and starts the writer. New lines are appended.
     ///
     /// Errors: [`Error::Io`].
-    pub(super) fn open(path: &Path) -> Result<Sink> {
+    pub(super) fn open(path: &Path, has_room: HasRoom) -> Result<Sink> {
         let failed = |source| Error::Io {
             path: path.to_owned(),
             source,
@@ -58,6 +61,9 @@ impl Sink {
             file,
             looked: Instant::now(),
             is_cut: false,
+            has_room,
+            lost: 0,
+            reported: None,
             buffer: Arc::clone(&buffer),
         };
         let thread = std::thread::Builder::new()
@@ -113,6 +119,11 @@ struct Writer {
     looked: Instant,
     /// True if the last line may be incomplete.
     is_cut: bool,
+    has_room: HasRoom,
+    /// Number of lost lines that the file does not tell of.
+    lost: u64,
+    /// The time of the last error in the member's log.
+    reported: Option<Instant>,
     buffer: Arc<Buffer>,
 }
 
@@ -134,12 +145,7 @@ impl Writer {
             let stopping = lines.stopping;
             drop(lines);
             if lost > 0 {
-                tracing::error!(
-                    lost,
-                    "lines of the audit log were lost, because its file is too slow"
-                );
-                let line = format!("{{\"lost_lines\":{lost}}}\n");
-                batch.extend_from_slice(line.as_bytes());
+                self.lose(lost, "its file is too slow");
             }
             self.put(&batch);
             batch.clear();
@@ -151,15 +157,33 @@ impl Writer {
 
     fn put(&mut self, batch: &[u8]) {
         self.look();
-        let begun = match self.is_cut {
-            true => self.file.write_all(b"\n"),
-            false => Ok(()),
-        };
+        let lines = || batch.iter().filter(|byte| **byte == b'\n').count() as u64;
+        if !(self.has_room)(&self.file, batch.len() as u64) {
+            let reason = "its disk is nearly full; free some space, or set --audit-log-path";
+            return self.lose(lines(), reason);
+        }
+        let mut start = String::from(if self.is_cut { "\n" } else { "" });
+        if self.lost > 0 {
+            start += &format!("{{\"lost_lines\":{}}}\n", self.lost);
+        }
+        let begun = self.file.write_all(start.as_bytes());
+        if begun.is_ok() {
+            self.lost = 0;
+        }
         let written = begun.and_then(|()| self.file.write_all(batch));
         self.is_cut = written.is_err();
         if let Err(error) = written {
-            let lost = batch.iter().filter(|byte| **byte == b'\n').count();
-            tracing::error!(%error, lost, "the audit log cannot be written");
+            self.lose(lines(), &format!("it cannot be written: {error}"));
+        }
+    }
+
+    /// Counts lost lines, and reports them in the member's log.
+    fn lose(&mut self, lines: u64, reason: &str) {
+        self.lost += lines;
+        if self.reported.is_none_or(|at| at.elapsed() >= REPORT) {
+            self.reported = Some(Instant::now());
+            let lost = self.lost;
+            tracing::error!(lost, "lines of the audit log were lost, because {reason}");
         }
     }
 
@@ -208,7 +232,7 @@ mod tests {
     fn lines_arrive_also_after_a_rotation() {
         let folder = tempfile::tempdir().expect("a folder");
         let (path, old) = (folder.path().join("audit.log"), folder.path().join("old"));
-        let sink = Sink::open(&path).expect("opens");
+        let sink = Sink::open(&path, Box::new(|_, _| true)).expect("opens");
         sink.write("one\n");
         wait_for(&path, "one\n");
         std::fs::rename(&path, &old).expect("renamed");

@@ -1,0 +1,149 @@
+//! Reports each HTTP request on the client port to the member's audit log.
+//!
+//! A request of the JSON gateway that reaches its RPC is left out, because the RPC has a line. Handlers add
+//! what they know through a task-local, which exists only while the audit log is on.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use http::{HeaderMap, Method, StatusCode};
+use kvd_api::call::PeerInfo;
+use tonic::Code;
+
+use crate::member::Member;
+use crate::{call, form};
+
+/// An HTTP request that has ended.
+pub struct HttpCall {
+    /// Method and path. The query is left out, because it may hold a value.
+    pub route: String,
+    /// The client's connection.
+    pub peer: PeerInfo,
+    /// The time of arrival.
+    pub began: Instant,
+    /// The metadata with the token, if there is one.
+    pub metadata: HeaderMap,
+    /// True if the client has logged in as root with a password.
+    pub is_root: bool,
+    /// The operation and the key of a request to `/v2/keys`.
+    pub op: Option<(&'static str, Bytes)>,
+    /// The status, and gRPC's code for it. `None` if the client left before the answer.
+    pub answer: Option<(StatusCode, Code)>,
+}
+
+tokio::task_local! {
+    static REPORT: Report;
+}
+
+/// Notes that the client has logged in as root.
+pub(crate) fn note_root() {
+    let _off = REPORT.try_with(|report| report.is_root.set(true));
+}
+
+/// Notes that the request has reached an RPC.
+pub(crate) fn note_call() {
+    let _off = REPORT.try_with(|report| report.has_called.set(true));
+}
+
+/// Returns the client of the request, for the lines of the RPCs that it causes.
+pub(crate) fn peer() -> PeerInfo {
+    let peer = REPORT.try_with(|report| report.peer.clone());
+    peer.unwrap_or_default()
+}
+
+/// Reports a request when it is dropped, so also if the client leaves.
+struct Report {
+    member: Arc<dyn Member>,
+    route: String,
+    began: Instant,
+    metadata: HeaderMap,
+    op: Option<(&'static str, Bytes)>,
+    is_gateway: bool,
+    answer: Cell<Option<(StatusCode, Code)>>,
+    peer: PeerInfo,
+    is_root: Cell<bool>,
+    has_called: Cell<bool>,
+}
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        let answer = self.answer.get();
+        // The gateway drops the RPC at the deadline, so the line of the RPC has no code.
+        let is_late = matches!(answer, Some((_, Code::DeadlineExceeded)));
+        if self.is_gateway && self.has_called.get() && !is_late {
+            return;
+        }
+        self.member.audit(HttpCall {
+            route: std::mem::take(&mut self.route),
+            peer: self.peer.clone(),
+            began: self.began,
+            metadata: std::mem::take(&mut self.metadata),
+            is_root: self.is_root.get(),
+            op: self.op.take(),
+            answer,
+        });
+    }
+}
+
+/// Passes a request on to `next`, and reports it.
+pub(crate) async fn record(
+    State(member): State<Arc<dyn Member>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (method, path) = (request.method(), request.uri().path());
+    let is_gateway = path.starts_with("/v3");
+    let report = Report {
+        member,
+        route: format!("{method} {path}"),
+        began: Instant::now(),
+        metadata: call::metadata(request.headers()),
+        op: v2_op(method, path),
+        is_gateway,
+        answer: Cell::new(None),
+        peer: request.extensions().get().cloned().unwrap_or_default(),
+        is_root: Cell::new(false),
+        has_called: Cell::new(false),
+    };
+    let answering = async {
+        let response = next.run(request).await;
+        let answer = (response.status(), code(&response));
+        REPORT.with(|report| report.answer.set(Some(answer)));
+        response
+    };
+    REPORT.scope(report, answering).await
+}
+
+fn v2_op(method: &Method, path: &str) -> Option<(&'static str, Bytes)> {
+    let escaped = path.strip_prefix("/v2/keys")?.as_bytes();
+    let op = match *method {
+        Method::GET | Method::HEAD => "range",
+        Method::PUT | Method::POST => "put",
+        Method::DELETE => "delete",
+        _ => return None,
+    };
+    Some((op, form::unescape(escaped, false).ok()?.into()))
+}
+
+/// Returns gRPC's code in an answer, or else the one that is closest to its status.
+fn code(response: &Response) -> Code {
+    if let Some(code) = response.extensions().get::<Code>() {
+        return *code;
+    }
+    match response.status().as_u16() {
+        ..=399 => Code::Ok,
+        401 => Code::Unauthenticated,
+        403 | 421 => Code::PermissionDenied,
+        404 | 410 => Code::NotFound,
+        405 | 501 => Code::Unimplemented,
+        409 | 412 => Code::FailedPrecondition,
+        503 => Code::Unavailable,
+        500.. => Code::Internal,
+        _ => Code::InvalidArgument,
+    }
+}
