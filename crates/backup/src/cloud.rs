@@ -224,11 +224,10 @@ async fn caught<T>(
 
 /// Describes an error without what the store repeats of the request.
 fn describe(error: &object_store::Error) -> String {
+    let text = error.to_string();
+    let (before, body) = text.split_once('<').unwrap_or((&text, ""));
     // The URL of an endpoint may have a password, and that of a request a signature.
-    let text = kvd_api::secret::hide_credentials_in(&error.to_string());
-    let Some((before, body)) = text.split_once('<') else {
-        return text;
-    };
+    let before = kvd_api::secret::hide_credentials_in(before);
     let field = |name: &str| {
         let (_, rest) = body.split_once(&format!("{name}>"))?;
         Some(rest.split_once('<')?.0.to_owned())
