@@ -349,6 +349,8 @@ fn bad_shape(key: &str, shape: &str, wanted: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use kvd_api::secret::Secret;
+
     use super::*;
 
     fn parsed(text: &str) -> Result<Assignments> {
@@ -407,7 +409,7 @@ mod tests {
         let discovery = "discovery-config: {token: t, client: {auth: {username: u}}}";
         let read = parsed(discovery).expect("parse");
         assert_eq!(read.get("discovery-user"), "u");
-        assert_eq!(read.get("discovery-token"), "t");
+        assert_eq!(read.secret("discovery-token"), Some(&Secret::new("t")));
         let defaults = "client-transport-security: {cert-file: '', client-cert-auth: false}";
         parsed(defaults)
             .expect("parse")
@@ -500,13 +502,8 @@ mod tests {
                  discovery-config: {{client: {{auth: {{username: {text}}}}}}}\n"
             )).expect(text);
             let bare = text.trim_matches('\'');
-            for flag in [
-                "name",
-                "initial-cluster-token",
-                "data-dir",
-                "cert-file",
-                "discovery-user",
-            ] {
+            assert_eq!(read.secret("discovery-user"), Some(&Secret::new(bare)));
+            for flag in ["name", "initial-cluster-token", "data-dir", "cert-file"] {
                 assert_eq!(read.get(flag), bare, "{flag}");
             }
             assert_eq!(read.get("client-cert-allowed-cn"), format!("{bare},a"));
