@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use crate::backend::schema::Table;
 use crate::edits::WAIT_MAX;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, catch_panic};
 use crate::hash::Hasher;
 use crate::jobs::{self, FINISHED, HOLD_POLL, Job, WAITING, encode_revision};
 use crate::options::CompactionStep;
@@ -38,7 +38,7 @@ pub(crate) fn spawn(core: Arc<StoreParts>) -> Result<JoinHandle<()>> {
         .name("mvcc-compaction".into())
         .spawn(move || {
             while let Some(job) = core.queue.next() {
-                match run(&core, job) {
+                match catch_panic("compaction", || run(&core, job)) {
                     Ok(true) => core.queue.done(Ok(Some(job.revision))),
                     Ok(false) => core.queue.done(Ok(None)),
                     Err(error) => {

@@ -1,6 +1,7 @@
 //! The errors of the store.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
 /// Result with this crate's [`Error`].
@@ -136,4 +137,12 @@ impl Error {
     pub fn is_answer(&self) -> bool {
         matches!(self, Error::Compacted { .. } | Error::FutureRevision { .. })
     }
+}
+
+/// Runs the work of a background thread, and turns a panic into [`Error::Failed`].
+pub(crate) fn catch_panic<T>(thread: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| {
+        let message = format!("the {thread} thread panicked");
+        Err(Error::Failed { message })
+    })
 }

@@ -12,11 +12,10 @@
 //! A fault ends the thread. It is reported once, and nothing is retried or written after it. After
 //! a failed write the content of the disk is unknown, but the log has everything.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, catch_panic};
 use crate::pipeline::{Control, WriteBack};
 use crate::tail::{ChunkLimit, Tail};
 
@@ -120,11 +119,7 @@ impl WriteBack {
 
     /// The body of the thread.
     pub(crate) fn run_flush_thread(&self) {
-        let outcome =
-            catch_unwind(AssertUnwindSafe(|| self.write_and_flush())).unwrap_or_else(|_| {
-                let message = "the flush thread panicked".to_owned();
-                Err(Error::Failed { message })
-            });
+        let outcome = catch_panic("flush", || self.write_and_flush());
         if let Err(error) = &outcome {
             self.failed.store(true, Ordering::Release);
             tracing::error!(%error, "the store has failed: it writes nothing more");

@@ -1,6 +1,7 @@
 //! Connects openraft to the application's [`StateMachine`]: passes on entries and snapshots.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -143,10 +144,10 @@ impl Applier {
             bytes: self.encoder.encode(&last),
         };
         let mut machine = self.machine.lock();
-        let applied = match machine.is_behind() {
+        let applied = catch_panic(|| match machine.is_behind() {
             true => let_others_run(|| machine.apply(&run.entries, position)),
             false => machine.apply(&run.entries, position),
-        };
+        });
         drop(machine);
         applied.map_err(|fault| self.fault(&fault))?;
         self.applied = Some(last);
@@ -186,12 +187,21 @@ impl Applier {
     /// Publishes a fault. openraft stops when it gets the error.
     fn fault(&self, fault: &Fault) -> io::Error {
         tracing::error!(%fault, "the state machine has failed: this member stops");
-        self.status.send_modify(|status| {
-            status.fault.get_or_insert_with(|| fault.to_string());
-            status.running = false;
-        });
+        self.status
+            .send_modify(|status| status.fail(fault.to_string()));
         io::Error::other(fault.to_string())
     }
+}
+
+/// Turns a panic of the state machine into a fault. openraft would notice it only with the next entry.
+fn catch_panic<T>(
+    call: impl FnOnce() -> std::result::Result<T, Fault>,
+) -> std::result::Result<T, Fault> {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
+        Err(Fault::new(
+            "the state machine panicked; the log has the place",
+        ))
+    })
 }
 
 /// Entries that are applied together.
@@ -310,7 +320,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         }
         let snapshot = match self.serving {
             true => {
-                let source = let_others_run(|| self.machine.lock().snapshot());
+                let source = catch_panic(|| let_others_run(|| self.machine.lock().snapshot()));
                 SnapshotData::Source(source.map_err(|fault| self.fault(&fault))?)
             }
             false => SnapshotData::PositionOnly,

@@ -1,10 +1,12 @@
 //! The handle to a running node: starts it, stops it, and passes calls to its parts.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::peer_server::PeerServer;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -310,20 +312,22 @@ impl NodeParts {
         let proposer = queue.proposer.clone();
         let stop = CancellationToken::new();
         let tasks = TaskTracker::new();
-        tasks.spawn(Batcher::run(context.clone(), queue, stop.clone()));
-        let until_stop = || stop.clone();
-        tasks.spawn(until_stop().run_until_cancelled_owned(ticks::lead()));
-        tasks.spawn(until_stop().run_until_cancelled_owned(keeper::run(context.clone())));
-        let stalled = context.stalled.clone();
-        let stalls = stall::run(context.clone(), stalled);
-        tasks.spawn(until_stop().run_until_cancelled_owned(stalls));
-        tasks.spawn(until_stop().run_until_cancelled_owned(prober::run(context.clone())));
-        let (watching, stopping) = (watcher::watch(context.clone()), stop.clone());
-        tasks.spawn(async move {
-            stopping.run_until_cancelled(watching).await;
-            // openraft has stopped, so proposals are pointless.
-            stopping.cancel();
-        });
+        let spawn = |name, task| drop(tasks.spawn(supervise(context.clone(), name, task)));
+        let until_stop = |task: BoxFuture<'static, ()>| {
+            let running = stop.clone().run_until_cancelled_owned(task);
+            running.map(drop).boxed()
+        };
+        let batcher = Batcher::run(context.clone(), queue, stop.clone());
+        spawn("batcher", batcher.boxed());
+        spawn("ticks", until_stop(ticks::lead().boxed()));
+        spawn("keeper", until_stop(keeper::run(context.clone()).boxed()));
+        let stalls = stall::run(context.clone(), context.stalled.clone());
+        spawn("stalls", until_stop(stalls.boxed()));
+        spawn("prober", until_stop(prober::run(context.clone()).boxed()));
+        let stopping = stop.clone();
+        // Once openraft has stopped, proposals are pointless.
+        let watcher = watcher::watch(context.clone()).map(move |()| stopping.cancel());
+        spawn("watcher", until_stop(watcher.boxed()));
         NodeParts {
             context,
             proposer,
@@ -332,6 +336,14 @@ impl NodeParts {
             stop,
             tasks,
         }
+    }
+}
+
+/// Runs a task of the node. A panic in it stops the node with a fault.
+async fn supervise(context: Arc<NodeContext>, name: &'static str, task: BoxFuture<'static, ()>) {
+    if AssertUnwindSafe(task).catch_unwind().await.is_err() {
+        let fault = format!("its task {name} panicked; the log has the place");
+        context.status.send_modify(|status| status.fail(fault));
     }
 }
 

@@ -37,6 +37,14 @@ pub struct Status {
     pub fault: Option<String>,
 }
 
+impl Status {
+    /// Marks the node as stopped by a fault. The first fault stays.
+    pub(crate) fn fail(&mut self, fault: String) {
+        self.fault.get_or_insert(fault);
+        self.running = false;
+    }
+}
+
 /// A member's role in the current term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {

@@ -16,7 +16,7 @@ use super::group::Group;
 use super::hub::{Batch, SyncedWatchers};
 use super::outbox::{Delivery, QueuedDelivery};
 use super::watcher::{SyncState, Watcher};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, catch_panic};
 use crate::lanes::Heaps;
 use crate::parts::StoreParts;
 use crate::revision::{RevKey, Revision};
@@ -40,7 +40,15 @@ const RETRY: Duration = Duration::from_millis(100);
 pub(crate) fn spawn(core: Arc<StoreParts>) -> Result<JoinHandle<()>> {
     let spawned = thread::Builder::new()
         .name("mvcc-watch".into())
-        .spawn(move || run(&core));
+        .spawn(move || {
+            let ended = catch_panic("watch", || {
+                run(&core);
+                Ok(())
+            });
+            if let (Err(error), Some(on_fault)) = (ended, &core.options.on_fault) {
+                on_fault(&error);
+            }
+        });
     spawned.map_err(|source| Error::io("the watch thread", source))
 }
 
