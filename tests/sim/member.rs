@@ -16,10 +16,10 @@ use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::{AutoCompaction, Config};
-use kvd_server::features::migration::OldCluster;
+use kvd_server::features::migration::SourceCluster;
 use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
-use kvd_server::{Server, limits};
+use kvd_server::{Server, features, limits};
 use kvd_tests::member::copy_dir;
 use tonic::service::Routes;
 
@@ -103,6 +103,7 @@ struct Report {
 struct Start {
     number: Place,
     config: Config,
+    features: features::Settings,
     net: Arc<Net>,
     card: Arc<Card>,
     ledger: Arc<Ledger>,
@@ -145,9 +146,18 @@ impl Machine {
     fn spawn(&self, world: &World, first: &[Place]) -> Result<Arc<Report>> {
         let card = Card::start()?;
         let report = Arc::new(Report::default());
+        let dialer = SimDialer {
+            from: self.number,
+            net: Arc::clone(&world.net),
+            card: Arc::clone(&card),
+        };
         let start = Start {
+            features: features::Settings {
+                source: dialer.source_cluster(&world.settings.followed)?,
+                ..features::Settings::default()
+            },
             number: self.number,
-            config: self.config(world, first, &card)?,
+            config: self.config(world, first, dialer),
             net: Arc::clone(&world.net),
             card,
             ledger: Arc::clone(&world.ledger),
@@ -163,16 +173,11 @@ impl Machine {
         Ok(report)
     }
 
-    fn config(&self, world: &World, first: &[Place], card: &Arc<Card>) -> Result<Config> {
+    fn config(&self, world: &World, first: &[Place], dialer: SimDialer) -> Config {
         let name = |place: &Place| format!("m{place}");
         let urls = |place: &Place| vec![format!("http://m{place}:2380")];
         let settings = &world.settings;
-        let dialer = SimDialer {
-            from: self.number,
-            net: Arc::clone(&world.net),
-            card: Arc::clone(card),
-        };
-        Ok(Config {
+        Config {
             name: name(&self.number),
             data_dir: self.data_dir(),
             wal_dir: Some(self.folder.join(format!("m{}.wal", self.number))),
@@ -184,8 +189,7 @@ impl Machine {
             strict_reconfig_check: true,
             learners_max: limits::LEARNERS_MAX,
             join: None,
-            follow: dialer.old_cluster(&settings.followed)?,
-            autopilot: Default::default(),
+            rejoins_by_itself: false,
             force_new_cluster: false,
             heartbeat_interval: settings.heartbeat,
             election_timeout: settings.election,
@@ -209,14 +213,13 @@ impl Machine {
             wal_stall: Default::default(),
             wal_disk: Arc::new(self.disk.clone()),
             wal_segment_bytes: 1 << 18,
-            backup: None,
             dialer: Arc::new(dialer),
             store: kvd_mvcc::Options {
                 engine_cache_bytes: 1 << 20,
                 ..kvd_mvcc::Options::default()
             },
             version: "simulated",
-        })
+        }
     }
 
     /// Returns the member's ID, once it has one.
@@ -305,7 +308,7 @@ fn run(start: Start) -> Result<String> {
         .build()?;
     runtime.block_on(async move {
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
-        let server = Server::start(start.config, metrics).await?;
+        let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));
         let peers = Routes::new(server.node().peer_service())
@@ -319,7 +322,10 @@ fn run(start: Start) -> Result<String> {
         let operator_port = start
             .net
             .listen(OPERATOR_PORTS + start.number, Arc::clone(&start.card));
-        tokio::spawn(operator::serve(operator_port, Arc::clone(member)));
+        tokio::spawn(operator::serve(
+            operator_port,
+            Arc::clone(server.features()),
+        ));
         let mut status = server.node().status();
         let (ledger, id) = (start.ledger, member.member_id);
         tokio::spawn(async move {
@@ -331,7 +337,7 @@ fn run(start: Start) -> Result<String> {
             }
         });
         let (net, card, place) = (start.net, start.card, CLIENT_PORTS + start.number);
-        let clients = ClientPort::new(member, None)?;
+        let clients = ClientPort::new(server.features(), None)?;
         tokio::select! {
             () = async {
                 server.ready().await;
@@ -393,14 +399,14 @@ impl SimDialer {
     }
 
     /// Returns the cluster of the members at `places`, or `None` if there are none.
-    fn old_cluster(&self, places: &[Place]) -> Result<Option<OldCluster>> {
+    fn source_cluster(&self, places: &[Place]) -> Result<Option<SourceCluster>> {
         if places.is_empty() {
             return Ok(None);
         }
         let dialer = self.clone();
         let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
             .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
-        Ok(Some(OldCluster::new(builder, false)?))
+        Ok(Some(SourceCluster::new(builder, false)?))
     }
 }
 

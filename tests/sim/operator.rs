@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
 use kvd_api::pb::kvdpb::TakeOverRequest;
-use kvd_server::features::migration;
-use kvd_server::replica::context::MemberContext;
+use kvd_server::features::{Features, migration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::{Listener, Socket};
@@ -42,12 +41,12 @@ pub async fn send(mut socket: Socket, command: Command) -> Result<Standing> {
 }
 
 /// Answers commands forever.
-pub async fn serve(listener: Arc<Listener>, member: Arc<MemberContext>) {
+pub async fn serve(listener: Arc<Listener>, features: Arc<Features>) {
     loop {
-        let (mut socket, member) = (listener.accept().await, Arc::clone(&member));
+        let (mut socket, features) = (listener.accept().await, Arc::clone(&features));
         tokio::spawn(async move {
             let command = COMMANDS[usize::from(socket.read_u8().await?)];
-            let outcome = carry_out(&member, command)
+            let outcome = carry_out(&features, command)
                 .await
                 .map_err(|error| error.to_string());
             socket.write_all(&serde_json::to_vec(&outcome)?).await
@@ -55,19 +54,19 @@ pub async fn serve(listener: Arc<Listener>, member: Arc<MemberContext>) {
     }
 }
 
-async fn carry_out(member: &Arc<MemberContext>, command: Command) -> Result<Standing> {
+async fn carry_out(features: &Features, command: Command) -> Result<Standing> {
     match command {
-        Command::Look => member.read_barrier().await?,
-        Command::GiveBack => migration::give_back(member).await?,
+        Command::Look => features.member.read_barrier().await?,
+        Command::GiveBack => migration::give_back(&features.migration).await?,
         Command::TakeOver | Command::Force => {
             let force = matches!(command, Command::Force);
             let request = TakeOverRequest {
                 force,
                 is_old_lost: false,
             };
-            migration::take_over(Arc::clone(member), request).await?;
+            migration::take_over(Arc::clone(&features.migration), request).await?;
         }
     }
-    let state = member.following.state();
+    let state = features.migration.following.state();
     Ok((state.phase, state.revision))
 }

@@ -5,19 +5,21 @@
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
-//! [`directory`] syncs directories.
+//! [`directory`] syncs directories. [`health`] judges a member by its figures.
 //! [`go`] parses texts as Go does. [`near`] helps to find the meaning of a mistyped word.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
 //!
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
+pub mod amounts;
 pub mod call;
 mod debug;
 pub mod directory;
 pub mod error;
 pub mod folders;
 pub mod go;
+pub mod health;
 pub mod near;
 pub mod pb;
 pub mod secret;
@@ -29,6 +31,14 @@ pub mod wire;
 /// The etcd release whose API this crate implements. Status and `/version` report it, because
 /// clients decide by it which features to use.
 pub const ETCD_VERSION: &str = "3.7.4";
+
+/// The highest protocol level that this version supports. Each new command in the log, and each new message
+/// between members that older versions cannot ignore, raises it.
+///
+/// | Level | Adds |
+/// |---|---|
+/// | 1 | the commands `SetProtocolLevel` and `SetBackupState` |
+pub const PROTOCOL_LEVEL: u32 = 1;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));

@@ -2,6 +2,7 @@
 
 use crate::pb::etcdserverpb::{Member, StatusResponse};
 use crate::pb::kvdcommandpb::BackupState;
+use crate::pb::kvdpb::Condition;
 
 /// One member, and its answer about itself.
 #[derive(Clone, Debug)]
@@ -33,4 +34,8 @@ pub struct MemberStatus {
     pub needs_old_cluster: bool,
     /// True if it could not upload what follows that state.
     pub backup_is_stuck: bool,
+    /// The highest protocol level that it supports.
+    pub protocol_level: u32,
+    /// Its health conditions. Older versions report none.
+    pub conditions: Vec<Condition>,
 }

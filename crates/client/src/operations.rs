@@ -22,6 +22,8 @@ pub enum Subject {
     Backup,
     /// The cluster that this one follows.
     Follow,
+    /// The health conditions of the member.
+    Conditions,
 }
 
 impl Subject {
@@ -32,6 +34,7 @@ impl Subject {
             Subject::Metrics => "/metrics",
             Subject::Backup => "/v1/backup",
             Subject::Follow => "/v1/follow",
+            Subject::Conditions => "/v1/conditions",
         }
     }
 }
@@ -51,6 +54,7 @@ impl Client {
                     Subject::Metrics => stub.metrics(request).await,
                     Subject::Backup => stub.backup(request).await,
                     Subject::Follow => stub.follow(request).await,
+                    Subject::Conditions => stub.conditions(request).await,
                 }
             }
         });

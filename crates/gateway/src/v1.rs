@@ -4,6 +4,7 @@
 //! | Path | Answer | Needs the permission for |
 //! |---|---|---|
 //! | `/v1/members` | the state of every member | `Maintenance.Status` |
+//! | `/v1/conditions` | the health conditions of this member | `Operations.Conditions` |
 //! | `/v1/times` | the times of revisions | `Operations.Times` |
 //! | `/v1/backup` | the state of the continuous backup | `Operations.Backup` |
 //! | `/v1/folders` | the number and size of keys by folder | reading these keys |
@@ -45,6 +46,7 @@ struct V1 {
 pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
     let mut router = Router::new()
         .route("/v1/members", any(members::members))
+        .route("/v1/conditions", any(operations::conditions))
         .route("/v1/times", any(operations::times))
         .route("/v1/backup", any(operations::backup));
     if with_keys {

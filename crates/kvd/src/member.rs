@@ -15,6 +15,8 @@ use kvd_api::standing::Standing;
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
 use kvd_server::cluster::members;
+use kvd_server::features::Features;
+use kvd_server::features::autopilot::Autopilot;
 use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
@@ -37,16 +39,19 @@ const FUTURE: &str = "mvcc: required revision is a future revision";
 /// The member behind the HTTP endpoints.
 pub struct ServedMember {
     member: Arc<MemberContext>,
+    autopilot: Arc<Autopilot>,
     v2: V2Keys,
     opening: Arc<Opening>,
 }
 
 impl ServedMember {
-    /// Answers for `member`. `opening`: the progress of its start.
-    pub fn new(member: Arc<MemberContext>, opening: Arc<Opening>) -> ServedMember {
+    /// Answers for the member of `features`. `opening`: the progress of its start.
+    pub fn new(features: &Features, opening: Arc<Opening>) -> ServedMember {
+        let member = Arc::clone(&features.member);
         let v2 = V2Keys::new(Arc::clone(&member));
         ServedMember {
             member,
+            autopilot: Arc::clone(&features.autopilot),
             v2,
             opening,
         }
@@ -96,12 +101,8 @@ impl Member for ServedMember {
 
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            self.member
-                .read_barrier()
-                .await
-                .map_err(|error| error.to_string())?;
-            let is_whole = self.member.following.check_whole();
-            is_whole.map_err(|error| error.to_string())?;
+            let serves = self.member.check_serves().await;
+            serves.map_err(|error| error.to_string())?;
             // The probe waits until clients are served, so that the member gets no traffic earlier.
             self.opening.ready().await;
             self.read()
@@ -170,7 +171,7 @@ impl Member for ServedMember {
 
     fn autopilot(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
-            let status = auto::report::status(&self.member).await;
+            let status = auto::report::status(&self.autopilot).await;
             serde_json::to_string(&status).unwrap_or_else(|error| {
                 tracing::error!(%error, "the status of autopilot cannot be encoded");
                 "{}".to_owned()
@@ -187,13 +188,12 @@ impl Member for ServedMember {
     }
 
     fn auth_enabled(&self) -> bool {
-        self.member.auth.is_enabled()
+        // A member that does not know the users must not count as open.
+        self.member.auth.is_enabled() || self.member.check_users_known().is_err()
     }
 
     fn requires_login(&self) -> bool {
-        self.auth_enabled()
-            || self.opening.awaits_root(&self.member)
-            || self.member.following.check_whole().is_err()
+        self.auth_enabled() || self.opening.awaits_root(&self.member)
     }
 
     fn is_certified_user(&self, peer: &PeerInfo) -> bool {

@@ -124,13 +124,14 @@ impl Run<'_> {
     async fn member(&self, listeners: Listeners) -> anyhow::Result<()> {
         let mut signals = Signals::catch().context("catching signals")?;
         let mut config = config(self.settings, &self.security);
-        tokio::select! {
+        let mut features = self.settings.features.clone();
+        features.autopilot = tokio::select! {
             completed = self.complete(&mut config, &listeners) => completed?,
             signal = signals.next() => return stopped_early(signal),
-        }
+        };
         let metrics = Arc::clone(&self.metrics);
         let server = tokio::select! {
-            server = Server::start(config, metrics) => server?,
+            server = Server::start(config, features, metrics) => server?,
             signal = signals.next() => return stopped_early(signal),
         };
         forced::record(&server.member().config)?;
@@ -172,8 +173,13 @@ impl Run<'_> {
         ending.map_or(Ok(()), outcome)
     }
 
-    /// Completes `config` with the facts in the data directory and the answers of other members.
-    async fn complete(&self, config: &mut Config, listeners: &Listeners) -> anyhow::Result<()> {
+    /// Completes `config` with the facts in the data directory and the answers of other members. Returns the
+    /// settings of autopilot.
+    async fn complete(
+        &self,
+        config: &mut Config,
+        listeners: &Listeners,
+    ) -> anyhow::Result<autopilot::Settings> {
         forced::resolve(config)?;
         if let Some(auto) = &self.settings.autopilot {
             let ports = Ports {
@@ -190,7 +196,7 @@ impl Run<'_> {
             config.join = join;
             config.initial_cluster = members(&cluster);
         }
-        Ok(())
+        Ok(auto::start::watching(self.settings))
     }
 
     /// Tells a person at a terminal where to go on.
@@ -302,7 +308,7 @@ impl Run<'_> {
 
     fn serve_peers(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
         let member = self.served_member(server);
-        let autopilot = Arc::new(MemberPeer::new(Arc::clone(server.member())));
+        let autopilot = Arc::new(MemberPeer::new(Arc::clone(&server.features().autopilot)));
         let services = Services {
             grpc: Routes::new(server.node().peer_service())
                 .add_service(MembersService::server(Arc::clone(server.member())))
@@ -339,7 +345,7 @@ impl Run<'_> {
     ) -> anyhow::Result<Serving> {
         let traces = self.settings.monitoring.traces.as_ref();
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
-        let grpc = ClientPort::new(server.member(), tracer.clone())?;
+        let grpc = ClientPort::new(server.features(), tracer.clone())?;
         let member = self.served_member(server);
         let gateway = kvd_gateway::Options {
             gateway_enabled: self.settings.grpc_gateway,
@@ -399,8 +405,10 @@ impl Run<'_> {
     }
 
     fn served_member(&self, server: &Server) -> Arc<ServedMember> {
-        let (member, opening) = (Arc::clone(server.member()), Arc::clone(&self.opening));
-        Arc::new(ServedMember::new(member, opening))
+        Arc::new(ServedMember::new(
+            server.features(),
+            Arc::clone(&self.opening),
+        ))
     }
 
     fn through_gateway(&self, port: &ClientPort) -> Arc<ThroughGateway> {
@@ -412,7 +420,7 @@ impl Run<'_> {
 
     fn serve_metrics(&self, server: &Server, listeners: Vec<Listener>) -> anyhow::Result<Serving> {
         let member = self.served_member(server);
-        let grpc = ClientPort::new(server.member(), None)?;
+        let grpc = ClientPort::new(server.features(), None)?;
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::alike(http);
@@ -480,9 +488,7 @@ async fn stop(
     }
     server.end_watches();
     let has_led = server.member().is_leader();
-    if in_order {
-        server.hand_over().await;
-    }
+    server.hand_over().await;
     for serving in clients {
         let cut = serving.stop(server_limits::DRAIN_DEADLINE).await;
         if cut > 0 {
@@ -492,13 +498,13 @@ async fn stop(
             );
         }
     }
-    if in_order && has_led && !server.member().is_leader() {
+    if has_led && !server.member().is_leader() {
         tokio::time::sleep(AFTER_HANDOVER).await;
     }
     if in_order {
         // Autopilot decides about leaving after the last request, when the wanted number of members
         // is final.
-        autopilot::leave(server.member()).await;
+        autopilot::leave(&server.features().autopilot).await;
     }
     logging::stopping();
     let stopped = server.stop().await;
@@ -546,7 +552,6 @@ fn config(settings: &Settings, security: &Security) -> Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
         initial_cluster: members(&settings.initial_cluster),
-        autopilot: auto::start::watching(settings),
         dialer: security.dialer(),
         memory_limit,
         store: kvd_mvcc::Options {

@@ -61,6 +61,8 @@ pub struct Options {
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
     pub is_removed: IsRemoved,
+    /// Returns the cluster's protocol level. Requests of members below it are refused. Must not block.
+    pub protocol_level: Arc<dyn Fn() -> u32 + Send + Sync>,
     /// Limits after which the disk under the log counts as stalled. This member then hands over
     /// leadership and does not start elections.
     pub stall: StallLimits,

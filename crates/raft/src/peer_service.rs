@@ -21,7 +21,7 @@ use crate::context::NodeContext;
 use crate::forwarded;
 use crate::prober;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
-use crate::transport::identity::Identity;
+use crate::transport::identity::{Identity, check_level};
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
 use crate::watcher;
 
@@ -51,7 +51,7 @@ impl PeerService {
 }
 
 /// Returns the sender's member ID. Refuses requests for another member or cluster, and requests of
-/// removed members.
+/// members that were removed or are below the cluster's protocol level.
 pub(crate) fn check_sender(context: &NodeContext, metadata: &MetadataMap) -> Result<u64, Status> {
     let identity = Identity {
         cluster_id: context.options.cluster_id,
@@ -68,6 +68,13 @@ pub(crate) fn check_sender(context: &NodeContext, metadata: &MetadataMap) -> Res
     if (context.options.is_removed)(from) {
         return Err(peer_removed());
     }
+    check_level(metadata, from, (context.options.protocol_level)()).map_err(|refusal| {
+        let text = refusal.to_string();
+        if context.refusals.allows(&text) {
+            tracing::warn!(refusal = text, "refused a peer");
+        }
+        peer_refused(text)
+    })?;
     Ok(from)
 }
 

@@ -58,10 +58,8 @@ pub struct Config {
     pub learners_max: usize,
     /// The running cluster that a member without data joins. `None` if it founds a new one.
     pub join: Option<Join>,
-    /// The cluster that this one follows.
-    pub follow: Option<crate::features::migration::OldCluster>,
-    /// Settings of autopilot.
-    pub autopilot: crate::features::autopilot::Settings,
+    /// True if the member sets outdated data aside at its next start, and joins the cluster again by itself.
+    pub rejoins_by_itself: bool,
     /// Makes a new cluster of this member alone from its data.
     pub force_new_cluster: bool,
     /// Time between two heartbeats of the leader.
@@ -110,8 +108,6 @@ pub struct Config {
     pub v2_keys_visible: bool,
     /// Opens connections to other members.
     pub dialer: Arc<dyn Dialer>,
-    /// The continuous backup. `None` if there is none.
-    pub backup: Option<crate::features::backup::Settings>,
     /// Settings of the store.
     pub store: kvd_mvcc::Options,
     /// The version of kvd, for logs and metrics.

@@ -33,9 +33,12 @@ pub enum Error {
     /// The continuous backup cannot be written or read.
     #[error(transparent)]
     Repository(#[from] kvd_backup::Error),
-    /// The other cluster cannot be followed, or not taken over from.
+    /// The cluster is not in the state that the request needs.
     #[error("{0}")]
-    Follow(String),
+    Refused(String),
+    /// The member cannot serve the request for a while.
+    #[error("{0}")]
+    Unavailable(&'static str),
     /// An RPC that kvd does not implement.
     #[error("kvd does not implement {0} yet")]
     Unbuilt(&'static str),
@@ -96,7 +99,8 @@ impl From<Error> for Status {
             Error::Unbuilt(rpc) => return unimplemented(rpc),
             Error::Unknown(text) => return unknown(text),
             Error::Peer(status) => return *status,
-            Error::Follow(reason) => return passed_on(Code::FailedPrecondition, reason),
+            Error::Refused(reason) => return passed_on(Code::FailedPrecondition, reason),
+            Error::Unavailable(reason) => return passed_on(Code::Unavailable, reason.to_owned()),
             other @ (Error::Identity { .. }
             | Error::Io { .. }
             | Error::Config(_)

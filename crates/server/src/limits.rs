@@ -127,3 +127,5 @@ pub const TOKEN_SWEEP: Duration = Duration::from_secs(1);
 pub const TOKEN_APPLIED_WAIT: Duration = Duration::from_secs(1);
 /// Time that requests get to finish when the member stops. After it, their connections are closed.
 pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);
+/// Time for which a command waits until the cluster has the protocol level that it needs.
+pub const LEVEL_WAIT: Duration = Duration::from_secs(3);

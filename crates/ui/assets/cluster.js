@@ -36,7 +36,23 @@ export function mark({ members, alarms, leader_id: leader }) {
   if (alarms.length) return ['bad', [...new Set(alarms.map(({ alarm }) => `alarm ${alarm}`))].join(', ')];
   const ailing = members.filter((member) => !member.healthy && member.received_percent === undefined);
   if (ailing.length) return ['warn', `${plural(ailing.length, 'member')} of ${members.length} not healthy`];
+  const bad = conditions(members).filter(({ state }) => state === 'bad');
+  if (bad.length) return ['warn', plural(bad.length, 'problem')];
   return ['good', 'cluster healthy'];
+}
+
+/** Returns the health conditions of all members, the bad ones first. Equal ones are merged, with their members. */
+function conditions(members) {
+  const merged = new Map();
+  for (const member of members) {
+    for (const condition of member.conditions ?? []) {
+      const key = [condition.name, condition.state, condition.cause].join();
+      if (!merged.has(key)) merged.set(key, { ...condition, members: new Set() });
+      merged.get(key).members.add(member.name || member.id);
+    }
+  }
+  const rank = ({ state }) => ['bad', 'unknown', 'good'].indexOf(state);
+  return [...merged.values()].toSorted((a, b) => rank(a) - rank(b));
 }
 
 /** Returns the members that vote, those of them that answer, and how many more may fail. */
@@ -58,6 +74,7 @@ class ClusterView {
     this.summary = h('dl', { class: 'summary' });
     this.alarms = h('section', { class: 'panel alarmed', 'aria-label': 'Alarms', hidden: true });
     this.members = table('Members', COLUMNS);
+    this.conditions = h('section', { class: 'panel', 'aria-label': 'Conditions', hidden: true });
     this.checks = h('ul', { class: 'checks' });
     this.backup = h('section', { class: 'panel', 'aria-label': 'Backup', hidden: true });
     this.autopilot = h('section', { class: 'panel', 'aria-label': 'Autopilot', hidden: true });
@@ -69,6 +86,7 @@ class ClusterView {
       this.summary,
       this.alarms,
       h('section', { class: 'panel', 'aria-label': 'Members' }, h('h2', {}, 'Members'), this.members.element),
+      this.conditions,
       this.backup,
       this.autopilot,
       this.actions,
@@ -148,6 +166,7 @@ class ClusterView {
       ...facts.map(([name, text, kind]) => h('div', {}, h('dt', {}, name), h('dd', { class: kind }, text))),
     );
     this.showAlarms(cluster);
+    showConditions(this.conditions, conditions(members));
     renew(this.actions, 'Maintenance', actions(cluster, members));
     this.members.body.replaceChildren(
       ...members.map((member) => this.members.label(this.row(member, cluster))),
@@ -359,6 +378,21 @@ function store(member) {
   const label = `${(part * 100).toFixed(part < 0.1 ? 1 : 0)} % of the quota of ${size(quota)}`;
   const bar = h('meter', { min: 0, max: 1, high: 0.8, optimum: 0, value: part, title: label, 'aria-label': label });
   return [bar, ' ', text];
+}
+
+/** Lists the conditions that are not good with their causes and remedies, and names the others. */
+function showConditions(panel, all) {
+  const words = (name) => name.replaceAll('_', ' ');
+  const open = all.filter(({ state }) => state !== 'good');
+  const lines = open.map(({ name, state: kind, cause, remedy, members }) =>
+    kind === 'bad'
+      ? h('li', {}, state(false), ' ', h('span', { class: 'bad' }, cause), `. ${remedy}`)
+      : h('li', { class: 'muted' }, `? ${words(name)} of ${[...members].join(', ')} is unknown: ${cause}`),
+  );
+  const good = all.filter(({ name }) => open.every((other) => other.name !== name));
+  if (good.length) lines.push(h('li', {}, state(true), ` Good: ${good.map(({ name }) => words(name)).join(', ')}`));
+  panel.hidden = all.length === 0;
+  renew(panel, 'Conditions', [], h('ul', { class: 'plain' }, lines));
 }
 
 /** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */

@@ -3,9 +3,11 @@
 
 mod autopilot;
 mod cluster;
+mod conditions;
 mod discovery;
 mod docker;
 mod follow;
+mod follow_closed;
 mod follow_faults;
 mod follow_users;
 mod hosts;

@@ -3,5 +3,7 @@
 
 mod backup;
 mod disks;
+mod panics;
 mod paused;
+mod phases;
 mod snapshots;

@@ -16,6 +16,8 @@ pub struct JoinRequest {
     pub peer_urls: Vec<String>,
     /// Random number that identifies its disk.
     pub nonce: String,
+    /// The highest protocol level that it supports.
+    pub protocol_level: u32,
 }
 
 /// The answer to a [`JoinRequest`].

@@ -14,6 +14,7 @@
 //! 64-bit numbers. Sizes are in bytes. `lag` is the number of log entries that the member has not
 //! applied, out of those that any member knows to be committed. `problems` are the member's own.
 //! A member that receives the store, because it is new or was away for long, has `received_percent`.
+//! `conditions` are those of `/v1/conditions`; members of older versions have none.
 //! Every member reports all alarms, but an alarm is listed only with the member that raised it.
 
 use std::collections::BTreeSet;
@@ -157,6 +158,10 @@ fn one(standing: &Standing, committed: u64) -> Value {
         "raft_applied_index": status.raft_applied_index,
         "lag": committed.saturating_sub(status.raft_applied_index),
     });
+    if !answer.conditions.is_empty() {
+        let conditions = answer.conditions.iter();
+        one["conditions"] = conditions.map(|it| Value::from_iter(it.fields())).collect();
+    }
     if let Some(percent) = answer.received_percent {
         one["received_percent"] = json!(percent);
     }

@@ -32,6 +32,10 @@ pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Resp
     get(&v1, request, "Busiest", JSON).await
 }
 
+pub(super) async fn conditions(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    get(&v1, request, "Conditions", JSON).await
+}
+
 pub(super) async fn backup(State(v1): State<Arc<V1>>, request: Request) -> Response {
     get(&v1, request, "Backup", JSON).await
 }

@@ -211,6 +211,8 @@ impl Member for FakeMember {
 
     fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>> {
         let leader = MemberStatus {
+            protocol_level: 0,
+            conditions: Vec::new(),
             status: StatusResponse {
                 version: "3.7.1".into(),
                 leader: 7,

@@ -109,6 +109,16 @@ pub(crate) struct TreeArgs {
 }
 
 #[derive(Args, Clone, Debug)]
+#[command(override_usage = "doctor [options]")]
+pub(crate) struct DoctorArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// List every health condition of every member, also the good and the unknown ones
+    #[arg(long)]
+    pub(crate) all: bool,
+}
+
+#[derive(Args, Clone, Debug)]
 #[command(override_usage = "top [options]")]
 pub(crate) struct TopArgs {
     #[arg(hide = true)]

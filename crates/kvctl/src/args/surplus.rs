@@ -42,8 +42,8 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         | Command::Backup(BackupCommand::Status(args))
         | Command::Follow(FollowCommand::Status(args) | FollowCommand::GiveBack(args))
         | Command::Version(args)
-        | Command::Options(args)
-        | Command::Doctor(args) => after(0, &args.words, NOTHING),
+        | Command::Options(args) => after(0, &args.words, NOTHING),
+        Command::Doctor(args) => after(0, &args.words, NOTHING),
         Command::Follow(FollowCommand::TakeOver(args)) => after(0, &args.words, NOTHING),
         Command::Check(CheckCommand::Perf(args)) => after(0, &args.words, NOTHING),
         Command::Check(CheckCommand::Datascale(args)) => after(0, &args.words, NOTHING),

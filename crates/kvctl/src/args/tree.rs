@@ -10,8 +10,8 @@ use super::cluster::{
 };
 use super::common::Ignored;
 use super::daily::{
-    CopyArgs, DiffArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs, PlaygroundArgs,
-    ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
+    PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
 use super::kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, Line, LockArgs, PutArgs, TxnArgs,
@@ -152,7 +152,7 @@ pub(crate) enum Command {
     Import(ImportArgs),
     /// Looks for problems of the cluster, and says what to do
     #[command(long_about = DOCTOR_LONG)]
-    Doctor(Ignored),
+    Doctor(DoctorArgs),
     /// Shows live what the cluster is doing, and for whom
     #[command(long_about = TOP_LONG)]
     Top(TopArgs),

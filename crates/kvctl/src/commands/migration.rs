@@ -34,7 +34,7 @@ pub(super) async fn run(
     match command {
         FollowCommand::Status(_) => {
             let sign = progress::busy("counting the writes of both clusters".to_owned());
-            let report = client.report(Subject::Follow).await.map_err(refusal)?;
+            let report = status(&client).await.map_err(refusal)?;
             drop(sign);
             match globals.write_out == "json" {
                 true => write!(to.out, "{report}")?,
@@ -51,6 +51,14 @@ pub(super) async fn run(
         }
     }
     Ok(())
+}
+
+/// Asks without a login first, because a cluster that does not know its users takes none.
+async fn status(client: &Client) -> Result<String, Error> {
+    match client.with_token(None).report(Subject::Follow).await {
+        Err(error) if error.is_permission_denied() => client.report(Subject::Follow).await,
+        report => report,
+    }
 }
 
 async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -> Outcome {

@@ -116,7 +116,7 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Mv(args) => Box::pin(daily::copy(globals, args, true, to)),
         Command::Export(args) => Box::pin(daily::export(globals, args, to)),
         Command::Import(args) => Box::pin(daily::import(globals, args, to)),
-        Command::Doctor(_) => Box::pin(daily::doctor(globals, to)),
+        Command::Doctor(args) => Box::pin(daily::doctor(globals, args, to)),
         Command::Top(args) => Box::pin(top::top(globals, args, to)),
         Command::Playground(args) => Box::pin(daily::playground(args, to)),
         Command::Profile(command) => return profile::profile(command, to),

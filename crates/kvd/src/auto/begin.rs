@@ -293,6 +293,7 @@ impl<'a> Beginner<'a> {
         peers: Vec<String>,
     ) -> anyhow::Result<Option<Began>> {
         let request = JoinRequest {
+            protocol_level: kvd_api::PROTOCOL_LEVEL,
             token: self.settings.member.initial_cluster_token.clone(),
             cluster_id: cluster.clone(),
             name: self.settings.member.name.clone(),

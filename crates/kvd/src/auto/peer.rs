@@ -6,18 +6,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_autopilot::bootstrap::JoinRequest;
 use kvd_gateway::AutopilotPeer;
-use kvd_server::features::autopilot;
-use kvd_server::replica::context::MemberContext;
+use kvd_server::features::autopilot::{self, Autopilot};
 
 /// A running member on its peer port.
 pub struct MemberPeer {
-    member: Arc<MemberContext>,
+    autopilot: Arc<Autopilot>,
 }
 
 impl MemberPeer {
-    /// Answers for `member`.
-    pub fn new(member: Arc<MemberContext>) -> MemberPeer {
-        MemberPeer { member }
+    /// Answers for the member of `autopilot`.
+    pub fn new(autopilot: Arc<Autopilot>) -> MemberPeer {
+        MemberPeer { autopilot }
     }
 }
 
@@ -30,18 +29,18 @@ fn json(value: &impl serde::Serialize) -> String {
 
 impl AutopilotPeer for MemberPeer {
     fn identity(&self) -> String {
-        json(&autopilot::identity(&self.member))
+        json(&autopilot::identity(&self.autopilot))
     }
 
     fn join(&self, request: Bytes) -> BoxFuture<'_, Result<String, String>> {
         Box::pin(async move {
             let request: JoinRequest = serde_json::from_slice(&request)
                 .map_err(|error| format!("the request cannot be read: {error}"))?;
-            Ok(json(&autopilot::join(&self.member, &request).await))
+            Ok(json(&autopilot::join(&self.autopilot, &request).await))
         })
     }
 
     fn status(&self) -> String {
-        json(&autopilot::report(&self.member))
+        json(&autopilot::report(&self.autopilot))
     }
 }

@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use kvd_autopilot::status::Status;
-use kvd_server::features::autopilot;
-use kvd_server::replica::context::MemberContext;
+use kvd_server::features::autopilot::{self, Autopilot};
 
 use super::exchange;
 use crate::request::Request;
@@ -13,9 +12,9 @@ use crate::request::Request;
 /// Most time for the leader's answer.
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// Returns the answer of `GET /v1/autopilot` on `member`.
-pub async fn status(member: &MemberContext) -> Status {
-    let here = autopilot::report(member);
+/// Returns the answer of `GET /v1/autopilot`.
+pub async fn status(autopilot: &Autopilot) -> Status {
+    let (member, here) = (autopilot.member(), autopilot::report(autopilot));
     if here.from_leader || here.leader.is_empty() {
         return here;
     }

@@ -18,7 +18,7 @@ use crate::settings::{Autopilot, Settings};
 /// Least silence after which an unwanted member is removed. A new connection never takes longer.
 const LEAVE_AFTER_LEAST: Duration = Duration::from_secs(2);
 
-/// Finds out who this member is, and serves the ports until then.
+/// Finds out who this member is, and serves the ports until then. Returns the settings of its autopilot.
 ///
 /// Errors: its data cannot be read, or its promise cannot be written.
 pub async fn find_out(
@@ -26,7 +26,7 @@ pub async fn find_out(
     auto: &Autopilot,
     ports: &Ports<'_>,
     config: &mut Config,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<autopilot::Settings> {
     let disk = Disk::open(
         &settings.member.data_dir,
         settings.member.wal_dir.as_deref(),
@@ -82,13 +82,13 @@ pub async fn find_out(
             .map(|founder| (founder.name.clone(), founder.peer_urls.clone()))
             .collect();
     }
-    config.autopilot = autopilot::Settings {
+    config.rejoins_by_itself = true;
+    Ok(autopilot::Settings {
         desired: source,
         nonce: disk.nonce(),
         promise,
         ..acting(settings, auto)
-    };
-    Ok(())
+    })
 }
 
 /// Returns the settings of a member that reports the state of the cluster and changes nothing.

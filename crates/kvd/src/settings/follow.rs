@@ -1,7 +1,7 @@
 //! The flags for following another cluster.
 
 use kvd_client::{Builder, Client, TlsOptions};
-use kvd_server::features::migration::OldCluster;
+use kvd_server::features::migration::SourceCluster;
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};
@@ -10,7 +10,7 @@ use crate::flags::value;
 /// Reads the flags. Returns `None` without `--follow`.
 ///
 /// Errors: an endpoint or a file cannot be used, or a flag lacks the one that it belongs to.
-pub(super) fn old_cluster(read: &Reader<'_>) -> Result<Option<OldCluster>> {
+pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>> {
     let endpoints = value::list(read.given.get("follow"));
     let is_read_only = read.bool("follow-read-only");
     if endpoints.is_empty() {
@@ -26,7 +26,7 @@ pub(super) fn old_cluster(read: &Reader<'_>) -> Result<Option<OldCluster>> {
         };
     }
     let builder = with_user(read, with_tls(read, Client::builder(endpoints))?)?;
-    OldCluster::new(builder, is_read_only)
+    SourceCluster::new(builder, is_read_only)
         .map(Some)
         .map_err(|error| unusable(format!("--follow: {error}")))
 }

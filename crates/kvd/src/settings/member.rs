@@ -12,7 +12,7 @@ use kvd_raft::PlainDialer;
 use kvd_raft::disk::RealDisk;
 use kvd_raft::wal::StallLimits;
 use kvd_server::config::{AutoCompaction, Config};
-use kvd_server::features::autopilot;
+use kvd_server::features;
 use kvd_server::limits;
 use kvd_server::state::auth;
 use kvd_server::telemetry::audit;
@@ -45,8 +45,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         strict_reconfig_check: read.bool("strict-reconfig-check"),
         learners_max: usize::try_from(read.int("max-learners")).unwrap_or(0),
         join: None,
-        follow: follow::old_cluster(read)?,
-        autopilot: autopilot::Settings::default(),
+        rejoins_by_itself: false,
         force_new_cluster: read.bool("force-new-cluster"),
         heartbeat_interval,
         election_timeout,
@@ -81,9 +80,17 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         wal_segment_bytes: limits::WAL_SEGMENT_BYTES,
         v2_keys_visible: read.bool("v2-keys-visible-in-v3"),
         dialer: Arc::new(PlainDialer),
-        backup: super::backup::read(read)?,
         store: store(read)?,
         version: env!("CARGO_PKG_VERSION"),
+    })
+}
+
+/// Reads the flags of the features. Those of autopilot are filled in later.
+pub(super) fn features(read: &Reader<'_>) -> Result<features::Settings> {
+    Ok(features::Settings {
+        source: follow::source_cluster(read)?,
+        backup: super::backup::read(read)?,
+        ..features::Settings::default()
     })
 }
 

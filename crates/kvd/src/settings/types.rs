@@ -23,6 +23,8 @@ pub struct Settings {
     pub member: kvd_server::Config,
     /// `ETCD_ROOT_PASSWORD`.
     pub root_password: Option<Secret>,
+    /// The settings of the features. Those of autopilot are filled in when the member starts.
+    pub features: kvd_server::features::Settings,
     /// `--memory-mlock`.
     pub memory_mlock: bool,
     /// `--listen-peer-urls`.

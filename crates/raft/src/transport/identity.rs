@@ -5,6 +5,7 @@
 //! | `kvd-cluster-id` | the sender's cluster ID, in hexadecimal |
 //! | `kvd-from` | the sender's member ID, in hexadecimal |
 //! | `kvd-to` | the receiver's member ID, in hexadecimal |
+//! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,6 +16,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 const CLUSTER: &str = "kvd-cluster-id";
 const FROM: &str = "kvd-from";
 const TO: &str = "kvd-to";
+const LEVEL: &str = "kvd-level";
 
 /// Interval between two log lines with the same complaint about the same peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,6 +37,11 @@ pub(crate) enum Refusal {
     OtherCluster { from: u64, ours: u64, theirs: u64 },
     #[error("member {from:x} wants to reach member {to:x}, but this is member {ours:x}")]
     OtherMember { from: u64, to: u64, ours: u64 },
+    #[error(
+        "member {from:x} supports protocol level {theirs}, but the cluster uses level {ours}: update kvd on \
+         that member"
+    )]
+    BelowLevel { from: u64, ours: u32, theirs: u32 },
 }
 
 impl Identity {
@@ -45,6 +52,7 @@ impl Identity {
             let value = MetadataValue::try_from(format!("{id:x}"));
             metadata.insert(key, value.expect("hexadecimal digits are ASCII"));
         }
+        metadata.insert(LEVEL, kvd_api::PROTOCOL_LEVEL.into());
         metadata
     }
 
@@ -71,6 +79,15 @@ impl Identity {
             });
         }
         Ok(from)
+    }
+}
+
+/// Refuses a request of member `from` if it does not support the cluster's protocol level.
+pub(crate) fn check_level(metadata: &MetadataMap, from: u64, ours: u32) -> Result<(), Refusal> {
+    let text = metadata.get(LEVEL).and_then(|value| value.to_str().ok());
+    match text.and_then(|text| text.parse().ok()).unwrap_or(0) {
+        theirs if theirs < ours => Err(Refusal::BelowLevel { from, ours, theirs }),
+        _ => Ok(()),
     }
 }
 
@@ -145,6 +162,19 @@ mod tests {
             })
         );
         assert_eq!(two.check(&MetadataMap::new()), Err(Refusal::Anonymous));
+    }
+
+    #[test]
+    fn a_member_below_the_protocol_level_is_refused() {
+        let identity = Identity {
+            cluster_id: 0xc,
+            member_id: 1,
+        };
+        let (current, released) = (identity.metadata(2), MetadataMap::new());
+        assert_eq!(check_level(&released, 1, 0), Ok(()));
+        assert!(check_level(&released, 1, 1).is_err());
+        assert_eq!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL), Ok(()));
+        assert!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL + 1).is_err());
     }
 
     #[test]

@@ -19,10 +19,10 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// Time between two looks of compaction by revision. etcd: `revInterval`.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Compacts until the task is aborted. Returns at once if automatic compaction is off.
+/// Compacts until the task is aborted.
 pub async fn run(member: Arc<MemberContext>) {
     match member.config.auto_compaction {
-        AutoCompaction::Off => {}
+        AutoCompaction::Off => std::future::pending().await,
         AutoCompaction::Periodic(period) => periodic(&member, period).await,
         AutoCompaction::Revision(keep) => by_revision(&member, keep).await,
     }
@@ -110,9 +110,9 @@ async fn by_revision(member: &MemberContext, keep: i64) {
     }
 }
 
-/// Returns true if this member compacts. A cluster that follows another one is compacted as that is.
+/// Returns true if this member compacts. A cluster that does not own its data is compacted as the owner is.
 fn compacts(member: &MemberContext) -> bool {
-    member.is_leader() && !member.following.is_active()
+    member.is_leader() && member.owns_data()
 }
 
 /// Compacts up to `revision`. Returns true if that succeeded, now or before.

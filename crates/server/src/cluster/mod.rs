@@ -1,9 +1,11 @@
-//! Work that concerns the whole cluster: members, leases, compaction, corruption and space.
+//! Work that concerns the whole cluster: members, leases, compaction, corruption, space and the protocol
+//! level.
 
 pub mod compactor;
 pub mod corruption;
 pub mod lease;
 pub mod members;
 pub(crate) mod no_space;
+pub(crate) mod protocol;
 pub(crate) mod removal;
 pub mod root_user;

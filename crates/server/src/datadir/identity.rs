@@ -229,7 +229,7 @@ pub(crate) fn mark_unusable(config: &Config, why: &str) -> Result<()> {
 
 /// Describes that the data is an older copy and lacks `lost`, with the steps to replace the member.
 pub(crate) fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
-    let remedy = if config.autopilot.enabled {
+    let remedy = if config.rejoins_by_itself {
         "at its next start the member sets this data aside and joins the cluster again".to_owned()
     } else {
         let wal: String = config
@@ -483,7 +483,7 @@ pub(crate) mod tests {
             strict_reconfig_check: true,
             learners_max: limits::LEARNERS_MAX,
             join: None,
-            autopilot: crate::features::autopilot::Settings::default(),
+            rejoins_by_itself: false,
             force_new_cluster: false,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
@@ -504,11 +504,9 @@ pub(crate) mod tests {
             corrupt_check_interval: None,
             compact_hash_check_interval: None,
             bootstrap_defrag_bytes: 0,
-            follow: None,
             wal_stall: kvd_raft::wal::StallLimits::default(),
             wal_disk: std::sync::Arc::new(kvd_raft::disk::RealDisk::default()),
             wal_segment_bytes: limits::WAL_SEGMENT_BYTES,
-            backup: None,
             dialer: std::sync::Arc::new(kvd_raft::PlainDialer),
             store: kvd_mvcc::Options::default(),
             version: "0",

@@ -229,6 +229,16 @@ impl Space {
         Ok(rustix::fs::fallocate(&file, flags, 0, bytes)?)
     }
 
+    /// Returns true if a disk has less than its reserve left.
+    ///
+    /// Errors: a disk cannot be measured.
+    pub(crate) fn is_nearly_full(&self) -> io::Result<bool> {
+        self.disks.iter().try_fold(false, |is_full, disk| {
+            let room = disk.room()?;
+            Ok(is_full || room.free < room.reserve)
+        })
+    }
+
     /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.
     pub(crate) fn look(&self, waiting: u64) -> Option<Room> {
         let (mut low, mut tight, mut credit) = (None, false, u64::MAX);

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
-use kvd_api::pb::kvdcommandpb::command::Request;
 use tokio::time::Instant;
 
 /// Tells the time with the first write of each second. A put needs six bytes for it in the log.
@@ -22,14 +21,8 @@ impl Clock {
         }
     }
 
-    /// Returns the seconds since 1970 for a command, or 0 if it needs no time.
-    pub(super) fn tell_for(&self, request: &Request) -> i64 {
-        if !matches!(
-            request,
-            Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)
-        ) {
-            return 0;
-        }
+    /// Returns the seconds since 1970 for a command, or 0 if an earlier command carried this second.
+    pub(super) fn stamp(&self) -> i64 {
         let second = self.started.elapsed().as_secs() + 1;
         if self.last_second.fetch_max(second, Ordering::Relaxed) >= second {
             return 0;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvd_api::error::{WireError, peer_malformed, peer_refused};
@@ -15,21 +15,22 @@ use kvd_raft::{Node, Role, Status, ticks};
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::cluster::lease::LeaseLink;
-use crate::cluster::members::Standings;
 use crate::config::Config;
 use crate::datadir::space::Space;
 use crate::error::{Error, Result};
-use crate::features::autopilot::Autopilot;
-use crate::features::backup;
-use crate::features::migration::{self, PassedOn};
 use crate::limits;
 use crate::replica::budget::Budget;
 use crate::replica::clock::Clock;
+use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
+use crate::replica::lease_link::LeaseLink;
+use crate::replica::protocol::LevelRequests;
 use crate::replica::scans::Scans;
+use crate::replica::standings::Standings;
+use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
-use crate::state::apply::{self, Alarms, Durations, Following, Kind, Reply};
+use crate::state::apply::commands::{self, Durations, Row, Scope};
+use crate::state::apply::{Alarms, Reply};
 use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
 use crate::state::leases::Leases;
 use crate::telemetry::audit::Audit;
@@ -53,8 +54,6 @@ pub struct MemberContext {
     pub alarms: Arc<Alarms>,
     /// The leases.
     pub leases: Arc<Leases>,
-    /// The state of following another cluster.
-    pub following: Arc<Following>,
     /// Users, roles and tokens.
     pub auth: Arc<Auth>,
     /// The audit log.
@@ -65,16 +64,16 @@ pub struct MemberContext {
     pub scans: Scans,
     /// The counts by prefix, user and address.
     pub busiest: Arc<Busiest>,
-    /// The state of autopilot.
-    pub autopilot: Autopilot,
     /// The metrics.
     pub metrics: Arc<Metrics>,
-    /// The last events of the continuous backup on this member.
-    pub(crate) backup: backup::Status,
     /// The disks.
     pub(crate) space: Space,
-    /// Requests that the cluster that this one follows has answered.
-    pub(crate) passed_on: PassedOn,
+    /// The cluster that may own the data instead of this one.
+    pub(crate) upstream_link: UpstreamLink,
+    /// The parts above the core that add to the member's reports.
+    pub(crate) reporters: Reporters,
+    /// The requests for a higher protocol level.
+    pub(crate) level_requests: LevelRequests,
     /// Questions to other members about leases.
     pub(crate) lease_link: LeaseLink,
     /// The last status of all members.
@@ -134,7 +133,7 @@ impl MemberContext {
         }
         let index = match self.auth.identify(credentials, self.applied_index()) {
             // The tokens of another cluster name no index of this log.
-            Err(_) if self.following.is_involved() => {
+            Err(_) if self.upstream().is_some() => {
                 Box::pin(self.read_barrier()).await?;
                 self.applied_index()
             }
@@ -157,9 +156,19 @@ impl MemberContext {
         if !self.auth.is_enabled() || check(&self.auth.view()).is_ok() {
             return Ok(());
         }
-        self.read_barrier().await?;
-        migration::wait_for_users(self).await;
+        Box::pin(self.sync_users()).await?;
         Ok(check(&self.auth.view())?)
+    }
+
+    /// Waits until this member has every change of users and roles that was acknowledged before the call.
+    ///
+    /// Errors: those of [`MemberContext::read_barrier`].
+    pub(crate) async fn sync_users(&self) -> Result<()> {
+        self.read_barrier().await?;
+        if let Some(upstream) = self.upstream() {
+            upstream.wait_for_users().await;
+        }
+        Ok(())
     }
 
     /// Subscribes to Raft's status of this member.
@@ -218,7 +227,7 @@ impl MemberContext {
     }
 
     /// Replicates a request of the member itself. Returns the result once this member has applied
-    /// it. Requests of clients go through [`MemberContext::propose_for`].
+    /// it. Requests of clients go through [`MemberContext::submit`].
     ///
     /// Errors: [`WireError::RequestIsTooLarge`] above `--max-request-bytes`;
     /// [`WireError::TooManyRequests`] if applying lags or the queue is full; [`WireError::Timeout`]
@@ -226,34 +235,13 @@ impl MemberContext {
     /// applying it. Source: etcd `server/etcdserver/v3_server.go`,
     /// `processInternalRaftRequestOnce`.
     pub async fn propose(&self, request: command::Request) -> Result<Reply> {
-        self.propose_for(None, request).await
+        self.propose_as(None, request).await
     }
 
-    /// Replicates a request on behalf of `caller`. Applying it checks the caller's permissions
-    /// again. While this cluster follows another one, that takes the request.
+    /// Replicates a request that was admitted for `caller` in this cluster.
     ///
     /// Errors: those of [`MemberContext::propose`].
-    pub async fn propose_for(
-        &self,
-        caller: Option<Caller>,
-        request: command::Request,
-    ) -> Result<Reply> {
-        if self.following.is_involved() {
-            if migration::is_passed(&request) {
-                // Boxed, because every request has room for this.
-                return Box::pin(migration::propose(self, caller, request)).await;
-            }
-            if apply::is_of_a_client(&request) {
-                self.following.check_whole()?;
-            }
-        }
-        self.propose_here(caller, request).await
-    }
-
-    /// Replicates a request in this cluster.
-    ///
-    /// Errors: those of [`MemberContext::propose`].
-    pub(crate) async fn propose_here(
+    pub(crate) async fn propose_as(
         &self,
         caller: Option<Caller>,
         request: command::Request,
@@ -265,32 +253,38 @@ impl MemberContext {
         if committed > self.applied_index() + limits::APPLY_GAP_MAX {
             return Err(WireError::TooManyRequests.into());
         }
-        let (kind, started) = (Kind::of(&request), Instant::now());
-        let result = self.replicate(caller, request).await;
+        let (row, started) = (commands::row(&request), Instant::now());
+        if row.level > 0 {
+            Box::pin(self.require_level(row.name, row.level)).await?;
+        }
+        let result = self.replicate(row, caller, request).await;
         // An error of applying the request counts as success, because it went through the log.
         let ok = !matches!(
             result,
             Err(Error::Proposal(_) | Error::Wire(WireError::Timeout))
         );
-        self.requests.durations.observe(kind, ok, started.elapsed());
+        self.requests.durations.observe(row, ok, started.elapsed());
         result
     }
 
     /// Sends a request through the log and waits for its result.
     ///
     /// Errors: those of [`MemberContext::propose`].
-    async fn replicate(&self, caller: Option<Caller>, request: command::Request) -> Result<Reply> {
+    async fn replicate(
+        &self,
+        row: &Row,
+        caller: Option<Caller>,
+        request: command::Request,
+    ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
-        // Another cluster may have had a higher limit.
-        let is_copy = matches!(request, command::Request::Follow(_));
+        let time = match row.is_timed {
+            true => self.requests.clock.stamp(),
+            false => 0,
+        };
         let (request_id, mut waiting) = self.requests.waiters.register();
-        let command = encode(
-            request_id,
-            caller,
-            self.requests.clock.tell_for(&request),
-            request,
-        );
-        if command.len() > self.config.request_bytes_max && !is_copy {
+        let command = encode(request_id, caller, time, request);
+        // The limit is for clients. The member's own commands may hold records that an upstream has accepted.
+        if command.len() > self.config.request_bytes_max && row.scope != Scope::Cluster {
             return Err(WireError::RequestIsTooLarge.into());
         }
         let pending = self.metrics.proposal_started();
@@ -353,20 +347,6 @@ impl MemberContext {
         result
     }
 
-    /// Waits until a read of the keys is linearizable. That is the [read barrier](Self::read_barrier), unless
-    /// this cluster follows another one.
-    ///
-    /// Errors: those of [`MemberContext::read_barrier`] and of the other cluster.
-    pub async fn linearize(&self) -> Result<()> {
-        if !self.following.is_involved() {
-            self.read_barrier().await?;
-        }
-        match self.following.is_involved() {
-            true => Box::pin(migration::catch_up(self)).await,
-            false => Ok(()),
-        }
-    }
-
     /// Waits until this member has applied the log up to `index`.
     ///
     /// Errors: [`WireError::ServerStopped`] if the member stops first.
@@ -415,62 +395,6 @@ impl MemberContext {
     /// Lists the active alarms.
     pub fn active_alarms(&self) -> Vec<AlarmMember> {
         self.alarms.list(AlarmType::None)
-    }
-
-    /// Returns all metrics in Prometheus' format.
-    pub fn metrics_text(&self) -> String {
-        self.collect_metrics();
-        self.metrics.render()
-    }
-
-    /// Sets the gauges that show the store and the alarms.
-    fn collect_metrics(&self) {
-        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        let metrics = &self.metrics;
-        // The signal for new indexes comes late.
-        metrics.raft_status(&self.requests.status.borrow(), self.member_id);
-        metrics.mvcc_db_size.set(gauge(self.store.size()));
-        // A clock before 1970 is shown as 0.
-        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let clock = clock.unwrap_or_default().as_millis();
-        metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
-        metrics
-            .mvcc_db_size_in_use
-            .set(gauge(self.store.size_in_use()));
-        metrics.quota_backend_bytes.set(self.config.quota());
-        metrics
-            .debugging_mvcc_keys
-            .set(gauge(self.store.keys_count()));
-        metrics
-            .debugging_mvcc_current_revision
-            .set(self.store.current_revision());
-        metrics
-            .debugging_mvcc_compact_revision
-            .set(self.store.compacted_revision());
-        metrics
-            .debugging_auth_revision
-            .set(gauge(self.auth.view().revision()));
-        let watches = self.store.watch_stats();
-        metrics.debugging_mvcc_watch_stream.set(watches.streams);
-        metrics.debugging_mvcc_watcher.set(watches.watchers);
-        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
-        metrics.debugging_mvcc_pending_events.set(watches.pending);
-        let lag = self.store.watch_lag();
-        metrics.watch_lag_max.set(lag.max);
-        for (revisions, watchers) in lag.watchers {
-            let lagging = &metrics.watch_lagging;
-            lagging
-                .with_label_values(&[&revisions.to_string()])
-                .set(watchers);
-        }
-        metrics.leases.set(gauge(self.leases.len() as u64));
-        metrics.set_alarms(&self.active_alarms());
-        backup::collect(self);
-        let has_trouble = !self.passed_on.trouble().is_empty();
-        metrics.follow_trouble.set(has_trouble.into());
-        if let Some(version) = apply::cluster_version(&self.store) {
-            metrics.set_cluster_version(&version);
-        }
     }
 
     /// Refuses new requests with `server stopped` and ends all streams.

@@ -4,15 +4,16 @@ use kvd_api::folders::{FolderQuery, Folders};
 
 use super::context::MemberContext;
 use super::off_thread::read_off_thread;
+use super::upstream::Freshness;
 use crate::error::Result;
 use crate::state::apply::v2;
 
 /// Counts keys by folder. It includes everything that was acknowledged before the call. The caller checks the
 /// permission.
 ///
-/// Errors: those of [`MemberContext::linearize`] and [`kvd_mvcc::Store::folders`].
+/// Errors: those of [`MemberContext::wait_readable`] and [`kvd_mvcc::Store::folders`].
 pub async fn folders(member: &MemberContext, mut query: FolderQuery) -> Result<Folders> {
-    member.linearize().await?;
+    member.wait_readable(Freshness::Linearizable).await?;
     if !member.config.v2_keys_visible {
         v2::hide(&query.key, &mut query.range_end);
     }

@@ -1,10 +1,26 @@
-//! One replica of the state: proposals, the read barrier, and reads of the store.
+//! One replica of the state: the way of a request into the log, the read barrier, and the member's health.
+//!
+//! ```text
+//! write:  admit ──► upstream, if another cluster owns the data
+//!           └─────► protocol ──► context: propose ──► waiters
+//! read:   upstream, or else the read barrier ──► the store, perhaps off_thread within the budget
+//! ```
+//!
+//! Features plug in through two traits, [`upstream::Upstream`] and [`health::Reporter`].
 
+mod admit;
 pub mod budget;
 pub(crate) mod clock;
 pub mod context;
 pub mod folders;
+mod gauges;
+pub mod health;
 pub(crate) mod leaderless;
+pub(crate) mod lease_link;
 pub(crate) mod off_thread;
+pub(crate) mod protocol;
 pub mod scans;
+pub(crate) mod standings;
+pub(crate) mod status;
+pub(crate) mod upstream;
 pub mod waiters;

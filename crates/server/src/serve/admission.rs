@@ -3,6 +3,7 @@
 //! Admission refuses a call
 //! - on a learner, unless learners answer that RPC;
 //! - without a leader for as long as an election may take, if the client wants one (`hasleader`);
+//! - while the users of an upstream cluster are unknown, except for health checks and `follow status`;
 //! - without the permission for the RPC, if auth is enabled.
 //!
 //! It follows the message, so a client that sends slowly gains nothing from an earlier permission.
@@ -16,9 +17,8 @@ use kvd_api::error::WireError;
 use tonic::Status;
 
 use super::count::Count;
-use super::head::{Head, On};
+use super::head::{Head, Host, On};
 use crate::limits;
-use crate::replica::context::MemberContext;
 use crate::services::call::Call;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
@@ -29,10 +29,11 @@ impl Head {
     /// Errors: see the module.
     pub(super) async fn admit(
         &self,
-        member: &Arc<MemberContext>,
+        host: &Host,
         peer: PeerInfo,
         count: &mut Count,
     ) -> Result<Call, Status> {
+        let member = &host.member;
         if self.rpc.on == On::Voters && member.is_learner() {
             return Err(WireError::NotSupportedForLearner.into());
         }
@@ -45,18 +46,24 @@ impl Head {
             token: self.token.clone(),
             common_name: Credentials::name(&peer, auth.by_certificate()),
         };
+        let rule = match (member.check_users_known(), self.rpc.rule) {
+            (Ok(()), rule) => rule,
+            (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
+            (Err(unknown), _) => return Err(unknown.into()),
+        };
         let mut call = Call {
             member: Arc::clone(member),
+            features: Arc::clone(&host.features),
             rpc: self.rpc.path,
             caller: None,
             credentials,
             peer,
             wants_leader: self.wants_leader,
-            rule: self.rpc.rule,
+            rule,
             auth_revision: 0,
             retries_left: limits::AUTH_RETRIES_MAX,
         };
-        if auth.is_enabled() && !matches!(call.rule, Rule::Open | Rule::Messages) {
+        if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
             let identified = call.identify().await;
             count.called_by(call.caller.as_ref());
             identified?;

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
+use crate::features::Features;
 use crate::replica::context::MemberContext;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
@@ -20,6 +21,7 @@ use crate::telemetry::traces::Tracer;
 /// The member that answers the calls.
 pub(super) struct Host {
     pub(super) member: Arc<MemberContext>,
+    pub(super) features: Arc<Features>,
     /// Exports a span for each call that is sampled.
     pub(super) tracer: Option<Tracer>,
 }

@@ -22,7 +22,7 @@ use super::rpcs::Rpcs;
 use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
+use crate::features::Features;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
 use crate::telemetry::audit::Pending;
@@ -47,7 +47,8 @@ impl ClientPort {
     /// Makes the services of a member.
     ///
     /// Errors: [`Error::Internal`] if the built-in descriptors cannot be decoded.
-    pub fn new(member: &Arc<MemberContext>, tracer: Option<Tracer>) -> Result<ClientPort> {
+    pub fn new(features: &Arc<Features>, tracer: Option<Tracer>) -> Result<ClientPort> {
+        let member = &features.member;
         let reflection = || {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -63,6 +64,7 @@ impl ClientPort {
         Ok(ClientPort(Arc::new(Port {
             host: Arc::new(Host {
                 member: Arc::clone(member),
+                features: Arc::clone(features),
                 tracer,
             }),
             rpcs: Rpcs::new(&member.metrics),

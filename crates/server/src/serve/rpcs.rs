@@ -119,16 +119,17 @@ rpcs! {
         unary::handler "Times" User All operations::times;
         unary::handler "Busiest" Admin All operations::busiest;
         unary::handler "Metrics" User All operations::metrics;
+        unary::handler "Conditions" User All operations::conditions;
         unary::handler "Backup" User All operations::backup;
-        unary::handler "Follow" Admin Voters operations::follow;
+        unary::handler "Follow" AdminIfKnown Voters operations::follow;
         unary::handler "TakeOver" Admin Voters operations::take_over;
         unary::handler "GiveBack" Admin Voters operations::give_back;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {
-        unary::handler "Check" Open All health::check;
-        unary::handler "List" Open All health::list;
-        streams::of_one "Watch" Open All health::watch;
+        unary::handler "Check" Public All health::check;
+        unary::handler "List" Public All health::list;
+        streams::of_one "Watch" Public All health::watch;
     }
 }
 

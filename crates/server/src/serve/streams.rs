@@ -156,7 +156,7 @@ impl Opening {
         let opening = async {
             head.check_encoding()?;
             let request = request.await?;
-            let admitted = head.admit(&host.member, peer, &mut count).await;
+            let admitted = head.admit(&host, peer, &mut count).await;
             let call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =

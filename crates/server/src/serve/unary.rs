@@ -168,7 +168,7 @@ impl Route {
                     Incoming::Reading(reading) => reading.await?,
                 };
                 head.rpc.counters.received(message.len());
-                let call = match head.admit(&host.member, peer, &mut count).await {
+                let call = match head.admit(host, peer, &mut count).await {
                     Ok(call) => call,
                     Err(refusal) => {
                         count.note_refused(|| (handler.describe)(message));

@@ -17,8 +17,8 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 
 use super::call::Call;
 use crate::error::{Error, Result};
-use crate::features::migration::{self, ChangedBy};
 use crate::replica::context::MemberContext;
+use crate::replica::upstream::{ChangedBy, Routed};
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 
@@ -26,8 +26,7 @@ use crate::state::auth::{Caller, ROOT_ROLE, View, simple};
 ///
 /// Errors: those of [`MemberContext::read_barrier`].
 async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeader>)> {
-    member.read_barrier().await?;
-    migration::wait_for_users(member).await;
+    member.sync_users().await?;
     let auth = &member.auth;
     loop {
         let view = Arc::clone(&auth.view());
@@ -42,12 +41,15 @@ async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeade
 /// Proposes a change. Returns the header of the answer.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
     let member = &call.member;
-    let changed_by = migration::change_users(member, call.caller.as_ref(), &change).await?;
-    if let ChangedBy::Old(revision) = changed_by {
+    let changed_by = match member.upstream() {
+        Some(upstream) => upstream.change_users(call.caller.as_ref(), &change).await?,
+        None => ChangedBy::Here,
+    };
+    if let ChangedBy::Upstream(revision) = changed_by {
         return Ok(Some(member.header(revision)));
     }
     hash_password(member, &mut change).await?;
-    let revision = match member.propose_for(call.caller, change).await {
+    let revision = match member.submit(call.caller, change, Ok(())).await {
         Ok(Reply {
             revision,
             applied: Applied::AuthChanged,
@@ -56,10 +58,27 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
             let text = format!("a change of users and roles was answered with {other:?}");
             return Err(Error::Internal(text));
         }
-        Err(error) if changed_by.explains(&error) => member.store.current_revision(),
+        Err(Error::Wire(error))
+            if matches!(changed_by, ChangedBy::Both) && is_repetition(error) =>
+        {
+            member.store.current_revision()
+        }
         Err(error) => return Err(error),
     };
     Ok(Some(member.header(revision)))
+}
+
+/// Returns true if a change of users or roles fails with `error` when it is made a second time.
+fn is_repetition(error: WireError) -> bool {
+    matches!(
+        error,
+        WireError::UserNameAlreadyExists
+            | WireError::UserNameNotFound
+            | WireError::RoleNameAlreadyExists
+            | WireError::RoleNameNotFound
+            | WireError::RoleIsNotGrantedToTheUser
+            | WireError::PermissionIsNotGrantedToTheRole
+    )
 }
 
 /// Replaces the password in a change by its hash, so that it never gets into the log.
@@ -148,7 +167,12 @@ pub(crate) async fn authenticate(
 async fn new_token(member: &MemberContext, request: AuthenticateRequest) -> Result<(String, i64)> {
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
-    let mut adopted = migration::log_in(member, &name, &password).await?;
+    let mut adopted = None;
+    if let Some(upstream) = member.upstream()
+        && let Routed::Answered(token) = upstream.log_in(&name, &password).await?
+    {
+        adopted = Some(token);
+    }
     let auth = &member.auth;
     let give_up = Instant::now() + member.request_timeout();
     // The hash that the password matched.
@@ -192,7 +216,7 @@ async fn new_token(member: &MemberContext, request: AuthenticateRequest) -> Resu
         });
         match member.propose(request).await {
             // After the take-over, members wait only for tokens of their own.
-            Ok(_) if adopted.is_some() && !member.following.is_active() => adopted = None,
+            Ok(_) if adopted.is_some() && member.owns_data() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply {
                 revision,

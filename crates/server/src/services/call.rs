@@ -12,6 +12,7 @@ use kvd_api::error::WireError;
 use tonic::Status;
 
 use crate::error::Result;
+use crate::features::Features;
 use crate::replica::context::MemberContext;
 use crate::state::auth::{Caller, Credentials, Rule};
 use crate::telemetry::audit::{About, Pending};
@@ -21,6 +22,8 @@ use crate::telemetry::audit::{About, Pending};
 pub struct Call {
     /// The member that answers.
     pub member: Arc<MemberContext>,
+    /// Its features.
+    pub features: Arc<Features>,
     /// `/pkg.Service/Method`.
     pub rpc: &'static str,
     /// The user. `None` if auth is disabled, or if each message of the stream is checked by itself.

@@ -14,7 +14,8 @@ use std::time::Instant;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
+    PutResponse, RangeRequest, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest,
+    TxnResponse, request_op,
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
@@ -25,14 +26,13 @@ use super::leader_check::Replies;
 use super::long::{self, Answer};
 use super::{header, range_stream, validate};
 use crate::error::{Error, Result};
-use crate::features::migration;
 use crate::limits;
 use crate::replica::budget::Share;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{off_thread, read_off_thread};
+use crate::replica::upstream::Freshness;
 use crate::state::apply::{self, Applied, v2};
 use crate::state::auth::{Held, View};
-use crate::state::quota;
 use crate::telemetry::traces;
 
 /// Answers Range.
@@ -48,10 +48,7 @@ pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<Ra
 
 async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {
     let member = &call.member;
-    settle(member, !request.serializable).await?;
-    if member.following.is_active() && !request.serializable {
-        migration::check_range(member, call.caller.as_ref(), &request).await?;
-    }
+    prepare_read(&call, request.serializable, || as_txn(&request)).await?;
     let reading = member
         .auth
         .reading(call.current_caller()?, |view, caller| {
@@ -141,10 +138,7 @@ pub(crate) async fn range_stream(
 ) -> Result<Replies<RangeStreamResponse>> {
     validate::range_stream(&request)?;
     let member = &call.member;
-    settle(member, !request.serializable).await?;
-    if member.following.is_active() && !request.serializable {
-        migration::check_range(member, call.caller.as_ref(), &request).await?;
-    }
+    prepare_read(&call, request.serializable, || as_txn(&request)).await?;
     let caller = call.current_caller()?;
     // Each chunk is checked; this is for the status of the call itself.
     let reading = member.auth.reading(caller.clone(), |view, caller| {
@@ -159,20 +153,9 @@ pub(crate) async fn range_stream(
 /// Answers Put.
 pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse> {
     let Call { member, caller, .. } = call;
-    let check = |view: &View| view.put(caller.as_ref(), &request, &*member.leases);
-    let permitted = member.authorize(check).await;
-    if permitted.is_err() {
-        // As in etcd, a malformed request gets that error first.
-        validate::put(&request)?;
-    }
-    // Checked before the quota, so that a caller without permission cannot raise the alarm.
-    permitted?;
-    let cost = quota::put_cost(&request);
-    member.check_quota(cost).await?;
-    validate::put(&request)?;
-    member.check_alarms(cost)?;
+    let form = validate::put(&request);
     let request = command::Request::Put(request);
-    match member.propose_for(caller, request).await?.applied {
+    match member.submit(caller, request, form).await?.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
             Ok(response)
@@ -186,12 +169,10 @@ pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse> {
-    validate::delete_range(&request)?;
     let Call { member, caller, .. } = call;
-    let check = |view: &View| view.delete_range(caller.as_ref(), &request);
-    member.authorize(check).await?;
+    let form = validate::delete_range(&request);
     let request = command::Request::DeleteRange(request);
-    match member.propose_for(caller, request).await?.applied {
+    match member.submit(caller, request, form).await?.applied {
         Applied::DeleteRange(mut response) => {
             header::fill(&mut response.header, &member);
             Ok(response)
@@ -203,17 +184,11 @@ pub(crate) async fn delete_range(
 /// Answers Txn.
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnResponse>> {
     let Call { member, caller, .. } = &call;
-    let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
-    let permitted = member.authorize(check).await;
-    if permitted.is_err() {
-        validate::txn(&request, member.config.txn_ops_max)?;
-    }
-    permitted?;
-    let cost = quota::txn_cost(&request);
-    member.check_quota(cost).await?;
-    validate::txn(&request, member.config.txn_ops_max)?;
-    member.check_alarms(cost)?;
+    let form = validate::txn(&request, member.config.txn_ops_max);
     let mut response = if apply::is_read_only(&request) {
+        form?;
+        let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
+        member.authorize(check).await?;
         let started = Instant::now();
         let result = read_only_txn(&call, request).await;
         let durations = &member.metrics.reads.read_only_txn_request;
@@ -221,7 +196,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
         result?
     } else {
         let request = command::Request::Txn(request);
-        match member.propose_for(caller.clone(), request).await?.applied {
+        match member.submit(caller.clone(), request, form).await?.applied {
             Applied::Txn(response) => response,
             other => return Err(mismatch("transaction", &other)),
         }
@@ -231,12 +206,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
 }
 
 async fn read_only_txn(call: &Call, request: TxnRequest) -> Result<TxnResponse> {
-    let Call { member, caller, .. } = call;
-    let is_linearizable = !apply::is_serializable(&request);
-    settle(member, is_linearizable).await?;
-    if member.following.is_active() && is_linearizable {
-        migration::check_reads(member, caller.as_ref(), request.clone()).await?;
-    }
+    let member = &call.member;
+    prepare_read(call, apply::is_serializable(&request), || request.clone()).await?;
     let reading = member
         .auth
         .reading(call.current_caller()?, |view, caller| {
@@ -265,7 +236,7 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
     let Call { member, caller, .. } = call;
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
-    let result = member.propose_for(caller, request).await;
+    let result = member.submit(caller, request, Ok(())).await;
     // As in etcd, who asks again for a compaction that is under way waits for it, too, before
     // being told that the revision is compacted.
     let scrubbed = match &result {
@@ -297,17 +268,36 @@ fn hide_v2(member: &MemberContext, request: &mut RangeRequest) {
 }
 
 /// Waits until the local state may be read: for a linearizable read, until it holds everything that was
-/// acknowledged before the call.
+/// acknowledged before the call. An upstream checks the caller's permission for `reads`.
 ///
-/// Errors: those of [`MemberContext::linearize`]; [`WireError::NotSupportedForLearner`] on a learner.
-async fn settle(member: &MemberContext, is_linearizable: bool) -> Result<()> {
-    if !is_linearizable {
-        return migration::settle(member).await;
+/// Errors: those of [`MemberContext::wait_readable`]; [`WireError::NotSupportedForLearner`] on a learner.
+async fn prepare_read(
+    call: &Call,
+    is_serializable: bool,
+    reads: impl FnOnce() -> TxnRequest,
+) -> Result<()> {
+    let Call { member, caller, .. } = call;
+    if is_serializable {
+        return member.wait_readable(Freshness::Serializable).await;
     }
     if member.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
-    member.linearize().await
+    member.wait_readable(Freshness::Linearizable).await?;
+    match member.upstream() {
+        Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns a transaction that needs the permission for `range` but does not read it, because permissions
+/// count for both branches.
+fn as_txn(range: &RangeRequest) -> TxnRequest {
+    let request = Some(request_op::Request::RequestRange(range.clone()));
+    TxnRequest {
+        failure: vec![RequestOp { request }],
+        ..TxnRequest::default()
+    }
 }
 
 /// Reads a range of any length. Returns the answer and, if they do not fit into memory, its pairs.

@@ -18,13 +18,12 @@ use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
 use crate::cluster::lease;
 use crate::error::{Error, Result};
-use crate::features::migration::{self, Passed};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::upstream::Routed;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::{Access, LeaseKeys, View};
 use crate::state::leases::TimeToLive;
-use crate::state::quota;
 use crate::telemetry::audit::Describe;
 
 /// Answers LeaseGrant.
@@ -33,7 +32,6 @@ pub(crate) async fn grant(
     mut request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
     let Call { member, caller, .. } = call;
-    member.check_quota(quota::LEASE_COST).await?;
     let chooses = request.id == 0;
     // Raised here, as members may be started with different timeouts.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
@@ -42,7 +40,7 @@ pub(crate) async fn grant(
             request.id = member.new_lease_id();
         }
         let grant = command::Request::LeaseGrant(request);
-        match member.propose_for(caller.clone(), grant).await {
+        match member.submit(caller.clone(), grant, Ok(())).await {
             Ok(Reply {
                 revision,
                 applied: Applied::LeaseGranted { id, ttl },
@@ -64,10 +62,8 @@ pub(crate) async fn grant(
 /// Answers LeaseRevoke.
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
     let Call { member, caller, .. } = call;
-    let check = |view: &View| view.lease(caller.as_ref(), request.id, &*member.leases);
-    member.authorize(check).await?;
     let request = command::Request::LeaseRevoke(request);
-    let Reply { revision, applied } = member.propose_for(caller, request).await?;
+    let Reply { revision, applied } = member.submit(caller, request, Ok(())).await?;
     match applied {
         Applied::LeaseRevoked => Ok(LeaseRevokeResponse {
             header: Some(member.header(revision)),
@@ -106,9 +102,13 @@ pub(crate) async fn time_to_live(
 /// Answers LeaseLeases.
 pub(crate) async fn leases(call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
     let Call { member, caller, .. } = call;
-    let (ids, has_keys) = match migration::leases(&member).await? {
-        Passed::Answered(ids) => (ids, false),
-        Passed::Here => (member.leases.ids(), true),
+    let routed = match member.upstream() {
+        Some(upstream) => upstream.leases().await?,
+        None => Routed::Here,
+    };
+    let (ids, has_keys) = match routed {
+        Routed::Answered(ids) => (ids, false),
+        Routed::Here => (member.leases.ids(), true),
     };
     let reading = member.auth.reading(caller, |view, caller| {
         if view.admin(caller).is_ok() {
@@ -171,7 +171,9 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
         view.lease(caller.as_ref(), id, &*member.leases)
     };
     member.authorize(check).await?;
-    migration::check_renewal(member, caller.as_ref(), id).await?;
+    if let Some(upstream) = member.upstream() {
+        upstream.authorize_renewal(caller.as_ref(), id).await?;
+    }
     let ttl = lease::renew(member, id).await?;
     Ok(LeaseKeepAliveResponse {
         header,

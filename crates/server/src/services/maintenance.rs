@@ -12,9 +12,9 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::call::Call;
-use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::off_thread::off_thread;
+use crate::replica::status;
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::View;
 
@@ -36,7 +36,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     }
     // As in etcd, listing alarms is replicated too, so the answer is linearizable.
     let request = command::Request::Alarm(request);
-    let Reply { revision, applied } = member.propose_for(caller, request).await?;
+    let Reply { revision, applied } = member.submit(caller, request, Ok(())).await?;
     match applied {
         Applied::Alarm(response) => Ok(AlarmResponse {
             header: Some(member.header(revision)),
@@ -50,7 +50,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
 
 /// Answers Status.
 pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusResponse> {
-    members::status(&call.member)
+    status::status(&call.member)
 }
 
 /// Answers Hash.

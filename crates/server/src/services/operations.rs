@@ -1,5 +1,7 @@
 //! kvd's own service: reports for operators, and the take-over. A report is the body of an HTTP page.
 
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest, TakeOverResponse};
@@ -7,7 +9,6 @@ use serde_json::{Value, json};
 
 use super::call::Call;
 use crate::error::Result;
-use crate::features::backup;
 use crate::features::migration;
 use crate::telemetry::busiest::Load;
 
@@ -37,25 +38,37 @@ pub(crate) async fn metrics(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(Report { text })
 }
 
+/// Answers Conditions.
+pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
+    let conditions = call.member.conditions();
+    let conditions: Vec<Value> = conditions
+        .iter()
+        .map(|it| Value::from_iter(it.fields()))
+        .collect();
+    Ok(report(&json!({ "conditions": conditions })))
+}
+
 /// Answers Backup.
 pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&backup::report(&call.member)))
+    Ok(report(&call.features.backup.report()))
 }
 
 /// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(report(&json!(migration::status(&call.member).await?)))
+    Ok(report(&json!(
+        migration::status(&call.features.migration).await?
+    )))
 }
 
 /// Answers TakeOver with the last revision of the old cluster.
 pub(crate) async fn take_over(call: Call, request: TakeOverRequest) -> Result<TakeOverResponse> {
-    let revision = migration::take_over(call.member, request).await?;
+    let revision = migration::take_over(Arc::clone(&call.features.migration), request).await?;
     Ok(TakeOverResponse { revision })
 }
 
 /// Answers GiveBack.
 pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
-    migration::give_back(&call.member).await?;
+    migration::give_back(&call.features.migration).await?;
     Ok(report(&json!({})))
 }
 

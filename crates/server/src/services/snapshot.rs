@@ -35,6 +35,7 @@ use crate::datadir::space::{PassingCopy, Space};
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::upstream::Freshness;
 use crate::state::apply::storage_version;
 
 /// Bytes of the database in a message.
@@ -48,7 +49,7 @@ type Chunks = mpsc::Sender<Vec<SnapshotResponse>>;
 /// Answers Snapshot. Writes the snapshot to a file and returns the stream that sends it.
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<SnapshotResponse>> {
     let member = call.member;
-    member.following.check_whole().map_err(Error::from)?;
+    member.wait_readable(Freshness::Complete).await?;
     let turn = tokio::select! {
         biased;
         turn = member.scans.snapshots.turn() => turn,

@@ -35,9 +35,9 @@ use super::call::{Call, Requests};
 use super::fragments::fragments;
 use super::leader_check::{LeaderCheck, Replies, every};
 use crate::error::{Error, Result};
-use crate::features::migration;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
+use crate::replica::upstream::Freshness;
 use crate::state::apply::v2;
 use crate::state::auth::{Held, View};
 use crate::telemetry::audit::{About, Describe};
@@ -266,10 +266,11 @@ impl Session {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 // An error ends the stream, and clients then resume elsewhere. A refusal would be final.
-                match create.start_revision {
-                    0 => migration::settle(&self.call.member).await?,
-                    _ => self.call.member.following.check_whole()?,
-                }
+                let freshness = match create.start_revision {
+                    0 => Freshness::Serializable,
+                    _ => Freshness::Complete,
+                };
+                self.call.member.wait_readable(freshness).await?;
                 let mut call = self.call.clone();
                 let identified = call.identify().await;
                 let line = call.audit(|| create.about());

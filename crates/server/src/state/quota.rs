@@ -8,45 +8,12 @@
 
 use kvd_api::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 use kvd_api::pb::kvdcommandpb::V2Request;
-use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::v2_request::Method;
 
 /// Cost of the metadata of one pair, in bytes.
 const KV_OVERHEAD: u64 = 256;
 /// Cost of a lease, in bytes.
 pub const LEASE_COST: u64 = 64;
-
-/// Returns the cost of `request` in bytes, or 0 if it cannot make the store grow.
-pub fn cost(request: &Request) -> u64 {
-    match request {
-        Request::Put(put) => put_cost(put),
-        Request::Txn(txn) => txn_cost(txn),
-        Request::LeaseGrant(_) => LEASE_COST,
-        Request::V2(request) => v2_cost(request),
-        Request::DeleteRange(_)
-        | Request::LeaseRevoke(_)
-        | Request::LeaseExpire(_)
-        | Request::LeaseCheckpoint(_)
-        | Request::Compaction(_)
-        | Request::Alarm(_)
-        | Request::PublishMember(_)
-        | Request::SetClusterVersion(_)
-        | Request::DowngradeInfoSet(_)
-        | Request::Follow(_)
-        | Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::Authenticate(_)
-        | Request::AuthUserAdd(_)
-        | Request::AuthUserDelete(_)
-        | Request::AuthUserChangePassword(_)
-        | Request::AuthUserGrantRole(_)
-        | Request::AuthUserRevokeRole(_)
-        | Request::AuthRoleAdd(_)
-        | Request::AuthRoleDelete(_)
-        | Request::AuthRoleGrantPermission(_)
-        | Request::AuthRoleRevokePermission(_) => 0,
-    }
-}
 
 /// Returns the cost of a request to the v2 tree. The node and the event both hold the path and the
 /// value.
@@ -85,7 +52,10 @@ fn branch_cost(ops: &[RequestOp]) -> u64 {
 mod tests {
     use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 
+    use kvd_api::pb::kvdcommandpb::command::Request;
+
     use super::*;
+    use crate::state::apply::commands::cost;
 
     fn put(key: &'static str, value: &'static str) -> PutRequest {
         PutRequest {

@@ -13,8 +13,10 @@
 //!
 //! Source: etcd `server/**/metrics*.go`.
 
+mod conditions;
 mod grpc;
 mod process;
+mod raft_events;
 mod slow;
 mod table;
 pub mod v2;
@@ -27,7 +29,7 @@ use std::time::{Duration, Instant, SystemTime};
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_mvcc::CompactionStep;
 use parking_lot::RwLock;
-use prometheus::{Histogram, HistogramVec, IntCounter, IntGaugeVec, Registry, TextEncoder};
+use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use grpc::{Method, OpenCall};
 pub use process::{ProcessStats, private_bytes};
@@ -173,9 +175,13 @@ impl Metrics {
     /// Writes all metrics in Prometheus' text format, with current numbers of the process.
     pub fn render(&self) -> String {
         self.process.refresh();
+        let families = {
+            let _replacing = conditions::REPLACING.lock();
+            self.registry.gather()
+        };
         let mut text = String::new();
         // Writing fails only for a wrong row of the table, and a test rules that out.
-        if let Err(error) = TextEncoder::new().encode_utf8(&self.registry.gather(), &mut text) {
+        if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
             tracing::error!(%error, "the metrics could not be written");
         }
         text
@@ -377,161 +383,6 @@ impl Metrics {
         });
         Arc::clone(self.peers.write().entry(id).or_insert(peer))
     }
-}
-
-/// Failed proposals are not counted here, because the caller of a proposal counts them once.
-impl kvd_raft::Events for Metrics {
-    fn wal_write(&self, took: Duration, bytes: usize) {
-        self.table.wal_write.observe(took.as_secs_f64());
-        self.table.wal_write_bytes.add(clamped(bytes as u64));
-    }
-
-    fn wal_fsync(&self, took: Duration) {
-        self.table.wal_fsync.observe(took.as_secs_f64());
-    }
-
-    fn peer_sent(&self, to: u64, bytes: u64) {
-        self.peer(to).sent_bytes.inc_by(bytes);
-        self.v2.sent();
-    }
-
-    fn peer_received(&self, from: u64, bytes: u64) {
-        self.peer(from).received_bytes.inc_by(bytes);
-        self.v2.received();
-    }
-
-    fn peer_round_trip(&self, to: u64, took: Duration) {
-        self.peer(to).round_trip.observe(took.as_secs_f64());
-        self.v2.answered(to, took);
-    }
-
-    fn peer_failed(&self, to: u64) {
-        self.v2.failed(to);
-        self.table
-            .peer_sent_failures
-            .with_label_values(&[&format!("{to:x}")])
-            .inc();
-        self.table.heartbeat_send_failures.inc();
-    }
-
-    fn peer_connected(&self, to: u64) {
-        self.set_active(to, 1);
-    }
-
-    fn peer_disconnected(&self, to: u64) {
-        self.set_active(to, 0);
-        if let Some(local) = self.local_id.get() {
-            self.table
-                .disconnected_peers
-                .with_label_values(&[local, &format!("{to:x}")])
-                .inc();
-        }
-    }
-
-    fn peer_gone(&self, to: u64) {
-        if let Some(local) = self.local_id.get() {
-            let to = format!("{to:x}");
-            // An error means that the series does not exist.
-            drop(self.table.known_peers.remove_label_values(&[local, &to]));
-            drop(self.table.active_peers.remove_label_values(&[local, &to]));
-        }
-    }
-
-    fn snapshot_sending(&self, to: u64) {
-        self.table
-            .snapshot_send_inflights
-            .with_label_values(&[&format!("{to:x}")])
-            .inc();
-    }
-
-    fn snapshot_sent_bytes(&self, to: u64, bytes: u64, of_about: u64) {
-        let to = format!("{to:x}");
-        set(&self.table.snapshot_send_bytes, &to, bytes);
-        set(&self.table.snapshot_send_size, &to, of_about);
-    }
-
-    fn snapshot_received_bytes(&self, from: u64, bytes: u64, of_about: u64) {
-        // The size is an estimate. The store is complete only when it is installed.
-        let hundredths = bytes.saturating_mul(100) / of_about.max(1);
-        let percent = u32::try_from(hundredths).unwrap_or(u32::MAX).min(99);
-        self.received_percent.store(percent, Ordering::Relaxed);
-        let from = format!("{from:x}");
-        set(&self.table.snapshot_receive_bytes, &from, bytes);
-        set(&self.table.snapshot_receive_size, &from, of_about);
-    }
-
-    fn snapshot_receiving(&self, from: u64) {
-        self.received_percent.store(0, Ordering::Relaxed);
-        self.table
-            .snapshot_receive_inflights
-            .with_label_values(&[&format!("{from:x}")])
-            .inc();
-    }
-
-    fn snapshot_installing(&self, begins: bool) {
-        self.table.snapshot_apply_in_progress.set(i64::from(begins));
-    }
-
-    fn snapshot_sent(&self, to: u64, took: Duration, ok: bool) {
-        let to = format!("{to:x}");
-        self.table
-            .snapshot_send_inflights
-            .with_label_values(&[&to])
-            .dec();
-        if ok {
-            self.table
-                .snapshot_send_success
-                .with_label_values(&[&to])
-                .inc();
-            self.table
-                .snapshot_send_duration
-                .with_label_values(&[&to])
-                .observe(took.as_secs_f64());
-        } else {
-            self.table
-                .snapshot_send_failures
-                .with_label_values(&[&to])
-                .inc();
-        }
-    }
-
-    fn snapshot_received(&self, from: u64, took: Duration, ok: bool) {
-        self.received_percent
-            .store(NOT_RECEIVING, Ordering::Relaxed);
-        let from = format!("{from:x}");
-        self.table
-            .snapshot_receive_inflights
-            .with_label_values(&[&from])
-            .dec();
-        if !ok {
-            self.table
-                .snapshot_receive_failures
-                .with_label_values(&[&from])
-                .inc();
-            return;
-        }
-        self.table
-            .snapshot_receive_success
-            .with_label_values(&[&from])
-            .inc();
-        let duration = self
-            .table
-            .snapshot_receive_duration
-            .with_label_values(&[&from]);
-        duration.observe(took.as_secs_f64());
-    }
-
-    fn leader_changed(&self, leader: Option<u64>) {
-        if leader.is_some() {
-            self.table.leader_changes_seen.inc();
-        }
-    }
-}
-
-/// Sets the gauge of a peer.
-fn set(gauge: &IntGaugeVec, peer: &str, value: u64) {
-    let value = i64::try_from(value).unwrap_or(i64::MAX);
-    gauge.with_label_values(&[peer]).set(value);
 }
 
 /// Counts a proposal as pending until it is dropped.

@@ -219,3 +219,12 @@ spec:
             summary: The copy of another cluster is wrong or does not go on.
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.
+        - alert: kvdTaskFailing
+          expr: kvd_health_condition{job=~".*etcd.*", condition=~".*_task", state="bad"} == 1
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: A task of a feature has failed and is restarted.
+            description: >-
+              The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: its log has the panic.

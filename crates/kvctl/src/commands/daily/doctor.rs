@@ -6,42 +6,26 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kvd_client::pb::{AlarmType, Member, StatusResponse};
+use kvd_api::health::{Condition, State, member_name, replacement};
+use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Endpoint, Error};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::super::receiving::receiving;
+use super::conditions;
 use super::metrics::Metrics;
-use super::{Session, counted, say, size, wants_json};
-use crate::args::Globals;
+use super::{Session, counted, say, wants_json};
+use crate::args::{DoctorArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
 /// Time limit of each question unless one is given.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Share of the quota above which a store is nearly full.
-const FULL: f64 = 0.8;
-/// Share of a store's file above which unused space is worth to be freed, and the smallest such file.
-const UNUSED: (f64, i64) = (0.5, 256 << 20);
 /// Number of log entries that a healthy member may be behind.
 const BEHIND_MAX: u64 = 5_000;
-/// The 99th percentile of a sync above which a disk is too slow for the default timeouts.
-const SYNC_MAX: f64 = 0.064;
-/// The same for a message to another member and its answer.
-const ROUND_TRIP_MAX: f64 = 0.256;
-const SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds";
-/// Time before the expiry of a certificate at which it should be renewed.
-const RENEWAL: i64 = 14 * 24 * 3600;
-const CERTIFICATES: &str = "kvd_tls_certificate_not_after_seconds";
 /// Difference of two clocks in seconds above which logs and the times of revisions are misleading.
 const CLOCKS_MAX: f64 = 1.0;
-/// Age in seconds of a change that is not in the backup, above which the backup does not work.
-const BACKUP_AGE_MAX: f64 = 300.0;
 const CLOCK: &str = "kvd_clock_milliseconds";
-/// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
-const LAG: &str = "10000";
-const WATCHERS: &str = "kvd_watch_lagging_watchers";
-const ROUND_TRIPS: &str = "etcd_network_peer_round_trip_time_seconds";
 
 /// A finding and its remedy.
 struct Finding {
@@ -58,11 +42,16 @@ struct Examined {
     url: String,
     status: Result<StatusResponse, Error>,
     metrics: Metrics,
+    conditions: Vec<Condition>,
     /// Time when the metrics were asked for, and when they came.
     metrics_read: (SystemTime, SystemTime),
 }
 
-pub(in super::super) async fn doctor(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
+pub(in super::super) async fn doctor(
+    globals: &Globals,
+    args: &DoctorArgs,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(PATIENCE);
@@ -80,18 +69,11 @@ pub(in super::super) async fn doctor(globals: &Globals, to: &mut Streams<'_>) ->
     let mut findings = Vec::new();
     of_names(&members, &mut findings).await;
     of_quorum(&members, &answers, &mut findings);
-    for one in &answers {
-        if let Ok(status) = &one.status {
-            of_member(one, status, &mut findings);
-        }
-        of_certificates(one, &mut findings);
-        of_following(one, &mut findings);
-    }
+    of_conditions(&answers, &mut findings);
     of_clocks(&answers, &mut findings);
-    of_backup(&answers, &mut findings);
     of_cluster(&answers, &mut findings);
-    if let Ok(alarms) = client.alarm_list().await {
-        of_alarms(&alarms.alarms, &members, &mut findings);
+    if args.all {
+        list_conditions(&answers, json, to)?;
     }
     for Finding { problem, remedy } in &findings {
         match json {
@@ -127,11 +109,11 @@ pub(in super::super) async fn doctor(globals: &Globals, to: &mut Streams<'_>) ->
     Err(Failure::silent(failure::ERROR))
 }
 
-/// Asks every member that has started for its status and metrics.
+/// Asks every member that has started for its status, metrics and conditions.
 async fn ask(client: &Client, members: &[Member]) -> Vec<Examined> {
     let questions = members.iter().filter_map(|member| {
         let url = member.client_ur_ls.first()?.clone();
-        let (name, client) = (name(member), client.clone());
+        let (name, client) = (member_name(member), client.clone());
         let replacement = replacement(member);
         Some(async move {
             let status = client.status(&url).await;
@@ -140,33 +122,23 @@ async fn ask(client: &Client, members: &[Member]) -> Vec<Examined> {
                 Ok(_) => client.metrics(&url).await.unwrap_or_default(),
                 Err(_) => String::new(),
             };
+            let (metrics, metrics_read) = (Metrics(metrics), (began, SystemTime::now()));
+            let conditions = match &status {
+                Ok(status) => conditions::of(&client, member, members, status, &metrics).await,
+                Err(_) => Vec::new(),
+            };
             Examined {
                 name,
+                conditions,
                 replacement,
                 url,
                 status,
-                metrics: Metrics(metrics),
-                metrics_read: (began, SystemTime::now()),
+                metrics,
+                metrics_read,
             }
         })
     });
     futures_util::future::join_all(questions).await
-}
-
-/// Returns the steps that give a member a new disk.
-fn replacement(member: &Member) -> String {
-    let (id, name, urls) = (member.id, name(member), member.peer_ur_ls.join(","));
-    format!(
-        "`kvctl member remove {id:x}`, delete its data, `kvctl member add {name} --peer-urls={urls}`, and \
-         start it with --initial-cluster-state=existing"
-    )
-}
-
-fn name(member: &Member) -> String {
-    match &member.name[..] {
-        "" => format!("{:x}", member.id),
-        name => name.to_owned(),
-    }
 }
 
 /// Looks up the hosts of all URLs that members and clients use.
@@ -203,7 +175,7 @@ fn of_quorum(members: &[Member], examined: &[Examined], findings: &mut Vec<Findi
         .filter(|member| member.client_ur_ls.is_empty())
     {
         findings.push(Finding {
-            problem: format!("member {} ({}) was added but never started", name(member), member.peer_ur_ls.join(", ")),
+            problem: format!("member {} ({}) was added but never started", member_name(member), member.peer_ur_ls.join(", ")),
             remedy: "Start it with --initial-cluster-state=existing, or remove it with `kvctl member remove`.".into(),
         });
     }
@@ -254,135 +226,45 @@ fn of_quorum(members: &[Member], examined: &[Examined], findings: &mut Vec<Findi
     }
 }
 
-fn of_member(one: &Examined, status: &StatusResponse, findings: &mut Vec<Finding>) {
-    let name = &one.name;
-    let mut find = |problem: String, remedy: &'static str| {
-        findings.push(Finding {
-            problem,
-            remedy: remedy.into(),
-        });
-    };
-    if status.leader == 0 {
-        find(
-            format!("member {name} has no leader"),
-            "Check the network between the members, and their logs.",
-        );
-    }
-    let lagging = one.metrics.by(WATCHERS, "revisions");
-    if let Some(lagging) = lagging.get(LAG).filter(|lagging| **lagging > 0.0) {
-        let watchers = counted(*lagging as u64, "watcher");
-        find(
-            format!("{watchers} of {name} lag by {LAG} revisions or more"),
-            "A client reads too slowly: find it with `kvctl top`, or let it watch fewer keys.",
-        );
-    }
-    let (used, quota) = (status.db_size_in_use, status.db_size_quota);
-    if quota > 0 && used as f64 > FULL * quota as f64 {
-        let (used, quota) = (size(used.unsigned_abs()), size(quota.unsigned_abs()));
-        find(
-            format!("the store of {name} is nearly full: {used} of {quota}"),
-            "Find what fills it with `kvctl tree --by=size`, delete or compact, or raise --quota-backend-bytes.",
-        );
-    }
-    let unused = status.db_size - used;
-    if status.db_size >= UNUSED.1 && unused as f64 > UNUSED.0 * status.db_size as f64 {
-        let unused = size(unused.unsigned_abs());
-        find(
-            format!("{unused} of the store of {name} are unused"),
-            "Free them with `kvctl defrag`, one member at a time.",
-        );
-    }
-    if let Some(took) = one
-        .metrics
-        .percentile(SYNCS)
-        .filter(|took| *took > SYNC_MAX)
+/// Adds the bad conditions. Those of the whole cluster, which each member reports, are added once.
+fn of_conditions(members: &[Examined], findings: &mut Vec<Finding>) {
+    let mut seen = BTreeSet::new();
+    for Condition { cause, remedy, .. } in members
+        .iter()
+        .flat_map(|one| &one.conditions)
+        .filter(|it| it.state() == State::Bad)
     {
-        find(
-            format!(
-                "the disk of {name} is slow: 1 of 100 syncs takes {:.0} ms or more",
-                took * 1000.0
-            ),
-            "Use a faster disk, or one that the member does not share.",
-        );
-    }
-    if let Some(took) = one
-        .metrics
-        .percentile(ROUND_TRIPS)
-        .filter(|took| *took > ROUND_TRIP_MAX)
-    {
-        find(
-            format!(
-                "the network of {name} is slow: 1 of 100 answers takes {:.0} ms or more",
-                took * 1000.0
-            ),
-            "Set --heartbeat-interval to the round trip, and --election-timeout to ten times as much.",
-        );
-    }
-}
-
-/// Looks at the continuous backup, which all members know alike. A member without one has no such metric.
-fn of_backup(answers: &[Examined], findings: &mut Vec<Finding>) {
-    let with_backup = |one: &&Examined| one.metrics.sum("kvd_backup_enabled") > 0.0;
-    let Some(one) = answers.iter().find(with_backup) else {
-        return;
-    };
-    let mut find = |problem: String| {
-        findings.push(Finding {
-            problem,
-            remedy: "`kvctl backup status` on each member tells the last failure. Check credentials, space \
-                     and network of the destination in --backup-to."
-                .into(),
-        });
-    };
-    let age = one.metrics.sum("kvd_backup_age_seconds");
-    if age > BACKUP_AGE_MAX {
-        find(format!(
-            "the backup lacks the changes of the last {age:.0} s"
-        ));
-    }
-    let proved = one.metrics.sum("kvd_backup_last_proof_timestamp_seconds");
-    if proved > 0.0 && one.metrics.sum("kvd_backup_last_proof_ok") == 0.0 {
-        find(
-            "the last verification of the backup failed: some moments may not come back".to_owned(),
-        );
-    }
-}
-
-fn of_following(one: &Examined, findings: &mut Vec<Finding>) {
-    if one.metrics.sum("kvd_follow_trouble") > 0.0 {
-        let name = &one.name;
-        findings.push(Finding {
-            problem: format!("{name} cannot copy the cluster in --follow, or the two differ"),
-            remedy: "`kvctl follow status` tells the reason.".into(),
-        });
-    }
-}
-
-fn of_certificates(one: &Examined, findings: &mut Vec<Finding>) {
-    let (now, _) = one.metrics_read;
-    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() as i64;
-    for (port, end) in one.metrics.by(CERTIFICATES, "port") {
-        let left = end as i64 - now;
-        if left < RENEWAL {
-            let when = match left {
-                ..=0 => "has expired".to_owned(),
-                _ => format!("expires in {}", span(left.unsigned_abs())),
-            };
+        if seen.insert(cause) {
             findings.push(Finding {
-                problem: format!("a certificate on the {port} port of {} {when}", one.name),
-                remedy: "Write the new one over its file. The member reads it without a restart."
-                    .into(),
+                problem: cause.clone(),
+                remedy: remedy.clone().into(),
             });
         }
     }
 }
 
-/// Returns a time in days, or if it is short in hours.
-fn span(seconds: u64) -> String {
-    match seconds / 86_400 {
-        0 | 1 => counted(seconds / 3600, "hour"),
-        days => counted(days, "day"),
+/// Prints each condition of each member.
+fn list_conditions(members: &[Examined], json: bool, to: &mut Streams<'_>) -> Outcome {
+    for Examined {
+        name, conditions, ..
+    } in members
+    {
+        for condition in conditions {
+            let (state, cause) = (condition.state().name(), &condition.cause);
+            if json {
+                let condition = Value::from_iter(condition.fields());
+                writeln!(
+                    to.out,
+                    "{}",
+                    json!({ "member": name, "condition": condition })
+                )?;
+            } else {
+                let line = format!("{name}  {state:7}  {:20}  {cause}", condition.name);
+                writeln!(to.out, "{}", line.trim_end())?;
+            }
+        }
     }
+    Ok(())
 }
 
 /// Compares the clocks of the members. A clock was read at some time during its question.
@@ -447,37 +329,6 @@ fn of_cluster(members: &[Examined], findings: &mut Vec<Finding>) {
     }
 }
 
-fn of_alarms(
-    alarms: &[kvd_client::pb::AlarmMember],
-    members: &[Member],
-    findings: &mut Vec<Finding>,
-) {
-    for alarm in alarms {
-        let member = members.iter().find(|member| member.id == alarm.member_id);
-        let called = member.map_or_else(|| format!("{:x}", alarm.member_id), name);
-        let (problem, remedy): (_, Cow<'static, str>) = match alarm.alarm() {
-            AlarmType::None => continue,
-            AlarmType::Nospace => (
-                format!("{called} is out of space: the cluster takes no writes"),
-                "Delete keys, then `kvctl compaction`, `kvctl defrag` and `kvctl alarm disarm`."
-                    .into(),
-            ),
-            AlarmType::Corrupt => (
-                format!("the data of {called} differs from that of the others"),
-                match member {
-                    Some(member) => {
-                        format!("Stop it, and replace it: {}.", replacement(member)).into()
-                    }
-                    None => {
-                        "Disarm the alarm of a member that is gone: `kvctl alarm disarm`.".into()
-                    }
-                },
-            ),
-        };
-        findings.push(Finding { problem, remedy });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -487,6 +338,7 @@ mod tests {
         Examined {
             name: name.to_owned(),
             replacement: String::new(),
+            conditions: Vec::new(),
             url: String::new(),
             status: Err(Error::DeadlineExceeded),
             metrics: Metrics(metrics),
@@ -515,19 +367,5 @@ mod tests {
             find(&[right(), clock("m2", 1_000_000_005_200)]),
             ["the clock of m2 is 5 s ahead of that of m0"]
         );
-    }
-
-    #[test]
-    fn certificates_are_renewed_two_weeks_before_they_expire() {
-        let expiry = |days: u64| {
-            let end = 1_000_000_000 + days * 86_400;
-            let line = format!("{CERTIFICATES}{{file=\"server\",port=\"client\"}} {end}\n");
-            let mut findings = Vec::new();
-            of_certificates(&examined("m0", line), &mut findings);
-            findings.pop().map(|it| it.problem)
-        };
-        assert_eq!(expiry(15), None);
-        let soon = "a certificate on the client port of m0 expires in 3 days";
-        assert_eq!(expiry(3).as_deref(), Some(soon));
     }
 }

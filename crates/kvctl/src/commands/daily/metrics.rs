@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// Number of values that a percentile needs.
-const VALUES_MIN: f64 = 1000.0;
-
 /// Metrics in Prometheus' text format.
 #[derive(Clone, Debug, Default)]
 pub(in super::super) struct Metrics(pub(in super::super) String);
@@ -38,27 +35,12 @@ impl Metrics {
         sums
     }
 
-    /// Returns the bound of a histogram that 99 of 100 values are below. Returns `None` for fewer than
-    /// [`VALUES_MIN`] values: they would tell how busy the machine was when the member started.
-    pub(super) fn percentile(&self, name: &str) -> Option<f64> {
-        // One histogram for each peer: their counts are added up.
-        let buckets = self.by(&format!("{name}_bucket"), "le");
-        let bound = |text: &str| match text {
-            "+Inf" => Some(f64::INFINITY),
-            text => text.parse().ok(),
-        };
-        let mut buckets = buckets
-            .iter()
-            .map(|(le, count)| Some((bound(le)?, *count)))
-            .collect::<Option<Vec<(f64, f64)>>>()?;
-        buckets.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let (_, all) = *buckets.last()?;
-        // The percentile is above the last bucket that has less.
-        let below = buckets
-            .iter()
-            .take_while(|(_, count)| *count < 0.99 * all)
-            .last();
-        (all >= VALUES_MIN).then(|| below.map_or(0.0, |(bound, _)| *bound))
+    /// Returns the upper bounds of a histogram, each with the number of values up to it over all labels.
+    pub(super) fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
+        let buckets = self.by(&format!("{name}_bucket"), "le").into_iter();
+        buckets
+            .filter_map(|(bound, count)| Some((bound.parse().ok()?, count)))
+            .collect()
     }
 }
 
@@ -75,14 +57,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_and_percentiles_are_those_of_the_lines() {
-        let text = "a_bucket{le=\"0.1\"} 500\na_bucket{le=\"0.2\"} 980\na_bucket{le=\"0.4\"} 1000\n\
-                    a_bucket{le=\"+Inf\"} 1000\nc_bucket{to=\"x\",le=\"0.1\"} 999\nc_bucket{to=\"x\",le=\"+Inf\"} 999\n\
-                    plain 3\nplain_more 4\n";
+    fn sums_and_buckets_are_those_of_the_lines() {
+        let text = "a_bucket{to=\"x\",le=\"0.1\"} 5\na_bucket{to=\"y\",le=\"0.1\"} 2\n\
+                    a_bucket{to=\"x\",le=\"+Inf\"} 9\nplain 3\nplain_more 4\n";
         let metrics = Metrics(text.to_owned());
-        assert_eq!(metrics.percentile("a"), Some(0.2));
-        assert_eq!(metrics.percentile("c"), None);
-        assert_eq!(metrics.percentile("b"), None);
+        assert_eq!(metrics.buckets("a"), [(f64::INFINITY, 9.0), (0.1, 7.0)]);
+        assert_eq!(metrics.buckets("b"), []);
         assert_eq!((metrics.sum("plain"), metrics.sum("none")), (3.0, 0.0));
     }
 }

@@ -6,6 +6,7 @@
 
 mod backup;
 mod changes;
+mod conditions;
 mod copy;
 mod doctor;
 mod edit;
@@ -27,6 +28,7 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+pub(super) use kvd_api::amounts::{counted, size};
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 
@@ -113,26 +115,6 @@ pub(super) fn in_a_line(bytes: &[u8]) -> String {
         line.push_str(&format!("… ({})", size(bytes.len() as u64)));
     }
     line
-}
-
-/// Returns a size as people read it: `1.4 MiB`.
-pub(super) fn size(bytes: u64) -> String {
-    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    let (mut size, mut unit) = (bytes as f64, None);
-    for next in UNITS {
-        if size < 1024.0 {
-            break;
-        }
-        size /= 1024.0;
-        unit = Some(next);
-    }
-    unit.map_or_else(|| format!("{bytes} B"), |unit| format!("{size:.1} {unit}"))
-}
-
-/// Returns `1 key` or `3 keys`.
-pub(super) fn counted(count: u64, thing: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {thing}{plural}")
 }
 
 /// Writes a line to standard error, after all data that was written before.

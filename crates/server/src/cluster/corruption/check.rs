@@ -49,10 +49,10 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
     })
 }
 
-/// Runs the periodic check until the task is aborted. Returns at once if the check is off.
+/// Runs the periodic check until the task is aborted.
 pub async fn periodic(member: Arc<MemberContext>) {
     let Some(interval) = member.config.corrupt_check_interval else {
-        return;
+        return std::future::pending().await;
     };
     loop {
         tokio::time::sleep(interval).await;
@@ -89,10 +89,10 @@ async fn check_all(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Runs the compaction check until the task is aborted. Returns at once if the check is off.
+/// Runs the compaction check until the task is aborted.
 pub async fn compaction(member: Arc<MemberContext>) {
     let Some(interval) = member.config.compact_hash_check_interval else {
-        return;
+        return std::future::pending().await;
     };
     let mut checked = 0;
     loop {

@@ -3,8 +3,8 @@
 use kvd_api::pb::kvdpeerpb::{LeaseOutcome, LeaseRenewRequest, LeaseTtlRequest};
 use tonic::{Response, Status};
 
-use super::link::{self, Client};
 use crate::replica::context::MemberContext;
+use crate::replica::lease_link::{self, Client};
 use crate::state::leases::TimeToLive;
 
 /// The answer of a member that was taken for the leader.
@@ -63,7 +63,7 @@ fn leader(member: &MemberContext) -> Option<(Client, u64)> {
     if to == member.member_id {
         return None;
     }
-    Some((link::client(member, to)?, to))
+    Some((lease_link::client(member, to)?, to))
 }
 
 /// Waits for the answer of the leader `to`, at most until another member leads.

@@ -23,11 +23,9 @@
 
 pub mod expiry_loop;
 mod leader;
-mod link;
 mod renew;
 mod renewals;
 mod service;
 
-pub use link::LeaseLink;
 pub use renew::{renew, time_to_live};
 pub use service::LessorService;

@@ -10,12 +10,12 @@ use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseRemaining, Renewals, comma
 use kvd_raft::Role;
 
 use super::leader::{self, Here};
-use super::link::Noted;
 use super::renewals;
 use crate::error::{Error, Result};
-use crate::features::migration::{self, Passed};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::lease_link::Noted;
+use crate::replica::upstream::Routed;
 use crate::state::leases::{Renewal, TimeToLive};
 
 /// Time between two tries to find the leader.
@@ -26,8 +26,8 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Errors: [`WireError::NoLeader`] if there is no leader for too long; [`WireError::Timeout`] if
 /// the leader does not answer in time; [`WireError::TimeoutWaitAppliedIndex`].
 pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> {
-    if member.following.is_involved()
-        && let Passed::Answered(ttl) = Box::pin(migration::renew(member, id)).await?
+    if let Some(upstream) = member.upstream()
+        && let Routed::Answered(ttl) = upstream.renew(id).await?
     {
         return Ok(ttl);
     }
@@ -59,8 +59,8 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
 ///
 /// Errors: those of [`renew`].
 pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
-    if member.following.is_involved()
-        && let Passed::Answered(left) = Box::pin(migration::time_to_live(member, id, keys)).await?
+    if let Some(upstream) = member.upstream()
+        && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
     {
         return Ok(left);
     }

@@ -26,10 +26,10 @@ use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
 use tokio::sync::oneshot;
 use tonic::{Code, Response, Status};
 
-use super::link::{self, Client, Noted, Waiting};
 use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::lease_link::{self, Client, Noted, Waiting};
 use crate::state::leases::memory::{Memory, Recalled};
 
 /// Has a quorum note a renewal by this member, which leads in `term`.
@@ -161,7 +161,7 @@ where
     }
     let answers = FuturesUnordered::new();
     for to in voters {
-        let Some(client) = link::client(member, to) else {
+        let Some(client) = lease_link::client(member, to) else {
             continue;
         };
         let asking = ask(client, to);

@@ -18,12 +18,10 @@ pub mod change;
 mod leader;
 pub mod rules;
 mod service;
-mod standing;
 mod status;
 
 pub(crate) use change::change;
 pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
-pub use standing::Standings;
+pub(crate) use status::ask_until;
 pub use status::{StandingService, standings};
-pub(crate) use status::{ask_until, status};

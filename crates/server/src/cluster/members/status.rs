@@ -1,14 +1,11 @@
-//! The status of this member, and of all members.
+//! The status of all members.
 //!
 //! A page or a command may reach only one member and wants to know about all. So each member
 //! answers the others over the peer port; `Standing` in `proto/peer.proto` is the whole protocol.
 
 use std::sync::Arc;
 
-use kvd_api::ETCD_VERSION;
-use kvd_api::error::WireError;
-use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
-use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
@@ -18,56 +15,8 @@ use tonic::{Request, Response, Status};
 use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::apply::{self, storage_version};
-
-/// Returns the status of this member as `Maintenance.Status` answers it.
-///
-/// Errors: those of reading the store.
-pub(crate) fn status(member: &MemberContext) -> Result<StatusResponse> {
-    let status = member.status();
-    let store = &member.store;
-    let downgrade = apply::downgrade(store)?;
-    let mut errors = Vec::new();
-    if status.leader.is_none() {
-        errors.push(WireError::NoLeader.message().to_owned());
-    }
-    for alarm in member.active_alarms() {
-        errors.push(alarm_text(&alarm));
-    }
-    // An empty store of etcd has some pages, and etcdctl divides by this.
-    let size = store.size().max(1);
-    Ok(StatusResponse {
-        header: Some(member.header(store.current_revision())),
-        version: ETCD_VERSION.to_owned(),
-        db_size: i64::try_from(size).unwrap_or(i64::MAX),
-        leader: status.leader.unwrap_or(0),
-        raft_index: status.commit_index,
-        raft_term: status.term,
-        raft_applied_index: member.applied_index(),
-        errors,
-        db_size_in_use: i64::try_from(store.size_in_use()).unwrap_or(i64::MAX),
-        is_learner: member.is_learner(),
-        storage_version: storage_version(store),
-        db_size_quota: member.config.quota(),
-        downgrade_info: Some(DowngradeInfo {
-            enabled: downgrade.enabled,
-            target_version: downgrade.target_version,
-        }),
-    })
-}
-
-/// Formats an alarm like protobuf for Go: without fields that are zero, and with the number of an
-/// unknown kind.
-fn alarm_text(alarm: &AlarmMember) -> String {
-    let kind = match AlarmType::try_from(alarm.alarm) {
-        Ok(kind) => kind.as_str_name().to_owned(),
-        Err(_) => alarm.alarm.to_string(),
-    };
-    match alarm.member_id {
-        0 => format!("alarm:{kind}"),
-        id => format!("memberID:{id} alarm:{kind}"),
-    }
-}
+use crate::replica::status::status;
+use crate::state::apply;
 
 /// Asks all members for their status. The list is in order of ID. A member that does not answer
 /// within [`limits::STANDING_TIMEOUT`] is in it with the reason.
@@ -118,6 +67,8 @@ async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatu
         follow_trouble: reply.follow_trouble,
         needs_old_cluster: reply.needs_old_cluster,
         backup_is_stuck: reply.backup_is_stuck,
+        protocol_level: reply.protocol_level,
+        conditions: reply.conditions,
     })
 }
 
@@ -133,28 +84,18 @@ async fn ask_peer(member: &MemberContext, id: u64) -> std::result::Result<Standi
 }
 
 fn own_reply(member: &MemberContext) -> Result<StandingReply> {
-    Ok(StandingReply {
+    let mut reply = StandingReply {
         status: Some(status(member)?),
         kvd_version: member.config.version.to_owned(),
         received_percent: member.metrics.received_percent(),
-        backup: backup(member),
-        can_follow: true,
-        passed_on: member.passed_on.writes(),
-        follow_trouble: member.passed_on.trouble(),
-        needs_old_cluster: member.following.is_active() || member.passed_on.awaits_answers(),
-        backup_is_stuck: backup_is_stuck(member),
-    })
-}
-
-/// Returns the state of the continuous backup that this member knows, or `None` if it takes no part.
-fn backup(member: &MemberContext) -> Option<BackupState> {
-    member.config.backup.as_ref()?;
-    // An unreadable state is the same as one that is missed.
-    Some(apply::backup(&member.store).unwrap_or_default())
-}
-
-fn backup_is_stuck(member: &MemberContext) -> bool {
-    backup(member).is_some_and(|state| member.backup.is_stuck(&state))
+        protocol_level: PROTOCOL_LEVEL,
+        conditions: member.conditions(),
+        ..StandingReply::default()
+    };
+    for reporter in member.reporters.all() {
+        reporter.add_standing(&mut reply);
+    }
+    Ok(reply)
 }
 
 /// Returns the reason for a missing answer, without the words of the layers in between.

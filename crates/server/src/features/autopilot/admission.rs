@@ -1,22 +1,21 @@
 //! Admits new members, and tells them about this one.
 
-use std::sync::Arc;
-
 use kvd_autopilot::bootstrap::{JoinReply, JoinRequest, KnownMember, PeerIdentity, Started};
 use kvd_autopilot::plan::{self, Admission, Applicant, Kind};
 use kvd_raft::Change;
 use parking_lot::Mutex;
 
+use super::Autopilot;
 use super::view::view;
 use crate::cluster::members;
 use crate::datadir::identity;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
 /// Returns the identity of this member, for members that look for a cluster.
-pub fn identity(member: &MemberContext) -> PeerIdentity {
-    let settings = member.autopilot.settings();
+pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
+    let member = &autopilot.member;
+    let settings = autopilot.settings();
     let config = &member.config;
     let mut peer_urls = config.peer_urls.clone();
     peer_urls.sort();
@@ -52,8 +51,9 @@ pub fn identity(member: &MemberContext) -> PeerIdentity {
 }
 
 /// Adds the member that asks, if this member leads and the plan admits it.
-pub async fn join(member: &Arc<MemberContext>, request: &JoinRequest) -> JoinReply {
-    if let Some(reply) = refused(member, request) {
+pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
+    let member = &autopilot.member;
+    if let Some(reply) = refused(autopilot, request) {
         return reply;
     }
     let who = Applicant {
@@ -69,7 +69,7 @@ pub async fn join(member: &Arc<MemberContext>, request: &JoinRequest) -> JoinRep
     }
     // The first change may remove a member, and the second then adds the new one.
     for _ in 0..2 {
-        match step(member, &who).await {
+        match step(autopilot, &who).await {
             Ok(Some(reply)) => return reply,
             Ok(None) => {}
             Err(error) => {
@@ -84,8 +84,9 @@ pub async fn join(member: &Arc<MemberContext>, request: &JoinRequest) -> JoinRep
     }
 }
 
-fn refused(member: &MemberContext, request: &JoinRequest) -> Option<JoinReply> {
-    let settings = member.autopilot.settings();
+fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
+    let member = &autopilot.member;
+    let settings = autopilot.settings();
     let refuse = |reason: String| Some(JoinReply::Refused { reason });
     if !settings.enabled {
         return refuse(
@@ -104,6 +105,13 @@ fn refused(member: &MemberContext, request: &JoinRequest) -> Option<JoinReply> {
     if request.name.is_empty() || request.nonce.is_empty() || request.peer_urls.is_empty() {
         return refuse("the request lacks a name, a nonce or a peer URL".to_owned());
     }
+    let level = apply::protocol_level(&member.store);
+    if request.protocol_level < level {
+        return refuse(format!(
+            "the cluster uses protocol level {level}, but this version of kvd supports level {}: update it",
+            request.protocol_level
+        ));
+    }
     if !member.is_leader() {
         return Some(JoinReply::Wait {
             reason: "this member does not lead any more".to_owned(),
@@ -114,11 +122,12 @@ fn refused(member: &MemberContext, request: &JoinRequest) -> Option<JoinReply> {
 
 /// Looks at the members once and makes at most one change. Returns `None` if another change must
 /// follow.
-async fn step(member: &Arc<MemberContext>, who: &Applicant) -> Result<Option<JoinReply>> {
+async fn step(autopilot: &Autopilot, who: &Applicant) -> Result<Option<JoinReply>> {
+    let member = &autopilot.member;
     let decided = Mutex::new(None);
     let pick = || {
-        let view = view(member, &member.status()).ok()?;
-        let policy = &member.autopilot.settings().policy;
+        let view = view(autopilot, &member.status()).ok()?;
+        let policy = &autopilot.settings().policy;
         let admission = plan::admit(&view, policy, who, member.config.learners_max);
         let change = match &admission {
             Admission::Add => Some(Change::Add(kvd_raft::Member {
@@ -160,13 +169,11 @@ async fn step(member: &Arc<MemberContext>, who: &Applicant) -> Result<Option<Joi
         Some((Admission::Refuse(reason), _)) => Ok(Some(JoinReply::Refused { reason })),
         Some((Admission::Add, _)) => {
             let why = "it has an empty disk and asked to join";
-            member
-                .autopilot
-                .did(&member.metrics, Kind::Join, &who.name, why, &error);
+            autopilot.did(&member.metrics, Kind::Join, &who.name, why, &error);
             done.map(|_| Some(admitted()))
         }
         Some((Admission::Replace(action), _)) => {
-            member.autopilot.did(
+            autopilot.did(
                 &member.metrics,
                 Kind::Replace,
                 &who.name,

@@ -7,10 +7,10 @@ use kvd_autopilot::plan::{self, Action, Kind, Plan};
 use kvd_raft::{Change, Role};
 use tokio::time::Instant;
 
+use super::Autopilot;
 use super::state::called;
 use super::view::view;
 use crate::cluster::members;
-use crate::replica::context::MemberContext;
 
 /// Time between two looks at the members.
 const TICK: Duration = Duration::from_millis(500);
@@ -20,20 +20,22 @@ const DESIRED_LEADER: Duration = Duration::from_secs(2);
 const DESIRED_OTHERS: Duration = Duration::from_secs(10);
 
 /// Runs until the task is cancelled.
-pub(crate) async fn run(member: Arc<MemberContext>) {
-    tokio::join!(watch(&member), read_desired(&member));
+pub(crate) async fn run(autopilot: Arc<Autopilot>) {
+    tokio::join!(observe(&autopilot), read_desired(&autopilot));
 }
 
-async fn watch(member: &Arc<MemberContext>) {
+async fn observe(autopilot: &Autopilot) {
+    let member = &autopilot.member;
     let mut ticks = kvd_raft::ticks::ticks(TICK);
     loop {
         ticks.tick().await;
-        member.autopilot.watch(&member.node, member.member_id);
-        look(member).await;
+        autopilot.watch(&member.node, member.member_id);
+        plan_and_act(autopilot).await;
     }
 }
 
-async fn read_desired(member: &MemberContext) {
+async fn read_desired(autopilot: &Autopilot) {
+    let member = &autopilot.member;
     let mut read: Option<Instant> = None;
     let mut ticks = kvd_raft::ticks::ticks(TICK);
     loop {
@@ -43,17 +45,17 @@ async fn read_desired(member: &MemberContext) {
             false => DESIRED_OTHERS,
         };
         if read.is_none_or(|at| at.elapsed() >= pause) {
-            member.autopilot.desired().refresh().await;
+            autopilot.desired().refresh().await;
             read = Some(Instant::now());
         }
     }
 }
 
 /// Plans from the current members, and carries out the next action.
-async fn look(member: &Arc<MemberContext>) {
-    let autopilot = &member.autopilot;
+async fn plan_and_act(autopilot: &Autopilot) {
+    let member = &autopilot.member;
     let status = member.status();
-    let view = match view(member, &status) {
+    let view = match view(autopilot, &status) {
         Ok(view) => view,
         Err(error) => return tracing::error!(%error, "the member records cannot be read"),
     };
@@ -76,15 +78,15 @@ async fn look(member: &Arc<MemberContext>) {
     let plan = plan::plan(&view, &autopilot.settings().policy);
     autopilot.set_plan(plan.clone());
     if let Some(action) = plan.next {
-        act(member, &action, &called(&view, &action)).await;
+        act(autopilot, &action, &called(&view, &action)).await;
     }
 }
 
 /// Carries out an action if a fresh look at the members leads to the same plan.
-async fn act(member: &Arc<MemberContext>, action: &Action, who: &str) {
-    let autopilot = &member.autopilot;
+async fn act(autopilot: &Autopilot, action: &Action, who: &str) {
+    let member = &autopilot.member;
     let pick = || {
-        let view = view(member, &member.status()).ok()?;
+        let view = view(autopilot, &member.status()).ok()?;
         let now = plan::plan(&view, &autopilot.settings().policy).next?;
         let is_same_action = now.kind == action.kind && now.id == action.id;
         is_same_action.then(|| change(action))

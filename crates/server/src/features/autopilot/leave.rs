@@ -1,6 +1,5 @@
 //! Removes a member from the cluster when it stops for good, but not when it restarts.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -8,10 +7,10 @@ use kvd_autopilot::plan::{self, Kind};
 use kvd_raft::Change;
 use tokio::time::{Instant, sleep};
 
+use super::Autopilot;
 use super::view::view;
 use crate::cluster::members;
 use crate::cluster::removal::note_removal;
-use crate::replica::context::MemberContext;
 
 /// Time limit for leaving. After it, the leader removes this member later.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -24,12 +23,12 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The caller stops the process afterwards and must not have stopped consensus. The member leaves
 /// if the wanted number of members does not include the number in its name. Without such numbers it
 /// leaves if more members answer than are wanted.
-pub fn leave(member: &Arc<MemberContext>) -> BoxFuture<'_, bool> {
-    Box::pin(leave_if_unwanted(member))
+pub fn leave(autopilot: &Autopilot) -> BoxFuture<'_, bool> {
+    Box::pin(leave_if_unwanted(autopilot))
 }
 
-async fn leave_if_unwanted(member: &Arc<MemberContext>) -> bool {
-    let autopilot = &member.autopilot;
+async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
+    let member = &autopilot.member;
     if !autopilot.settings().enabled {
         return false;
     }
@@ -39,7 +38,7 @@ async fn leave_if_unwanted(member: &Arc<MemberContext>) -> bool {
     let Some(desired) = reading.count else {
         return false;
     };
-    let goes = || match view(member, &member.status()) {
+    let goes = || match view(autopilot, &member.status()) {
         Ok(view) => plan::goes_for_good(&view, name, desired, first),
         Err(error) => {
             tracing::error!(%error, "the member records cannot be read");
@@ -65,9 +64,9 @@ async fn leave_if_unwanted(member: &Arc<MemberContext>) -> bool {
         match members::change(member, Change::Remove(member.member_id)).await {
             Ok(_) => {
                 autopilot.did(&member.metrics, Kind::Leave, name, &why, "");
-                return left(member).await;
+                return left(autopilot).await;
             }
-            Err(_) if member.status().removed => return left(member).await,
+            Err(_) if member.status().removed => return left(autopilot).await,
             Err(error) if Instant::now() >= deadline => {
                 autopilot.did(&member.metrics, Kind::Leave, name, &why, &error.to_string());
                 return false;
@@ -89,7 +88,8 @@ async fn leave_if_unwanted(member: &Arc<MemberContext>) -> bool {
 }
 
 /// Marks the data of this member as unusable. At its next start there may be no member to tell it.
-async fn left(member: &Arc<MemberContext>) -> bool {
+async fn left(autopilot: &Autopilot) -> bool {
+    let member = &autopilot.member;
     note_removal(member).await;
     true
 }

@@ -4,14 +4,14 @@ use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
 use kvd_raft::Role;
 
+use super::Autopilot;
 use super::state::{called, millis};
 use super::view::view;
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
 /// Returns the answer of `GET /v1/autopilot`. Only the leader knows lags and plans.
-pub fn report(member: &MemberContext) -> Status {
-    let autopilot = &member.autopilot;
+pub fn report(autopilot: &Autopilot) -> Status {
+    let member = &autopilot.member;
     let settings = autopilot.settings();
     let raft = member.status();
     let leads = raft.role == Role::Leader;
@@ -31,7 +31,7 @@ pub fn report(member: &MemberContext) -> Status {
         actions: autopilot.actions(),
         ..Status::default()
     };
-    let view = match view(member, &raft) {
+    let view = match view(autopilot, &raft) {
         Ok(view) => view,
         Err(error) => {
             report.reason = format!("the member records cannot be read: {error}");
@@ -60,7 +60,7 @@ pub fn report(member: &MemberContext) -> Status {
             reason,
         })
         .collect();
-    report.members = members(member, &view, raft.leader);
+    report.members = members(autopilot, &view, raft.leader);
     report
 }
 
@@ -69,8 +69,8 @@ fn name(view: &View, id: u64) -> String {
     member.map_or_else(|| format!("{id:x}"), |member| member.called().to_owned())
 }
 
-fn members(member: &MemberContext, view: &View, leader: Option<u64>) -> Vec<MemberStatus> {
-    let autopilot = &member.autopilot;
+fn members(autopilot: &Autopilot, view: &View, leader: Option<u64>) -> Vec<MemberStatus> {
+    let member = &autopilot.member;
     let first = autopilot.settings().policy.first_ordinal;
     let leads = leader == Some(member.member_id);
     // The caller has reported damaged records. Here they only lack client URLs.

@@ -13,6 +13,7 @@ use kvd_raft::{Node, Role, Status};
 use parking_lot::Mutex;
 
 use super::desired::{Desired, DesiredSource};
+use crate::replica::context::MemberContext;
 use crate::telemetry::metrics::Metrics;
 
 /// Number of actions that the status shows.
@@ -100,8 +101,9 @@ struct Watched {
     last_index: u64,
 }
 
-/// Autopilot's part of a member's context.
+/// The autopilot of a member.
 pub struct Autopilot {
+    pub(super) member: Arc<MemberContext>,
     settings: Settings,
     desired: Desired,
     watched: Mutex<Watched>,
@@ -111,14 +113,20 @@ pub struct Autopilot {
 
 impl Autopilot {
     /// Makes the state of a member that starts.
-    pub fn new(settings: Settings) -> Autopilot {
+    pub(crate) fn new(member: Arc<MemberContext>, settings: Settings) -> Autopilot {
         Autopilot {
+            member,
             desired: Desired::new(settings.desired.clone()),
             settings,
             watched: Mutex::default(),
             plan: Mutex::default(),
             actions: Mutex::default(),
         }
+    }
+
+    /// Returns the member.
+    pub fn member(&self) -> &Arc<MemberContext> {
+        &self.member
     }
 
     /// The settings.

@@ -3,15 +3,15 @@
 use kvd_autopilot::plan::View;
 use kvd_raft::Status;
 
+use super::Autopilot;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
 /// Returns the members as the plan needs them.
 ///
 /// Errors: those of reading the member records.
-pub(super) fn view(member: &MemberContext, status: &Status) -> Result<View> {
+pub(super) fn view(autopilot: &Autopilot, status: &Status) -> Result<View> {
+    let member = &autopilot.member;
     let records = apply::members(&member.store)?;
-    let autopilot = &member.autopilot;
     Ok(autopilot.view(&member.node, member.member_id, records, status))
 }

@@ -7,6 +7,7 @@ use kvd_api::pb::kvdcommandpb::BackupState;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use super::feature::Backup;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
@@ -16,7 +17,7 @@ use crate::state::apply;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last events of the backup on this member.
-pub struct Status {
+pub(super) struct Status {
     started: Instant,
     failure: Mutex<Option<Failure>>,
     /// The number of the state that lacks changes, and when this member saw that.
@@ -88,74 +89,79 @@ impl Status {
     }
 }
 
-/// Returns the age in seconds of the oldest change that may be missing in the backup.
-fn age(member: &MemberContext, state: &BackupState) -> i64 {
-    let elapsed = |since: Instant| i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX);
-    if state.number == 0 {
-        return elapsed(member.backup.started);
+impl Backup {
+    /// Returns the age in seconds of the oldest change that may be missing in the backup.
+    pub(super) fn age(&self, state: &BackupState) -> i64 {
+        let member = &self.member;
+        let elapsed = |since: Instant| i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX);
+        if state.number == 0 {
+            return elapsed(self.status.started);
+        }
+        if !member.store.has_changed(state.revision, state.index) {
+            return 0;
+        }
+        // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
+        let lacking = self.status.lacking.lock();
+        let lacking = lacking.map_or(0, |(_, since)| elapsed(since));
+        let written = member.store.time_after(state.revision);
+        let written = written.map_or(0, |written| unix_seconds().saturating_sub(written));
+        lacking.max(written)
     }
-    if !member.store.has_changed(state.revision, state.index) {
-        return 0;
-    }
-    // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
-    let lacking = member.backup.lacking.lock();
-    let lacking = lacking.map_or(0, |(_, since)| elapsed(since));
-    let written = member.store.time_after(state.revision);
-    let written = written.map_or(0, |written| unix_seconds().saturating_sub(written));
-    lacking.max(written)
-}
 
-/// Sets the metrics of the backup.
-pub fn collect(member: &MemberContext) {
-    let metrics = &member.metrics;
-    if member.config.backup.is_none() {
-        return;
+    /// Sets the metrics of the backup.
+    pub(super) fn set_gauges(&self) {
+        let member = &self.member;
+        let metrics = &member.metrics;
+        if self.settings.is_none() {
+            return;
+        }
+        metrics.backup_enabled.set(1);
+        let Ok(state) = apply::backup(&member.store) else {
+            return; // uploads fail for the same reason, and are counted
+        };
+        metrics.backup_age.set(self.age(&state));
+        metrics.backup_proved.set(state.proved);
+        let is_verified = state.proved > 0 && state.proof_failure.is_empty();
+        metrics.backup_proof_ok.set(i64::from(is_verified));
     }
-    metrics.backup_enabled.set(1);
-    let Ok(state) = apply::backup(&member.store) else {
-        return; // uploads fail for the same reason, and are counted
-    };
-    metrics.backup_age.set(age(member, &state));
-    metrics.backup_proved.set(state.proved);
-    let is_verified = state.proved > 0 && state.proof_failure.is_empty();
-    metrics.backup_proof_ok.set(i64::from(is_verified));
-}
 
-/// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
-pub fn report(member: &MemberContext) -> Value {
-    let Some(settings) = &member.config.backup else {
-        return json!({ "enabled": false });
-    };
-    let state = apply::backup(&member.store).unwrap_or_default();
-    let unless_zero = |seconds: i64| Some(seconds).filter(|seconds| *seconds > 0);
-    let failure = member.backup.failure.lock();
-    let failure = failure.as_ref().map(|failure| {
+    /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
+    pub fn report(&self) -> Value {
+        let member = &self.member;
+        let Some(settings) = &self.settings else {
+            return json!({ "enabled": false });
+        };
+        let state = apply::backup(&member.store).unwrap_or_default();
+        let unless_zero = |seconds: i64| Some(seconds).filter(|seconds| *seconds > 0);
+        let failure = self.status.failure.lock();
+        let failure = failure.as_ref().map(|failure| {
         json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
     });
-    json!({
-        "enabled": true,
-        "to": settings.to.to_string(),
-        "history": Some(&state.history).filter(|name| !name.is_empty()),
-        "waits_for_take_over": member.following.is_active(),
-        "age_seconds": age(member, &state),
-        "is_complete": state.number > 0 && !member.store.has_changed(state.revision, state.index),
-        "newest": unless_zero(state.uploaded).map(|time| json!({
-            "time": time,
-            "revision": state.revision,
-            "member": format!("{:x}", state.member),
-        })),
-        "full_copy": unless_zero(state.full_uploaded).map(|time| json!({
-            "time": time,
-            "revision": state.full_revision,
-            "bytes": state.full_bytes,
-        })),
-        "restorable_since": unless_zero(state.oldest),
-        "proof": unless_zero(state.proved).map(|time| json!({
-            "time": time,
-            "revision": state.proved_revision,
-            "ok": state.proof_failure.is_empty(),
-            "error": Some(&state.proof_failure).filter(|text| !text.is_empty()),
-        })),
-        "failure": failure,
-    })
+        json!({
+            "enabled": true,
+            "to": settings.to.to_string(),
+            "history": Some(&state.history).filter(|name| !name.is_empty()),
+            "waits_for_take_over": !member.owns_data(),
+            "age_seconds": self.age(&state),
+            "is_complete": state.number > 0 && !member.store.has_changed(state.revision, state.index),
+            "newest": unless_zero(state.uploaded).map(|time| json!({
+                "time": time,
+                "revision": state.revision,
+                "member": format!("{:x}", state.member),
+            })),
+            "full_copy": unless_zero(state.full_uploaded).map(|time| json!({
+                "time": time,
+                "revision": state.full_revision,
+                "bytes": state.full_bytes,
+            })),
+            "restorable_since": unless_zero(state.oldest),
+            "proof": unless_zero(state.proved).map(|time| json!({
+                "time": time,
+                "revision": state.proved_revision,
+                "ok": state.proof_failure.is_empty(),
+                "error": Some(&state.proof_failure).filter(|text| !text.is_empty()),
+            })),
+            "failure": failure,
+        })
+    }
 }

@@ -1,17 +1,14 @@
 //! Decides when this member uploads changes, makes a full backup, or verifies the backup. The members take
 //! turns; see `turns`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use tokio::time::Instant;
 
-use super::throttle::Threads;
 use super::uploader::Uploader;
 use super::verification;
 use crate::replica::clock::unix_seconds;
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
 /// Longest time between two polls for changes, so that a compaction does not wait long.
@@ -27,30 +24,6 @@ const FULL_BYTES_MIN: u64 = 256 << 20;
 const VERIFICATION_RETRY: u64 = 3600;
 /// Longest pause after a failed full backup or verification. The first one is the interval of uploads.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
-
-/// Uploads until the task is aborted. Returns at once if there is no backup.
-pub async fn run(member: Arc<MemberContext>) {
-    let Some(settings) = member.config.backup.clone() else {
-        return;
-    };
-    // A copy of another cluster may lack revisions for a while.
-    member.following.opened().await;
-    tracing::info!(to = %settings.to, interval = ?settings.interval, "this member takes part in backups");
-    let threads = match Threads::start() {
-        Ok(threads) => threads,
-        Err(error) => {
-            tracing::error!(%error, "there are no threads for the backup: this member takes no part");
-            return;
-        }
-    };
-    let uploader = Uploader::new(member, settings, threads.stop.clone());
-    let working = threads.spawn(async move {
-        tokio::join!(uploader.upload_deltas(), uploader.run_full_backups());
-    });
-    if let Err(error) = working.await {
-        tracing::error!(%error, "the backup of this member ended");
-    }
-}
 
 /// Work that takes long.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,6 +50,11 @@ fn age(seconds: i64) -> u64 {
 }
 
 impl Uploader {
+    /// Does this member's share of the backup. Never returns.
+    pub(super) async fn run(&self) {
+        tokio::join!(self.upload_deltas(), self.run_full_backups());
+    }
+
     /// Returns true if the state is about another destination than that of this member.
     fn is_elsewhere(&self, state: &BackupState) -> bool {
         state.place != self.settings.to.to_string()
@@ -96,7 +74,7 @@ impl Uploader {
             }
             store.note_backup(state.index, state.revision);
             let has_changed = store.has_changed(state.revision, state.index);
-            self.member.backup.note_changes(has_changed, state.number);
+            self.backup.status.note_changes(has_changed, state.number);
             if !has_changed {
                 waiting = None;
                 continue;
@@ -117,10 +95,10 @@ impl Uploader {
             let is_last = had_turns && before.len() + 1 == self.member.status().voters.len();
             let uploaded = self.upload_delta(&state, is_last).await;
             if uploaded.is_err() {
-                self.member.backup.note_stuck(&state);
+                self.backup.status.note_stuck(&state);
             }
-            self.member
-                .backup
+            self.backup
+                .status
                 .note(&self.member, "upload changes", uploaded);
         }
     }
@@ -156,7 +134,7 @@ impl Uploader {
                 Work::Verify => verification::verify(self).await,
             };
             let failed = done.is_err();
-            self.member.backup.note(&self.member, work.name(), done);
+            self.backup.status.note(&self.member, work.name(), done);
             if failed {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);

@@ -1,11 +1,7 @@
-//! The threads of the backup, and the limits of its uploads.
-//!
-//! Uploads have a thread and a priority of their own, so that puts do not wait for their compression and
-//! encryption.
+//! Limits the rate of uploads, and ends all requests when the backup stops.
 
 use std::fmt;
 use std::future::Future;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,53 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_backup::{Error, ListedObject, Objects, Result};
 use parking_lot::Mutex;
-use tokio::runtime::Runtime;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-
-/// Niceness of the threads, as for long reads.
-const NICENESS: i32 = 5;
-
-/// The threads of the backup. Dropping this stops them without waiting.
-pub(super) struct Threads {
-    runtime: Option<Runtime>,
-    pub(super) stop: CancellationToken,
-}
-
-impl Threads {
-    pub(super) fn start() -> io::Result<Threads> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("backup")
-            .on_thread_start(|| {
-                // On Linux this is for the calling thread alone.
-                if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-                    tracing::debug!(%error, "the backup has the priority of other threads");
-                }
-            })
-            .enable_all()
-            .build()?;
-        Ok(Threads {
-            runtime: Some(runtime),
-            stop: CancellationToken::new(),
-        })
-    }
-
-    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        let runtime = self.runtime.as_ref();
-        runtime.expect("it is there until the drop").spawn(work)
-    }
-}
-
-impl Drop for Threads {
-    fn drop(&mut self) {
-        // Requests end first, because their timers must not outlive the runtime.
-        self.stop.cancel();
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
 
 /// Objects whose requests end when the member stops, and whose uploads keep to a rate.
 pub(super) struct ThrottledStore {
@@ -105,8 +55,8 @@ impl ThrottledStore {
                 biased;
                 () = self.stop.cancelled() => Err(Error::Store {
                     destination: "the backup".to_owned(),
-                    action: "go on".to_owned(),
-                    problem: "the member stops".to_owned(),
+                    action: "continue".to_owned(),
+                    problem: "its task has stopped".to_owned(),
                 }),
                 done = request => done,
             }

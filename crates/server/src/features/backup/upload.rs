@@ -7,6 +7,7 @@ use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Entry, Hash, Kind, Repository, Segment, SegmentWriter};
 use kvd_mvcc::{Content, HashKv, Store};
 use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
@@ -20,6 +21,7 @@ pub(super) struct Sink {
     pub(super) repository: Repository,
     pub(super) history: String,
     pub(super) runtime: Handle,
+    pub(super) stop: CancellationToken,
 }
 
 impl Sink {
@@ -77,7 +79,7 @@ impl FullBackup {
     /// go on in this time.
     pub(super) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
         let (runtime, mut writer) = (&sink.runtime, sink.writer(self.segment, file));
-        records(&mut self.content, &mut writer, runtime)?;
+        records(&mut self.content, &mut writer, sink)?;
         all_tables(&self.content, &mut writer, runtime)?;
         times(&self.times, self.segment.revision, &mut writer, runtime)?;
         let hash = Hash {
@@ -107,7 +109,7 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
         link: Segment::new_link(),
     };
     let (runtime, mut writer) = (&sink.runtime, sink.writer(segment, None));
-    records(&mut changes.content, &mut writer, runtime)?;
+    records(&mut changes.content, &mut writer, sink)?;
     match changes.edits {
         None => all_tables(&changes.content, &mut writer, runtime)?,
         Some(edits) => {
@@ -137,8 +139,15 @@ fn last_time(times: &[(i64, i64)], revision: i64, before: i64) -> i64 {
     }
 }
 
-fn records(content: &mut Content, writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
+fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Result<()> {
+    let runtime = &sink.runtime;
     loop {
+        // A writer with a file makes no request that would notice the stop.
+        if sink.stop.is_cancelled() {
+            return Err(Error::Backup(
+                "the task of the backup has stopped".to_owned(),
+            ));
+        }
         let page = content.next_records()?;
         if page.is_empty() {
             return Ok(());

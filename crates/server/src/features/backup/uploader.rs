@@ -13,18 +13,19 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
-use kvd_backup::{Catalog, Location, Repository, Segment, expired};
+use kvd_backup::{Catalog, Repository, Segment, expired};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::feature::{Backup, Settings};
 use super::throttle::ThrottledStore;
 use super::upload::{self, FullBackup, Sink};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
-use crate::state::apply::{self, Applied};
+use crate::state::apply::{self, Applied, commands};
 
 /// Number of tries to change the state while other members do so, too.
 const ATTEMPTS: usize = 5;
@@ -36,29 +37,14 @@ pub(super) const LISTED_LATE: [Duration; 4] = [
     Duration::from_secs(8),
 ];
 
-/// The settings of the continuous backup.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The URL, for logs and the status.
-    pub to: Location,
-    /// The destination.
-    pub repository: Repository,
-    /// Longest time until a change is in the backup.
-    pub interval: Duration,
-    /// Time for which every moment can be restored. `None` keeps everything.
-    pub keep: Option<Duration>,
-    /// Time between two verifications. `None` disables them.
-    pub verify_interval: Option<Duration>,
-    /// Maximum number of bytes uploaded a second. 0 means no limit.
-    pub rate: u64,
-}
-
 /// The member, the settings and the destination, which the tasks of a backup share.
 pub(super) struct Uploader {
+    pub(super) backup: Arc<Backup>,
     pub(super) member: Arc<MemberContext>,
     pub(super) settings: Settings,
     /// The destination, with the limits of [`ThrottledStore`].
     pub(super) repository: Repository,
+    stop: CancellationToken,
     /// Locked while this member makes a full backup.
     full_upload: Mutex<()>,
 }
@@ -79,16 +65,18 @@ fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState
 impl Uploader {
     /// Makes an uploader whose requests end with `stop`.
     pub(super) fn new(
-        member: Arc<MemberContext>,
+        backup: Arc<Backup>,
         settings: Settings,
         stop: CancellationToken,
     ) -> Uploader {
         let (repository, rate) = (&settings.repository, settings.rate);
         Uploader {
             repository: repository
-                .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop))),
-            member,
+                .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
+            member: Arc::clone(&backup.member),
+            backup,
             settings,
+            stop,
             full_upload: Mutex::new(()),
         }
     }
@@ -103,6 +91,7 @@ impl Uploader {
             repository: self.repository.clone(),
             history: history.to_owned(),
             runtime: Handle::current(),
+            stop: self.stop.clone(),
         }
     }
 
@@ -125,7 +114,7 @@ impl Uploader {
         let (segment, bytes) = match written {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
                 tracing::debug!(after = state.revision, compacted, "another member uploads");
-                self.member.backup.note_stuck(state);
+                self.backup.status.note_stuck(state);
                 return Ok(());
             }
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) => {
@@ -313,12 +302,7 @@ impl Uploader {
                 number: current.number.max(wanted.number) + 1,
                 ..wanted
             };
-            let version = apply::cluster_version(&self.member.store).unwrap_or_default();
-            let request = Request::SetClusterVersion(SetClusterVersion {
-                version,
-                backup: Some(wanted),
-            });
-            let reply = self.member.propose(request).await?;
+            let reply = self.member.propose(self.command(wanted)).await?;
             if matches!(reply.applied, Applied::BackupNoted { is_next: true }) {
                 return Ok(true);
             }
@@ -326,6 +310,19 @@ impl Uploader {
         Err(Error::Backup(
             "other members change the state of the backup all the time".to_owned(),
         ))
+    }
+
+    /// Returns the command that sets `state`. Members below its protocol level get the state inside another
+    /// one.
+    fn command(&self, state: BackupState) -> Request {
+        let request = Request::SetBackupState(state.clone());
+        if self.member.request_level(commands::row(&request).level) {
+            return request;
+        }
+        Request::SetClusterVersion(SetClusterVersion {
+            version: apply::cluster_version(&self.member.store).unwrap_or_default(),
+            backup: Some(state),
+        })
     }
 }
 

@@ -1,17 +1,17 @@
-//! Follows the compactions of the old cluster, which no watch reports.
+//! Follows the compactions of the source cluster, which no watch reports.
 
 use kvd_client::{Client, GetOptions};
 
+use super::Migration;
 use super::steps::compact;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 
-/// Compacts the copy if the old cluster was compacted. Only a read at a revision tells if that is compacted,
-/// so this looks for the first one that is not.
-pub(super) async fn follow_compaction(member: &MemberContext, client: &Client) -> Result<()> {
+/// Compacts the copy if the source cluster was compacted. Only a read at a revision tells if that is
+/// compacted, so this looks for the first one that is not.
+pub(super) async fn follow_compaction(migration: &Migration, client: &Client) -> Result<()> {
     let (mut gone, mut kept) = (
-        member.store.compacted_revision().max(1),
-        member.store.current_revision(),
+        migration.member.store.compacted_revision().max(1),
+        migration.member.store.current_revision(),
     );
     // If the copy's revision itself is gone, the watch ends and a snapshot is copied.
     if gone >= kept || !is_compacted(client, gone).await? || is_compacted(client, kept).await? {
@@ -24,10 +24,10 @@ pub(super) async fn follow_compaction(member: &MemberContext, client: &Client) -
             false => kept = middle,
         }
     }
-    compact(member, kept).await
+    compact(migration, kept).await
 }
 
-/// Returns true if the old cluster was compacted after `revision`.
+/// Returns true if the source cluster was compacted after `revision`.
 pub(super) async fn is_compacted(client: &Client, revision: i64) -> Result<bool> {
     let options = GetOptions::new().keys_only().revision(revision);
     match client.get(b"\0", options).await {

@@ -1,4 +1,4 @@
-//! Compares the copy with a snapshot of the old cluster, record by record.
+//! Compares the copy with a snapshot of the source cluster, record by record.
 //!
 //! `HashKV` would need no download. But a member of etcd applies no write while it hashes, which takes
 //! seconds for a million keys, so requests would fail. A snapshot holds up nothing.
@@ -12,48 +12,49 @@ use kvd_client::Client;
 use kvd_mvcc::{RevKey, Store};
 use tokio::time::sleep;
 
+use super::Migration;
 use super::histories::{self, History, Verdict};
-use super::old_cluster::{OldCluster, revision_of};
+use super::source::{SourceCluster, revision_of};
 use super::steps::failed;
 use super::{download, snapshot};
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 
 /// Most tries, if a compaction comes in between.
 const TRIES: usize = 3;
 /// Time until the first comparison, and the shortest time between two.
 const FIRST: Duration = Duration::from_secs(60);
 const INTERVAL_MIN: Duration = Duration::from_secs(600);
-/// Bytes a second that comparisons download on average. The old cluster may be in another region.
+/// Bytes a second that comparisons download on average. The source cluster may be in another region.
 const RATE: u64 = 100_000;
 
 /// Compares again and again while this cluster follows. Never returns.
-pub(super) async fn regularly(member: &MemberContext, old: &OldCluster) {
+pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
     let mut pause = FIRST;
     loop {
         sleep(pause).await;
-        if member.following.state().phase() != Phase::Following {
+        if migration.following.state().phase() != Phase::Following {
             continue;
         }
-        match compare(member, old).await {
+        match compare(migration, source).await {
             Err(error) => tracing::warn!(%error, "the copy of the other cluster is not confirmed"),
             Ok(()) => tracing::info!("the copy equals the other cluster"),
         }
-        pause = INTERVAL_MIN.max(Duration::from_secs(member.store.size() / RATE));
+        pause = INTERVAL_MIN.max(Duration::from_secs(migration.member.store.size() / RATE));
     }
 }
 
-/// Compares the whole history with that of the old cluster. A difference stays in the notes of this member.
+/// Compares the whole history with that of the source cluster. A difference stays in the notes of this
+/// member.
 ///
 /// Errors: the revisions that differ, or the reason why nothing can be compared.
-pub(super) async fn compare(member: &MemberContext, old: &OldCluster) -> Result<()> {
-    let client = follower(old).await?;
+pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    let client = follower(source).await?;
     for _ in 0..TRIES {
-        let store = member.store.clone();
-        match download::read(member, client, move |source| compare_with(source, &store)).await? {
+        let store = migration.member.store.clone();
+        match download::read(migration, client, move |file| compare_with(file, &store)).await? {
             Verdict::Incomparable => {}
             Verdict::Equal => {
-                member.passed_on.difference.lock().clear();
+                migration.notes.difference.lock().clear();
                 return Ok(());
             }
             Verdict::Differ { after, until } => {
@@ -62,7 +63,7 @@ pub(super) async fn compare(member: &MemberContext, old: &OldCluster) -> Result<
                      again with empty data directories"
                 );
                 tracing::error!("{difference}");
-                difference.clone_into(&mut member.passed_on.difference.lock());
+                difference.clone_into(&mut migration.notes.difference.lock());
                 return Err(failed(difference));
             }
         }
@@ -72,10 +73,10 @@ pub(super) async fn compare(member: &MemberContext, old: &OldCluster) -> Result<
     ))
 }
 
-fn compare_with(source: &Reader, store: &Store) -> Result<Verdict> {
-    let mut pairs = snapshot::records(source)?;
+fn compare_with(file: &Reader, store: &Store) -> Result<Verdict> {
+    let mut pairs = snapshot::records(file)?;
     let original = History {
-        compacted: snapshot::compacted(source)?,
+        compacted: snapshot::compacted(file)?,
         next_record: &mut || match pairs.next_pair()? {
             Some((key, pair)) => Ok(Some((RevKey::decode(&key)?, pair))),
             None => Ok(None),
@@ -95,9 +96,9 @@ fn compare_with(source: &Reader, store: &Store) -> Result<Verdict> {
     histories::compare(original, copy)
 }
 
-/// Returns a member of the old cluster that answers, if possible not the leader.
-async fn follower(old: &OldCluster) -> Result<&Client> {
-    let questions = old.members.iter().map(|client| async move {
+/// Returns a member of the source cluster that answers, if possible not the leader.
+async fn follower(source: &SourceCluster) -> Result<&Client> {
+    let questions = source.members.iter().map(|client| async move {
         let endpoint = client.endpoints().next()?;
         revision_of(client).await.ok()?;
         let status = client.status(endpoint).await.ok()?;

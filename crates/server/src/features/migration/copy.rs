@@ -18,88 +18,93 @@ use kvd_raft::Role;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
+use super::Migration;
+use super::batches::Batches;
 use super::compaction::{follow_compaction, is_compacted};
-use super::old_cluster::{OldCluster, revision_of};
-use super::portions::Portions;
-use super::steps::{become_next, failed, give_up, propose_copy};
+use super::source::{SourceCluster, revision_of};
+use super::steps::{advance_phase, failed, give_up, propose_copy};
 use super::{compare, download, fence, snapshot, users};
 use crate::cluster::members;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_millis(500);
-/// Number of full portions that wait for the log. Above it, the watch is not read.
-const PORTIONS_MAX: usize = 4;
-/// Time between two looks for a compaction of the old cluster, and for changed users.
-const TEND_INTERVAL: Duration = Duration::from_secs(5);
-/// The same, if the old cluster has users and roles enabled.
+/// Number of full batches that wait for the log. Above it, the watch is not read.
+const BATCHES_MAX: usize = 4;
+/// Time between two checks for a compaction of the source cluster.
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two checks for changed users.
 const USERS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two questions to the member whose changes are copied.
-const PULSE_INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two looks for writes to the old cluster after the take-over.
+const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
+/// Time between two looks for writes to the source cluster after the cutover.
 const GUARD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of the state in which a new cluster follows for the first time. There was no fence before.
 const FIRST_FOLLOWING: u64 = 2;
 
 type Proposing<'a> = Pin<Box<dyn Future<Output = Result<bool>> + Send + 'a>>;
 
-/// Copies whenever this member leads. Returns when the member stops, or at once without `--follow`.
-pub(crate) async fn run(member: Arc<MemberContext>) {
-    let Some(old) = member.config.follow.clone() else {
-        return;
+/// Copies whenever this member leads, until the task is aborted. Does nothing without `--follow`.
+pub(crate) async fn run(migration: Arc<Migration>) {
+    let Some(source) = &migration.source else {
+        return std::future::pending().await;
     };
-    if let Err(error) = download::clean(&member) {
+    if let Err(error) = download::clean(&migration) {
         tracing::warn!(%error, "a copied snapshot could not be removed");
     }
-    let mut status = member.subscribe_raft_status();
+    let mut status = migration.member.subscribe_raft_status();
     loop {
         let leads = status.wait_for(|status| status.role == Role::Leader).await;
         let Ok(term) = leads.map(|status| status.term) else {
             return;
         };
         tokio::select! {
-            () = lead(&member, &old) => {}
+            () = lead(&migration, source) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
-        member.passed_on.obstacle.lock().clear();
-        member.metrics.follow_behind.set(0);
+        migration.notes.obstacle.lock().clear();
+        migration.member.metrics.follow_behind.set(0);
     }
 }
 
 /// Never returns by itself; [`run`] drops it when another member leads.
-async fn lead(member: &MemberContext, old: &OldCluster) {
+async fn lead(migration: &Migration, source: &SourceCluster) {
     let copying = async {
         loop {
-            let Err(error) = go_on(member, old).await else {
+            let Err(error) = run_phase(migration, source).await else {
                 continue;
             };
             let reason = error.to_string();
-            let before = std::mem::replace(&mut *member.passed_on.obstacle.lock(), reason.clone());
+            let before = std::mem::replace(&mut *migration.notes.obstacle.lock(), reason.clone());
             if reason != before {
                 tracing::warn!(reason, "the other cluster cannot be followed; trying again");
             }
-            // After the first failure, another member of the old cluster probably answers.
+            // After the first failure, another member of the source cluster probably answers.
             if !before.is_empty() {
                 sleep(RETRY).await;
             }
         }
     };
     let ending = async {
-        while let Err(error) = end_take_overs(member, old).await {
+        while let Err(error) = abort_stalled_cutovers(migration, source).await {
             tracing::debug!(%error, "a take-over could not be ended; trying again");
             sleep(RETRY).await;
         }
     };
-    tokio::join!(copying, ending, compare::regularly(member, old));
+    tokio::join!(
+        copying,
+        ending,
+        sync_users(migration, source),
+        compare::run(migration, source)
+    );
 }
 
-/// Gives up take-overs whose member is silent, and lifts the fences of those that were given up. Writes wait
+/// Gives up cutovers whose member is silent, and lifts the fences of those that were given up. Writes wait
 /// for this, so it does not depend on the copy. Returns only with an error.
-async fn end_take_overs(member: &MemberContext, old: &OldCluster) -> Result<()> {
-    let mut states = member.following.subscribe();
-    member.read_barrier().await?;
-    // A take-over that a new leader finds has already waited for an election.
+async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    let mut states = migration.following.subscribe();
+    migration.member.read_barrier().await?;
+    // A cutover that a new leader finds has already waited for an election.
     let mut patience = Duration::ZERO;
     loop {
         let state = states.borrow_and_update().clone();
@@ -107,7 +112,7 @@ async fn end_take_overs(member: &MemberContext, old: &OldCluster) -> Result<()> 
             Phase::Fencing => {
                 if timeout(patience, states.changed()).await.is_err() {
                     give_up(
-                        member,
+                        migration,
                         state,
                         "the member that took over did not finish in time",
                     )
@@ -115,11 +120,11 @@ async fn end_take_overs(member: &MemberContext, old: &OldCluster) -> Result<()> 
                 }
             }
             Phase::Lifting => {
-                let (client, _) = old.nearest_member().await?;
-                fence::lift(member, client, state.number).await?;
-                become_next(member, state, Phase::Following).await?;
+                let (client, _) = source.nearest_member().await?;
+                fence::lift(migration, client, state.number).await?;
+                advance_phase(migration, state, Phase::Following).await?;
             }
-            // `member` has the sender, so this cannot fail.
+            // `migration` has the sender, so this cannot fail.
             _ => drop(states.changed().await),
         }
         patience = fence::FENCED_MAX;
@@ -127,17 +132,20 @@ async fn end_take_overs(member: &MemberContext, old: &OldCluster) -> Result<()> 
 }
 
 /// Does the work of the current phase. Returns when the phase may have changed.
-async fn go_on(member: &MemberContext, old: &OldCluster) -> Result<()> {
-    member.read_barrier().await?;
-    let (state, copied) = (member.following.state(), member.store.current_revision());
+async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    migration.member.read_barrier().await?;
+    let (state, copied) = (
+        migration.following.state(),
+        migration.member.store.current_revision(),
+    );
     if state.phase() == Phase::Open {
-        return guard(member, old, &state).await;
+        return guard(migration, source, &state).await;
     }
-    let (client, header) = old.nearest_member().await?;
+    let (client, header) = source.nearest_member().await?;
     if state.phase() == Phase::None {
         let cluster_id = header.cluster_id;
         return begin(
-            member,
+            migration,
             FollowState {
                 cluster_id,
                 ..state
@@ -147,24 +155,28 @@ async fn go_on(member: &MemberContext, old: &OldCluster) -> Result<()> {
     }
     check_identity(header, &state, copied)?;
     if state.phase() == Phase::Copying {
-        snapshot::copy(member, client, false).await?;
-        let revision = member.store.current_revision();
+        snapshot::copy(migration, client, false).await?;
+        // The users in the snapshot are as old as the copy took.
+        users::sync(migration, source).await?;
+        let revision = migration.member.store.current_revision();
         tracing::info!(
             revision,
             "the other cluster is copied, and followed from here on"
         );
-        member.passed_on.obstacle.lock().clear();
-        return become_next(member, state, Phase::Following).await.map(drop);
+        migration.notes.obstacle.lock().clear();
+        return advance_phase(migration, state, Phase::Following)
+            .await
+            .map(drop);
     }
     tokio::select! {
-        copied = copy_changes(member, client) => copied,
-        tended = tend(member, client) => tended,
+        copied = copy_changes(migration, client) => copied,
+        compacted = follow_compactions(migration, client) => compacted,
     }
 }
 
 /// Begins to follow, once every member can apply the steps.
-async fn begin(member: &MemberContext, state: FollowState) -> Result<()> {
-    for standing in members::standings(member).await?.iter() {
+async fn begin(migration: &Migration, state: FollowState) -> Result<()> {
+    for standing in members::standings(&migration.member).await?.iter() {
         let name = &standing.member.name;
         match &standing.answer {
             Ok(answer) if answer.can_follow => {}
@@ -177,7 +189,7 @@ async fn begin(member: &MemberContext, state: FollowState) -> Result<()> {
             Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
         }
     }
-    match become_next(member, state, Phase::Copying).await? {
+    match advance_phase(migration, state, Phase::Copying).await? {
         true => Ok(()),
         false => Err(failed(
             "this cluster has data of its own: --follow needs an empty one",
@@ -202,37 +214,39 @@ fn check_identity(header: ResponseHeader, state: &FollowState, copied: i64) -> R
 }
 
 /// Copies each revision as it comes. Returns if the watch must begin again.
-async fn copy_changes(member: &MemberContext, client: &Client) -> Result<()> {
-    let copied = member.store.current_revision();
+async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
+    let copied = migration.member.store.current_revision();
     // A watch could begin at the compacted revision, but old releases of etcd leave out its deletions.
     if is_compacted(client, copied).await? {
-        return copy_anew(member, client).await;
+        return copy_snapshot(migration, client).await;
     }
     let options = WatchOptions::new().from_key().revision(copied + 1);
-    let mut pulse = pin!(take_pulse(member, client));
+    let mut monitoring = pin!(monitor(migration, client));
     let mut watch = tokio::select! {
         watch = client.watch("", options) => match watch {
-            Err(error) if error.is_compacted() => return copy_anew(member, client).await,
+            Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
             watch => watch?,
         },
-        silent = &mut pulse => return silent,
+        silent = &mut monitoring => return silent,
     };
-    let mut waiting = Portions::after(copied);
+    let mut waiting = Batches::after(copied);
     let mut proposing: Option<Proposing<'_>> = None;
     loop {
         if proposing.is_none()
             && let Some(copy) = waiting.take()
         {
-            proposing = Some(Box::pin(async move { propose_copy(member, &copy).await }));
+            proposing = Some(Box::pin(
+                async move { propose_copy(migration, &copy).await },
+            ));
         }
         tokio::select! {
-            silent = &mut pulse => return silent,
-            update = watch.next_update(), if waiting.full() < PORTIONS_MAX => match update {
+            silent = &mut monitoring => return silent,
+            update = watch.next_update(), if waiting.full() < BATCHES_MAX => match update {
                 Ok(WatchUpdate::Response(response)) => add(&mut waiting, response)?,
                 // The next connection could lead to another cluster, so it begins with the checks.
                 Ok(WatchUpdate::Interrupted(error)) => return Err(error.into()),
                 Ok(_) => {}
-                Err(error) if error.is_compacted() => return copy_anew(member, client).await,
+                Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
                 Err(error) => return Err(error.into()),
             },
             Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
@@ -247,34 +261,36 @@ async fn copy_changes(member: &MemberContext, client: &Client) -> Result<()> {
 
 /// Asks a member for its revision again and again. Returns an error when it is silent or has lost its
 /// majority, because its watch would then be silent, too.
-async fn take_pulse(member: &MemberContext, client: &Client) -> Result<()> {
+async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
     loop {
-        sleep(PULSE_INTERVAL).await;
-        let behind = revision_of(client).await? - member.store.current_revision();
-        member.metrics.follow_behind.set(behind.max(0));
-        member.passed_on.obstacle.lock().clear();
+        sleep(MONITOR_INTERVAL).await;
+        let behind = revision_of(client).await? - migration.member.store.current_revision();
+        migration.member.metrics.follow_behind.set(behind.max(0));
+        migration.notes.obstacle.lock().clear();
     }
 }
 
 /// Copies a snapshot, because revisions were compacted before they were copied. If too much has changed, the
 /// copy begins again, and clients wait.
-async fn copy_anew(member: &MemberContext, client: &Client) -> Result<()> {
-    let state = member.following.state();
-    let revision = member.store.current_revision();
+async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
+    let state = migration.following.state();
+    let revision = migration.member.store.current_revision();
     tracing::warn!(
         revision,
         "the history after this revision is compacted: copying a snapshot"
     );
-    match snapshot::copy(member, client, true).await? {
+    match snapshot::copy(migration, client, true).await? {
         true => Ok(()),
-        false => become_next(member, state, Phase::Copying).await.map(drop),
+        false => advance_phase(migration, state, Phase::Copying)
+            .await
+            .map(drop),
     }
 }
 
 /// Adds the events of whole revisions.
 ///
 /// Errors: a revision is missing.
-fn add(waiting: &mut Portions, response: WatchResponse) -> Result<()> {
+fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
     for event in response.events {
         let is_deletion = event.r#type == EventType::Delete as i32;
         let pair = event.kv.unwrap_or_default();
@@ -305,46 +321,54 @@ fn add(waiting: &mut Portions, response: WatchResponse) -> Result<()> {
     Ok(())
 }
 
-/// Follows compactions and users. Returns when there is nothing to follow.
-async fn tend(member: &MemberContext, client: &Client) -> Result<()> {
-    let mut states = member.following.subscribe();
+/// Keeps users and roles up to date. It does not depend on the copy, which fails without an account.
+async fn sync_users(migration: &Migration, source: &SourceCluster) {
     loop {
-        let interval = match member.auth.is_enabled() {
-            true => USERS_INTERVAL,
-            false => TEND_INTERVAL,
-        };
-        let ended = states.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
-        if timeout(interval, ended).await.is_ok() {
-            return Ok(());
-        }
-        let state = member.following.state();
-        if state.phase() != Phase::Following {
-            continue;
-        }
-        follow_compaction(member, client).await?;
-        if users::are_current(member, client).await? == Some(false) {
-            users::copy(member, client).await?;
-        }
-        if state.number > FIRST_FOLLOWING {
-            // A member of the old cluster may have been slow to raise the alarm.
-            fence::lift(member, client, state.number).await?;
+        sleep(USERS_INTERVAL).await;
+        let state = migration.following.state();
+        let has_users = state.number >= FIRST_FOLLOWING;
+        if has_users
+            && matches!(state.phase(), Phase::Copying | Phase::Following)
+            && let Err(error) = users::sync(migration, source).await
+        {
+            tracing::debug!(%error, "users and roles could not be copied; trying again");
         }
     }
 }
 
-/// Reports writes to the old cluster after the take-over, which are lost for this one. Returns when the
+/// Follows compactions, and lifts late fences. Returns when there is nothing to follow.
+async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()> {
+    let mut states = migration.following.subscribe();
+    loop {
+        let ended = states.wait_for(|state| matches!(state.phase(), Phase::Copying | Phase::Open));
+        if timeout(COMPACTION_INTERVAL, ended).await.is_ok() {
+            return Ok(());
+        }
+        let state = migration.following.state();
+        if state.phase() != Phase::Following {
+            continue;
+        }
+        follow_compaction(migration, client).await?;
+        if state.number > FIRST_FOLLOWING {
+            // A member of the source cluster may have been slow to raise the alarm.
+            fence::lift(migration, client, state.number).await?;
+        }
+    }
+}
+
+/// Reports writes to the source cluster after the cutover, which are lost for this one. Returns when the
 /// cluster is given back.
-async fn guard(member: &MemberContext, old: &OldCluster, state: &FollowState) -> Result<()> {
-    member.passed_on.obstacle.lock().clear();
-    member.metrics.follow_behind.set(0);
-    let mut states = member.following.subscribe();
+async fn guard(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
+    migration.notes.obstacle.lock().clear();
+    migration.member.metrics.follow_behind.set(0);
+    let mut states = migration.following.subscribe();
     let mut reported = state.revision;
     loop {
         let given_back = states.wait_for(|state| state.phase() != Phase::Open);
         if timeout(GUARD_INTERVAL, given_back).await.is_ok() {
             return Ok(());
         }
-        // An old cluster that does not answer was stopped, as it should be.
+        // An source cluster that does not answer was stopped, as it should be.
         if let Ok((
             _,
             ResponseHeader {
@@ -352,13 +376,13 @@ async fn guard(member: &MemberContext, old: &OldCluster, state: &FollowState) ->
                 revision,
                 ..
             },
-        )) = old.nearest_member().await
+        )) = source.nearest_member().await
             && cluster_id == state.cluster_id
             && revision > reported
         {
             let loss = "the old cluster took writes after the take-over, which are not here: stop its members";
             tracing::error!(revision, taken_over = state.revision, "{loss}");
-            loss.clone_into(&mut member.passed_on.difference.lock());
+            loss.clone_into(&mut migration.notes.difference.lock());
             reported = revision;
         }
     }

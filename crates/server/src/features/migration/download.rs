@@ -1,4 +1,4 @@
-//! Downloads a snapshot of the old cluster into the data directory, for as long as it is read.
+//! Downloads a snapshot of the source cluster into the data directory, for as long as it is read.
 
 use std::{fs, io};
 
@@ -6,16 +6,16 @@ use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_client::Client;
 use tokio::io::AsyncWriteExt;
 
+use super::Migration;
 use super::steps::failed;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 
-/// The beginning of the files' names. A take-over may download one while the leader does.
+/// The beginning of the files' names. A cutover may download one while the leader does.
 const PREFIX: &str = "followed.";
 
 /// Removes the files of a process that was killed.
-pub(super) fn clean(member: &MemberContext) -> io::Result<()> {
-    for entry in fs::read_dir(member.config.member_dir())? {
+pub(super) fn clean(migration: &Migration) -> io::Result<()> {
+    for entry in fs::read_dir(migration.member.config.member_dir())? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PREFIX) {
             fs::remove_file(entry.path())?;
@@ -26,21 +26,21 @@ pub(super) fn clean(member: &MemberContext) -> io::Result<()> {
 
 /// Downloads the snapshot of a member, checks it, and passes it to `reader` on a thread that may block.
 pub(super) async fn read<T: Send + 'static>(
-    member: &MemberContext,
+    migration: &Migration,
     client: &Client,
     reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let mut snapshot = client.snapshot().await?;
     let bytes = snapshot.size();
-    if let Some(room) = member.space.lacks_for_copy(bytes) {
+    if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
         let (disk, free) = (room.path.display(), room.free);
         return Err(failed(format!(
             "the snapshot of the old cluster has {bytes} bytes, and {disk} has only {free} free"
         )));
     }
-    let _copying = member.space.copying(bytes);
+    let _copying = migration.member.space.copying(bytes);
     tracing::info!(bytes, "copying a snapshot of the other cluster");
-    let folder = member.config.member_dir();
+    let folder = migration.member.config.member_dir();
     let in_folder = |source| Error::Io {
         path: folder.clone(),
         source,

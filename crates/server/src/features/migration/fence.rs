@@ -1,10 +1,10 @@
-//! The fence around the old cluster: an alarm that makes it refuse every change of keys and leases.
+//! The fence around the source cluster: an alarm that makes it refuse every change of keys and leases.
 //!
-//! It is the alarm CORRUPT, which goes through the old cluster's log. So every write before it is final, and
-//! it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
+//! It is the alarm CORRUPT, which goes through the source cluster's log. So every write before it is final,
+//! and it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
 //!
 //! The alarm is that of a member that does not exist: the first half of its ID is that of this cluster's ID,
-//! and the second half the number of the take-over. An alarm that arrives late can therefore be told from
+//! and the second half the number of the cutover. An alarm that arrives late can therefore be told from
 //! the one that is needed.
 
 use std::time::Duration;
@@ -14,34 +14,39 @@ use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 
+use super::Migration;
 use super::steps::failed;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
 
-/// Time after which a take-over is given up. Writes wait that long, and most clients give them 5 s.
+/// Time after which a cutover is given up. Writes wait that long, and most clients give them 5 s.
 pub(super) const FENCED_MAX: Duration = Duration::from_secs(3);
 /// Bits of the number in the ID of the alarm.
 const NUMBER: u64 = 0xffff_ffff;
 
-fn alarm(member: &MemberContext, number: u64) -> AlarmMember {
+fn alarm(migration: &Migration, number: u64) -> AlarmMember {
     AlarmMember {
-        member_id: (member.cluster_id & !NUMBER) | (number & NUMBER),
+        member_id: (migration.member.cluster_id & !NUMBER) | (number & NUMBER),
         alarm: AlarmType::Corrupt.into(),
     }
 }
 
 /// Returns true if this cluster has raised the alarm.
-fn is_own(member: &MemberContext, alarm: &AlarmMember) -> bool {
-    alarm.alarm == AlarmType::Corrupt as i32 && (alarm.member_id ^ member.cluster_id) & !NUMBER == 0
+fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
+    alarm.alarm == AlarmType::Corrupt as i32
+        && (alarm.member_id ^ migration.member.cluster_id) & !NUMBER == 0
 }
 
-/// Fences the old cluster for take-over `number`. Afterwards the member behind `client` has applied every earlier write.
+/// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
+/// earlier write.
 ///
 /// Errors: the member has not confirmed it. The fence may be there.
-pub(super) async fn raise(member: &MemberContext, client: &Client, number: u64) -> Result<()> {
-    client.alarm_raise(&alarm(member, number)).await?;
+pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
+    client.alarm_raise(&alarm(migration, number)).await?;
     // Without a fence, revoking a lease that does not exist fails with another error.
-    let refused = client.lease_revoke(member.new_lease_id()).await.err();
+    let refused = client
+        .lease_revoke(migration.member.new_lease_id())
+        .await
+        .err();
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
         _ => Err(failed(
@@ -50,30 +55,31 @@ pub(super) async fn raise(member: &MemberContext, client: &Client, number: u64) 
     }
 }
 
-/// Lifts the fences of all take-overs before `number`.
-pub(super) async fn lift(member: &MemberContext, client: &Client, number: u64) -> Result<()> {
+/// Lifts the fences of all cutovers before `number`.
+pub(super) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     let active = client.alarm_list().await?;
-    let is_over =
-        |alarm: &&AlarmMember| is_own(member, alarm) && alarm.member_id & NUMBER < number & NUMBER;
+    let is_over = |alarm: &&AlarmMember| {
+        is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER
+    };
     for alarm in active.alarms.iter().filter(is_over) {
         client.alarm_disarm(alarm).await?;
     }
     Ok(())
 }
 
-/// Lifts a fence that was raised after its take-over was given up.
+/// Lifts a fence that was raised after its cutover was given up.
 ///
-/// Errors: [`WireError::CorruptCluster`] if the old cluster has such an alarm of its own.
-pub(super) async fn lift_stale(member: &MemberContext, client: &Client) -> Result<()> {
-    let state = member.following.state();
+/// Errors: [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
+pub(super) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
+    let state = migration.following.state();
     if state.phase() != Phase::Following {
         return Ok(());
     }
     let active = client.alarm_list().await?;
     let is_corrupt =
-        |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && !is_own(member, alarm);
+        |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && !is_own(migration, alarm);
     if active.alarms.iter().any(is_corrupt) {
         return Err(WireError::CorruptCluster.into());
     }
-    lift(member, client, state.number).await
+    lift(migration, client, state.number).await
 }

@@ -1,74 +1,64 @@
-//! Questions about leases while the old cluster manages them.
+//! Questions about leases while the source cluster manages them.
 
-use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-
-use super::old_cluster::{OldCluster, Passed, after};
+use super::Migration;
+use super::source::unless_cut_over;
 use super::users;
 use crate::error::Result;
-use crate::replica::context::MemberContext;
+use crate::replica::upstream::Routed;
+use crate::state::apply::Owner;
 use crate::state::auth::Caller;
 use crate::state::leases::TimeToLive;
 
-/// Renews a lease at the old cluster, if that manages the leases. Returns its TTL, or `None` if there is no
-/// such lease.
+/// Renews a lease at the source cluster, if that manages the leases. Returns its TTL, or `None` if there is
+/// no such lease.
 ///
-/// Errors: those of the old cluster.
-pub(crate) async fn renew(member: &MemberContext, id: i64) -> Result<Passed<Option<i64>>> {
-    if !member.following.is_active() {
-        check_begun(member)?;
-        if let Some(old) = &member.config.follow
-            && member.following.can_give_back()
+/// Errors: those of the source cluster.
+pub(super) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Option<i64>>> {
+    if !migration.following.owner().is_source() {
+        if let Some(source) = &migration.source
+            && migration.following.owner() == Owner::HereUnchanged
         {
-            // The old cluster must not have lost the lease if it continues. It may be stopped already.
-            let client = old.client.clone();
+            // The source cluster must not have lost the lease if it continues. It may be stopped already.
+            let client = source.client.clone();
             tokio::spawn(async move { drop(client.lease_renew(id).await) });
         }
-        return Ok(Passed::Here);
+        return Ok(Routed::Here);
     }
-    let client = &OldCluster::of(member)?.client;
+    let client = &migration.source()?.client;
     let answer = client.lease_renew(id).await;
-    after(
-        member,
+    unless_cut_over(
+        migration,
         answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0)),
     )
     .await
 }
 
-/// Refuses a renewal that the caller may not make, if the old cluster manages the leases.
+/// Refuses a renewal that the caller may not make, if the source cluster manages the leases.
 ///
-/// Errors: those of the old cluster; the caller lacks the permission.
-pub(crate) async fn check_renewal(
-    member: &MemberContext,
+/// Errors: those of the source cluster; the caller lacks the permission.
+pub(super) async fn check_renewal(
+    migration: &Migration,
     caller: Option<&Caller>,
     id: i64,
 ) -> Result<()> {
-    match member.following.is_active() {
-        true => users::check_renewal(member, &OldCluster::of(member)?.client, caller, id).await,
+    match migration.following.owner().is_source() {
+        true => users::check_renewal(migration, &migration.source()?.client, caller, id).await,
         false => Ok(()),
     }
 }
 
-/// Refuses a request about leases before this cluster follows, because it does not know them.
-fn check_begun(member: &MemberContext) -> Result<()> {
-    match member.following.state().phase() {
-        Phase::None => Ok(member.following.check_whole()?),
-        _ => Ok(()),
-    }
-}
-
-/// Returns the remaining time of a lease at the old cluster, if that manages the leases.
+/// Returns the remaining time of a lease at the source cluster, if that manages the leases.
 ///
-/// Errors: those of the old cluster.
-pub(crate) async fn time_to_live(
-    member: &MemberContext,
+/// Errors: those of the source cluster.
+pub(super) async fn time_to_live(
+    migration: &Migration,
     id: i64,
     keys: bool,
-) -> Result<Passed<TimeToLive>> {
-    if !member.following.is_active() {
-        check_begun(member)?;
-        return Ok(Passed::Here);
+) -> Result<Routed<TimeToLive>> {
+    if !migration.following.owner().is_source() {
+        return Ok(Routed::Here);
     }
-    let client = &OldCluster::of(member)?.client;
+    let client = &migration.source()?.client;
     let answer = client.lease_time_to_live(id, keys).await;
     let remaining = answer.map(|answer| match answer.ttl {
         -1 => TimeToLive::Unknown,
@@ -78,18 +68,17 @@ pub(crate) async fn time_to_live(
             keys: answer.keys,
         },
     });
-    after(member, remaining).await
+    unless_cut_over(migration, remaining).await
 }
 
-/// Returns the IDs of the leases at the old cluster, if that manages the leases.
+/// Returns the IDs of the leases at the source cluster, if that manages the leases.
 ///
-/// Errors: those of the old cluster.
-pub(crate) async fn leases(member: &MemberContext) -> Result<Passed<Vec<i64>>> {
-    if !member.following.is_active() {
-        check_begun(member)?;
-        return Ok(Passed::Here);
+/// Errors: those of the source cluster.
+pub(super) async fn leases(migration: &Migration) -> Result<Routed<Vec<i64>>> {
+    if !migration.following.owner().is_source() {
+        return Ok(Routed::Here);
     }
-    let answer = OldCluster::of(member)?.client.leases().await;
+    let answer = migration.source()?.client.leases().await;
     let ids = answer.map(|answer| answer.leases.iter().map(|lease| lease.id).collect());
-    after(member, ids).await
+    unless_cut_over(migration, ids).await
 }

@@ -1,47 +1,46 @@
-//! Follows another cluster, kvd or etcd, until this one takes over from it.
+//! Live migration: follows a source cluster, kvd or etcd, until the cutover makes this one the owner of the
+//! data.
 //!
 //! ```text
-//! clients ──► this cluster ── writes, leases ──────────────► old cluster
+//! clients ──► this cluster ── writes, leases ───────────► source cluster
 //!                  ▲  │       reads: "which revision?" ───►     │
 //!                  │  └─ watches and reads: the copy            │
 //!                  └── records, with their revisions ◄──────────┘ snapshot, then a watch
 //! ```
 //!
 //! The leader copies ([`copy`], [`snapshot`]): each record goes through this cluster's log, as it is. Every
-//! member passes on the writes of its clients ([`writes`]) and answers [`reads`] from the copy, once that has
-//! the revision of the old cluster at the time of the call. [`take_over()`] fences the old cluster and opens
-//! this one.
+//! member forwards the writes of its clients ([`writes`]) and answers [`reads`] from the copy, once that has
+//! the revision of the source cluster at the time of the call. [`take_over()`] fences the source cluster
+//! and opens this one.
 //!
-//! The log decides who takes writes: see `state/apply/follow.rs`. A member that has missed the take-over
+//! The log decides who takes writes: see `state/apply/follow.rs`. A member that has missed the cutover
 //! cannot do harm, because the fence refuses its writes, and because it asks a majority of this cluster
 //! after each answer about a read.
 
+mod batches;
 mod compaction;
 mod compare;
-pub(crate) mod copy;
+mod copy;
+mod cutover;
 mod download;
+mod feature;
 mod fence;
 mod histories;
 mod leases;
-mod old_cluster;
-mod portions;
+mod notes;
 mod reads;
 mod snapshot;
+mod source;
 mod status;
 mod steps;
-mod take_over;
 mod tokens;
 mod user_changes;
 mod users;
 mod writes;
 
-pub(crate) use leases::{check_renewal, leases, renew, time_to_live};
-pub use old_cluster::OldCluster;
-pub(crate) use old_cluster::{Passed, PassedOn, check_start};
-pub(crate) use reads::{catch_up, settle};
+pub(crate) use copy::run;
+pub use cutover::{give_back, take_over};
+pub use feature::Migration;
+pub(crate) use feature::check_start;
+pub use source::SourceCluster;
 pub(crate) use status::status;
-pub use take_over::{give_back, take_over};
-pub(crate) use tokens::{check_range, check_reads, log_in};
-pub(crate) use user_changes::{ChangedBy, change_users};
-pub(crate) use users::wait_for_users;
-pub(crate) use writes::{is_passed, propose};

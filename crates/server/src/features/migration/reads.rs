@@ -6,36 +6,37 @@ use kvd_api::error::WireError;
 use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::old_cluster::{OldCluster, refusal, revision_of};
+use super::Migration;
+use super::source::{refusal, revision_of};
 use crate::error::Result;
-use crate::replica::context::MemberContext;
+use crate::state::apply::Owner;
 
 /// Waits until a read is linearizable, whichever cluster takes the writes.
 ///
-/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`]; those of the old cluster.
-pub(crate) async fn catch_up(member: &MemberContext) -> Result<()> {
-    let reaching = async {
+/// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`]; those of the source cluster.
+pub(super) async fn catch_up(migration: &Migration) -> Result<()> {
+    let catching_up = async {
         loop {
-            if !member.following.is_active() {
-                member.following.check_whole()?;
-                member.read_barrier().await?;
-                if !member.following.is_active() {
+            migration.check_has_copy()?;
+            if !migration.following.owner().is_source() {
+                migration.member.read_barrier().await?;
+                if !migration.following.owner().is_source() {
                     return Ok(());
                 }
             }
-            let client = &OldCluster::of(member)?.client;
-            let revision = current_revision(member, client).await;
-            member.read_barrier().await?;
+            let client = &migration.source()?.client;
+            let revision = current_revision(migration, client).await;
+            migration.member.read_barrier().await?;
             match revision {
                 // This cluster has taken over since, so the answer is from the past.
-                _ if !member.following.is_active() => {}
-                Ok(revision) => return reach(member, revision).await,
+                _ if !migration.following.owner().is_source() => {}
+                Ok(revision) => return wait_for_revision(migration, revision).await,
                 Err(error) if error.is_temporary() => {}
                 Err(error) => return Err(refusal(error)),
             }
         }
     };
-    timeout(member.request_timeout(), reaching)
+    timeout(migration.member.request_timeout(), catching_up)
         .await
         .map_err(|_| WireError::Timeout)?
 }
@@ -44,32 +45,35 @@ pub(crate) async fn catch_up(member: &MemberContext) -> Result<()> {
 /// follows another.
 ///
 /// Errors: [`WireError::StillCopying`]; [`WireError::Timeout`].
-pub(crate) async fn settle(member: &MemberContext) -> Result<()> {
-    if !member.following.is_active() {
-        return Ok(member.following.check_whole()?);
+pub(super) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
+    if !migration.following.owner().is_source() {
+        return Ok(());
     }
-    let revision = member.passed_on.revision.load(Ordering::Acquire);
-    timeout(member.request_timeout(), reach(member, revision))
-        .await
-        .map_err(|_| WireError::Timeout)?
+    let revision = migration.notes.revision.load(Ordering::Acquire);
+    timeout(
+        migration.member.request_timeout(),
+        wait_for_revision(migration, revision),
+    )
+    .await
+    .map_err(|_| WireError::Timeout)?
 }
 
 /// Waits until the copy has `revision`, or this cluster has taken over.
-pub(super) async fn reach(member: &MemberContext, revision: i64) -> Result<()> {
-    let following = &member.following;
-    member
+pub(super) async fn wait_for_revision(migration: &Migration, revision: i64) -> Result<()> {
+    migration
+        .member
         .wait_until(|| {
-            member.store.current_revision() >= revision
-                || following.check_whole().is_err()
-                || !following.is_active()
+            migration.member.store.current_revision() >= revision
+                || migration.following.owner() != Owner::Source { has_copy: true }
         })
         .await?;
-    Ok(following.check_whole()?)
+    Ok(migration.check_has_copy()?)
 }
 
-/// Returns the old cluster's revision at some time after the call. One question serves all callers that wait.
-async fn current_revision(member: &MemberContext, client: &Client) -> kvd_client::Result<i64> {
-    let notes = &member.passed_on;
+/// Returns the source cluster's revision at some time after the call. One question serves all callers that
+/// wait.
+async fn current_revision(migration: &Migration, client: &Client) -> kvd_client::Result<i64> {
+    let notes = &migration.notes;
     let number = notes.reads.fetch_add(1, Ordering::AcqRel) + 1;
     let mut last_answer = notes.last_answer.lock().await;
     let (until, revision) = *last_answer;

@@ -1,4 +1,4 @@
-//! Copies a snapshot of the old cluster, with all of its history.
+//! Copies a snapshot of the source cluster, with all of its history.
 //!
 //! ```text
 //! snapshot ─► file in the data directory ─► records in order ─► this cluster's log, some MiB at a time
@@ -23,31 +23,31 @@ use kvd_mvcc::{RangeOptions, RevKey, Revision, Store};
 use prost::Message;
 use tokio::sync::mpsc;
 
+use super::Migration;
+use super::batches::Batches;
 use super::histories::key_of;
-use super::portions::Portions;
 use super::steps::{compact, failed, propose_copy, propose_step};
 use super::{download, users};
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 use crate::state::apply::v2;
 
-/// Number of portions that are read ahead.
-const PORTIONS_AHEAD: usize = 2;
+/// Number of batches that are read ahead.
+const BATCHES_AHEAD: usize = 2;
 
 /// Most bytes of a gap. Readers and writers wait while it is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
 
 /// Copies everything that a snapshot has and the copy has not. Returns false if the copy `is_whole` and the
 /// gap is too large.
-pub(super) async fn copy(member: &MemberContext, client: &Client, is_whole: bool) -> Result<bool> {
-    let (sender, mut portions) = mpsc::channel(PORTIONS_AHEAD);
-    let store = member.store.clone();
-    let reading = download::read(member, client, move |source| {
-        read(source, &store, is_whole, &sender)
+pub(super) async fn copy(migration: &Migration, client: &Client, is_whole: bool) -> Result<bool> {
+    let (sender, mut batches) = mpsc::channel(BATCHES_AHEAD);
+    let store = migration.member.store.clone();
+    let reading = download::read(migration, client, move |file| {
+        read(file, &store, is_whole, &sender)
     });
     let proposing = async move {
-        while let Some(portion) = portions.recv().await {
-            if !propose_copy(member, &portion).await? {
+        while let Some(batch) = batches.recv().await {
+            if !propose_copy(migration, &batch).await? {
                 return Err(failed("another member copies, too"));
             }
         }
@@ -57,9 +57,9 @@ pub(super) async fn copy(member: &MemberContext, client: &Client, is_whole: bool
         return Ok(false);
     };
     if compacted > 0 {
-        compact(member, compacted).await?;
+        compact(migration, compacted).await?;
     }
-    match propose_step(member, Step::Users(users)).await? {
+    match propose_step(migration, Step::Users(users)).await? {
         true => Ok(true),
         false => Err(failed("another member copies, too")),
     }
@@ -68,27 +68,27 @@ pub(super) async fn copy(member: &MemberContext, client: &Client, is_whole: bool
 /// Sends the records that `store` lacks. Returns the compacted revision, or 0, and the users and roles, or
 /// `None` if the gap is too large.
 fn read(
-    source: &Reader,
+    file: &Reader,
     store: &Store,
     is_whole: bool,
     to: &mpsc::Sender<FollowCopy>,
 ) -> Result<Option<(i64, FollowUsers)>> {
-    let compacted = compacted(source)?;
+    let compacted = compacted(file)?;
     let copied = store.current_revision();
     let mut gone = match compacted > copied {
-        true => deleted_keys(source, store, compacted)?,
+        true => deleted_keys(file, store, compacted)?,
         false => HashSet::new(),
     };
     // Old releases of etcd also remove the deletions of the compacted revision itself.
     let deleted_at = (compacted - 1).max(copied + 1);
     let mut to_log = Sender {
         to,
-        portions: match is_whole && compacted > copied {
-            true => Portions::with_gap(copied, compacted),
-            false => Portions::after(copied),
+        batches: match is_whole && compacted > copied {
+            true => Batches::with_gap(copied, compacted),
+            false => Batches::after(copied),
         },
     };
-    let mut records = records(source)?;
+    let mut records = records(file)?;
     while let Some((key, pair)) = records.next_pair()? {
         let key = RevKey::decode(&key)?;
         let main = key.revision().main;
@@ -103,36 +103,35 @@ fn read(
         if main > copied {
             to_log.add(key, pair)?;
         }
-        if to_log.portions.gap_bytes() > GAP_BYTES_MAX {
+        if to_log.batches.gap_bytes() > GAP_BYTES_MAX {
             return Ok(None);
         }
     }
     to_log.delete(&mut gone, deleted_at)?;
     to_log.finish()?;
-    Ok(Some((compacted, users::read(source)?)))
+    Ok(Some((compacted, users::read(file)?)))
 }
 
 /// Returns the records of a snapshot, in order.
-pub(super) fn records(source: &Reader) -> Result<Cursor<'_>> {
-    source
-        .bucket(b"key")?
+pub(super) fn records(file: &Reader) -> Result<Cursor<'_>> {
+    file.bucket(b"key")?
         .ok_or_else(|| failed("the snapshot of the old cluster has no keys"))
 }
 
 /// Returns the revision of the last compaction, finished or not, or 0.
-pub(super) fn compacted(source: &Reader) -> Result<i64> {
+pub(super) fn compacted(file: &Reader) -> Result<i64> {
     let mut compacted = 0;
     for name in ["scheduledCompactRev", "finishedCompactRev"] {
-        if let Some(value) = source.get(b"meta", name.as_bytes())? {
+        if let Some(value) = file.get(b"meta", name.as_bytes())? {
             compacted = compacted.max(RevKey::decode(&value)?.revision().main);
         }
     }
     Ok(compacted)
 }
 
-/// Returns the keys of the copy that have no record in `source` up to its `compacted` revision.
-fn deleted_keys(source: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
-    let (mut keys, mut records) = (keys(store)?, records(source)?);
+/// Returns the keys of the copy that have no record in `file` up to its `compacted` revision.
+fn deleted_keys(file: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
+    let (mut keys, mut records) = (keys(store)?, records(file)?);
     while let Some((place, pair)) = records.next_pair()? {
         let place = RevKey::decode(&place)?;
         if keys.is_empty() || place.revision().main > compacted {
@@ -157,17 +156,17 @@ fn keys(store: &Store) -> Result<HashSet<Bytes>> {
     pairs.into_iter().map(name).collect()
 }
 
-/// Sends portions to the log.
+/// Sends batches to the log.
 struct Sender<'a> {
     to: &'a mpsc::Sender<FollowCopy>,
-    portions: Portions,
+    batches: Batches,
 }
 
 impl Sender<'_> {
     fn add(&mut self, key: RevKey, pair: Bytes) -> Result<()> {
-        self.portions.add(key, pair);
-        while let Some(portion) = self.portions.take_full() {
-            self.send(portion)?;
+        self.batches.add(key, pair);
+        while let Some(batch) = self.batches.take_full() {
+            self.send(batch)?;
         }
         Ok(())
     }
@@ -175,7 +174,7 @@ impl Sender<'_> {
     /// Deletes keys at `revision`, after its own records.
     fn delete(&mut self, gone: &mut HashSet<Bytes>, revision: i64) -> Result<()> {
         for key in std::mem::take(gone) {
-            let last = self.portions.last();
+            let last = self.batches.last();
             let sub = match last.main == revision {
                 true => last.sub + 1,
                 false => 0,
@@ -191,16 +190,16 @@ impl Sender<'_> {
     }
 
     fn finish(mut self) -> Result<()> {
-        while let Some(portion) = self.portions.take() {
-            self.send(portion)?;
+        while let Some(batch) = self.batches.take() {
+            self.send(batch)?;
         }
         Ok(())
     }
 
-    fn send(&self, portion: FollowCopy) -> Result<()> {
+    fn send(&self, batch: FollowCopy) -> Result<()> {
         // The receiver is gone if a step has failed.
         self.to
-            .blocking_send(portion)
+            .blocking_send(batch)
             .map_err(|_| failed("the copy was interrupted"))
     }
 }

@@ -9,17 +9,17 @@ use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState};
 use kvd_mvcc::RevKey;
 use tokio::time::sleep;
 
+use super::Migration;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 use crate::state::apply::Applied;
 
-/// Number of times that a portion of the copy is proposed again, and the pause before.
+/// Number of times that a batch of the copy is proposed again, and the pause before.
 const TRIES: usize = 10;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Makes the error of an attempt to follow.
 pub(super) fn failed(reason: impl Into<String>) -> Error {
-    Error::Follow(reason.into())
+    Error::Refused(reason.into())
 }
 
 /// A member is a client of no other cluster than the one that it follows.
@@ -36,10 +36,10 @@ impl From<kvd_client::Error> for Error {
 }
 
 /// Proposes a step. Returns false if it came too late.
-pub(super) async fn propose_step(member: &MemberContext, step: Step) -> Result<bool> {
+pub(super) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);
     propose_whole(
-        member,
+        migration,
         Follow {
             step,
             ..Follow::default()
@@ -48,9 +48,9 @@ pub(super) async fn propose_step(member: &MemberContext, step: Step) -> Result<b
     .await
 }
 
-/// Proposes a portion of the copy until it is there. This may repeat it, because it names the revision before
+/// Proposes a batch of the copy until it is there. This may repeat it, because it names the revision before
 /// it. Returns false if the copy has another revision, because another member copies, too.
-pub(super) async fn propose_copy(member: &MemberContext, copy: &FollowCopy) -> Result<bool> {
+pub(super) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Result<bool> {
     let last = match copy.records.last() {
         Some(record) => RevKey::decode(&record.key)?.revision().main,
         None => copy.after,
@@ -58,8 +58,10 @@ pub(super) async fn propose_copy(member: &MemberContext, copy: &FollowCopy) -> R
     .max(copy.compacted);
     let mut tries = 0;
     loop {
-        match propose_step(member, Step::Copy(copy.clone())).await {
-            Ok(accepted) => return Ok(accepted || member.store.current_revision() == last),
+        match propose_step(migration, Step::Copy(copy.clone())).await {
+            Ok(accepted) => {
+                return Ok(accepted || migration.member.store.current_revision() == last);
+            }
             Err(error) if tries >= TRIES => return Err(error),
             Err(_) => tries += 1,
         }
@@ -68,8 +70,11 @@ pub(super) async fn propose_copy(member: &MemberContext, copy: &FollowCopy) -> R
 }
 
 /// As [`propose_step`], with leases.
-pub(super) async fn propose_whole(member: &MemberContext, follow: Follow) -> Result<bool> {
-    let reply = member.propose_here(None, Request::Follow(follow)).await?;
+pub(super) async fn propose_whole(migration: &Migration, follow: Follow) -> Result<bool> {
+    let reply = migration
+        .member
+        .propose_as(None, Request::Follow(follow))
+        .await?;
     match reply.applied {
         Applied::Followed { accepted } => Ok(accepted),
         other => Err(Error::Internal(format!(
@@ -79,8 +84,8 @@ pub(super) async fn propose_whole(member: &MemberContext, follow: Follow) -> Res
 }
 
 /// Goes from `state` to the next phase. Returns false if another member was faster.
-pub(super) async fn become_next(
-    member: &MemberContext,
+pub(super) async fn advance_phase(
+    migration: &Migration,
     state: FollowState,
     phase: Phase,
 ) -> Result<bool> {
@@ -89,26 +94,26 @@ pub(super) async fn become_next(
         number: state.number + 1,
         ..state
     };
-    propose_step(member, Step::State(next)).await
+    propose_step(migration, Step::State(next)).await
 }
 
-/// Compacts the copy as the old cluster was.
-pub(super) async fn compact(member: &MemberContext, compacted: i64) -> Result<()> {
+/// Compacts the copy as the source cluster was.
+pub(super) async fn compact(migration: &Migration, compacted: i64) -> Result<()> {
     let copy = FollowCopy {
         compacted,
         ..FollowCopy::default()
     };
-    propose_step(member, Step::Copy(copy)).await.map(drop)
+    propose_step(migration, Step::Copy(copy)).await.map(drop)
 }
 
-/// Gives up the take-over that `state` belongs to, unless it has ended.
+/// Gives up the cutover that `state` belongs to, unless it has ended.
 pub(super) async fn give_up(
-    member: &MemberContext,
+    migration: &Migration,
     state: FollowState,
     failure: &str,
 ) -> Result<()> {
     let failure = failure.to_owned();
-    become_next(member, FollowState { failure, ..state }, Phase::Lifting)
+    advance_phase(migration, FollowState { failure, ..state }, Phase::Lifting)
         .await
         .map(drop)
 }

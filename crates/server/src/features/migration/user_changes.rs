@@ -1,9 +1,7 @@
 //! Changes of users and roles while this cluster follows another one.
 //!
-//! The old cluster makes the change, and this one copies the result. The fence does not refuse such a change,
-//! so a take-over may come between the two. Then this cluster makes the change, too.
-
-use std::sync::Arc;
+//! The source cluster makes the change, and this one copies the result. The fence does not refuse such a
+//! change, so a cutover may come between the two. Then this cluster makes the change, too.
 
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
@@ -14,67 +12,39 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::old_cluster::{ANSWER_WAIT, OldCluster, refusal};
+use super::Migration;
+use super::source::{ANSWER_WAIT, SourceCluster, refusal};
 use super::{tokens, users};
-use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
+use crate::error::Result;
+use crate::replica::upstream::ChangedBy;
 use crate::state::auth::Caller;
 
-/// The cluster that makes a change.
-pub(crate) enum ChangedBy {
-    /// This cluster must make it.
-    New,
-    /// The old cluster has made it, at this revision.
-    Old(i64),
-    /// The old cluster has made it during the take-over, so the copy may lack it.
-    Both,
-}
-
-impl ChangedBy {
-    /// Returns true if this cluster has refused the change because the copy has it already.
-    pub(crate) fn explains(&self, error: &Error) -> bool {
-        matches!(
-            (self, error),
-            (
-                ChangedBy::Both,
-                Error::Wire(
-                    WireError::UserNameAlreadyExists
-                        | WireError::UserNameNotFound
-                        | WireError::RoleNameAlreadyExists
-                        | WireError::RoleNameNotFound
-                        | WireError::RoleIsNotGrantedToTheUser
-                        | WireError::PermissionIsNotGrantedToTheRole
-                )
-            )
-        )
-    }
-}
-
-/// Has the old cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
+/// Has the source cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
 ///
-/// Errors: those of the old cluster; [`WireError::Timeout`] if the change may get lost in a take-over.
-pub(crate) fn change_users<'a>(
-    member: &'a MemberContext,
+/// Errors: those of the source cluster; [`WireError::Timeout`] if the change may get lost in a cutover.
+pub(super) fn change_users<'a>(
+    migration: &'a Migration,
     caller: Option<&'a Caller>,
     request: &'a Request,
 ) -> BoxFuture<'a, Result<ChangedBy>> {
     Box::pin(async move {
-        if !member.following.is_involved() || !is_following(member).await? {
-            return Ok(ChangedBy::New);
+        if !is_following(migration).await? {
+            return Ok(ChangedBy::Here);
         }
-        let old = OldCluster::of(member)?;
-        if old.is_read_only {
+        let source = migration.source()?;
+        if source.is_read_only {
             return Err(WireError::FollowsReadOnly.into());
         }
-        let _under_way = Arc::clone(&member.passed_on.under_way);
-        users::check(member, &old.client, caller, request).await?;
-        let sending =
-            tokens::as_caller(member, &old.client, caller, |client| send(client, request));
+        let _in_flight = migration.notes.begin_write();
+        users::check(migration, &source.client, caller, request).await?;
+        let sending = tokens::as_caller(migration, &source.client, caller, |client| {
+            send(client, request)
+        });
         let Some(header) = sending.await.map_err(refusal)? else {
             return Err(WireError::NotWhileFollowing.into());
         };
-        match arrives(member, old).await {
-            Ok(true) => Ok(ChangedBy::Old(header.revision)),
+        match copy_change(migration, source).await {
+            Ok(true) => Ok(ChangedBy::Upstream(header.revision)),
             Ok(false) => Ok(ChangedBy::Both),
             Err(error) => {
                 tracing::warn!(%error, "a change of users or roles is not copied yet");
@@ -84,34 +54,37 @@ pub(crate) fn change_users<'a>(
     })
 }
 
-/// Waits for the outcome of a take-over that is under way. Returns true if the old cluster takes the writes.
-async fn is_following(member: &MemberContext) -> Result<bool> {
-    member.read_barrier().await?;
-    let mut states = member.following.subscribe();
+/// Waits for the outcome of a cutover that is under way. Returns true if the source cluster takes the writes.
+async fn is_following(migration: &Migration) -> Result<bool> {
+    migration.member.read_barrier().await?;
+    let mut states = migration.following.subscribe();
     let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
-    if timeout(member.request_timeout(), decided).await.is_err() {
+    if timeout(migration.member.request_timeout(), decided)
+        .await
+        .is_err()
+    {
         return Err(WireError::Timeout.into());
     }
-    member.following.check_whole()?;
-    Ok(member.following.is_active())
+    migration.check_has_copy()?;
+    Ok(migration.following.owner().is_source())
 }
 
 /// Copies users and roles after a change. Returns false if this cluster has taken over before.
-async fn arrives(member: &MemberContext, old: &OldCluster) -> Result<bool> {
-    let (client, _) = old.nearest_member().await?;
-    let copying = users::copy(member, client);
-    if users::are_current(member, client).await?.is_none() {
-        // With etcd 3.4, neither the leader nor a take-over would notice the change.
+async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bool> {
+    let (client, _) = source.nearest_member().await?;
+    let copying = users::copy(migration, client);
+    if users::are_current(migration, client).await?.is_none() {
+        // With etcd 3.4, neither the leader nor a cutover would notice the change.
         return copying.await;
     }
     match timeout(ANSWER_WAIT, copying).await {
         Ok(Ok(true)) => Ok(true),
-        // The leader copies a large snapshot later, and a take-over does not begin without it.
-        _ => is_following(member).await,
+        // The leader copies a large snapshot later, and a cutover does not begin without it.
+        _ => is_following(migration).await,
     }
 }
 
-/// Sends a change. Returns `None` for one that is not passed on: enabling or disabling could lock out the
+/// Sends a change. Returns `None` for one that is not forwarded: enabling or disabling could lock out the
 /// account of this cluster, and etcd 3.4 would take a hashed password for an empty one.
 async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<ResponseHeader>> {
     let header = match request {

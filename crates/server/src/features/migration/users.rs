@@ -1,7 +1,12 @@
-//! Users and roles of the old cluster.
+//! Users and roles of the source cluster.
 //!
 //! They come with a snapshot, because nothing else has the hashes of passwords. This cluster checks every
-//! request by them, before it passes it on.
+//! request by them, before it forwards it. While they are unknown, it refuses all calls but health checks
+//! and `follow status`. They are unknown
+//! - until the first copy is complete;
+//! - from the moment the leader sees that the source cluster has turned authentication on, until it has
+//!   copied them. The leader marks this in the log by turning authentication on without any user. So all
+//!   members refuse, also after a restart, and open watches end.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -14,35 +19,112 @@ use kvd_api::pb::etcdserverpb::{LeaseRevokeRequest, RequestOp, TxnRequest};
 use kvd_api::pb::kvdcommandpb::FollowUsers;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_bbolt::Reader;
-use kvd_client::{Client, Code};
+use kvd_client::{Client, Code, WireError};
 use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::Migration;
 use super::download;
-use super::old_cluster::{ANSWER_WAIT, refusal};
+use super::source::{ANSWER_WAIT, SourceCluster, refusal};
 use super::steps::{failed, propose_step};
-use crate::error::Result;
-use crate::replica::context::MemberContext;
-use crate::state::apply;
+use crate::error::{Error, Result};
+use crate::state::apply::commands;
 use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION};
 
+/// Number of the state in which a new cluster makes its first copy.
+const FIRST_COPY: u64 = 1;
+
+/// Refuses a call while the users of the source cluster are unknown.
+///
+/// Errors: [`WireError::StillCopying`]; [`Error::Unavailable`].
+pub(super) fn check_known(migration: &Migration) -> Result<()> {
+    if !migration.following.owner().is_source() {
+        return Ok(());
+    }
+    let state = migration.following.state();
+    if state.phase() == Phase::None || state.number == FIRST_COPY {
+        return Err(WireError::StillCopying.into());
+    }
+    match is_locked(migration) {
+        true => Err(Error::Unavailable(
+            "kvd: the other cluster has turned authentication on, and its users are not copied: see kvctl \
+             follow status",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Returns true if authentication is on without any user. No cluster gets there by itself, because it needs
+/// root.
+fn is_locked(migration: &Migration) -> bool {
+    let view = migration.member.auth.view();
+    view.is_enabled() && view.users().next().is_none()
+}
+
+/// Copies users and roles if they have changed. Locks this cluster first if the source cluster has turned
+/// authentication on, because the copy may take long or fail.
+pub(super) async fn sync(migration: &Migration, source: &SourceCluster) -> Result<()> {
+    let auth = &migration.member.auth;
+    let is_current = are_current(migration, &source.client).await;
+    let may_have_changed = !matches!(is_current, Ok(Some(true)));
+    if may_have_changed && !auth.is_enabled() && has_authentication(source).await? {
+        tracing::warn!(
+            "the other cluster has turned authentication on: refusing clients until its users are copied"
+        );
+        let nobody = FollowUsers {
+            enabled: true,
+            revision: auth.view().revision(),
+            ..FollowUsers::default()
+        };
+        propose_step(migration, Step::Users(nobody)).await?;
+    }
+    if is_locked(migration) || is_current? == Some(false) {
+        let (client, _) = source.nearest_member().await?;
+        copy(migration, client).await?;
+    }
+    Ok(())
+}
+
+/// Returns true if the source cluster has authentication on. Needs no account there.
+async fn has_authentication(source: &SourceCluster) -> Result<bool> {
+    let anonymous = source.client.with_timeout(ANSWER_WAIT).with_token(None);
+    let refusal = match anonymous.auth_status().await {
+        Ok(status) => return Ok(status.enabled),
+        // etcd 3.4 tells it only by the way in which a login fails.
+        Err(error) if error.code() == Some(Code::Unimplemented) => {
+            match anonymous.authenticate("", "").await {
+                Ok(_) => return Ok(true),
+                Err(error) => error,
+            }
+        }
+        Err(error) => error,
+    };
+    match refusal.wire() {
+        Some(WireError::AuthenticationIsNotEnabled) => Ok(false),
+        Some(WireError::AuthFailed | WireError::UserNameIsEmpty) => Ok(true),
+        _ if refusal.is_permission_denied() => Ok(true),
+        _ => Err(refusal.into()),
+    }
+}
+
 /// Reads the users and roles in a snapshot.
-pub(super) fn read(source: &Reader) -> Result<FollowUsers> {
-    let is_enabled = source.get(b"auth", ENABLED)?;
-    let revision = source.get(b"auth", REVISION)?;
+pub(super) fn read(file: &Reader) -> Result<FollowUsers> {
+    let is_enabled = file.get(b"auth", ENABLED)?;
+    let revision = file.get(b"auth", REVISION)?;
     let revision = revision.and_then(|bytes| Some(u64::from_be_bytes(bytes[..].try_into().ok()?)));
     Ok(FollowUsers {
         enabled: is_enabled.is_some_and(|value| value[..] == [1]),
         revision: revision.unwrap_or(0),
-        users: all::<User>(source, "authUsers")?,
-        roles: all::<Role>(source, "authRoles")?,
+        users: all::<User>(file, "authUsers")?,
+        roles: all::<Role>(file, "authRoles")?,
     })
 }
 
-fn all<T: Message + Default>(source: &Reader, bucket: &str) -> Result<Vec<T>> {
+fn all<T: Message + Default>(file: &Reader, bucket: &str) -> Result<Vec<T>> {
     let mut records = Vec::new();
-    let Some(mut cursor) = source.bucket(bucket.as_bytes())? else {
+    let Some(mut cursor) = file.bucket(bucket.as_bytes())? else {
         return Ok(records);
     };
     while let Some((name, record)) = cursor.next_pair()? {
@@ -54,10 +136,10 @@ fn all<T: Message + Default>(source: &Reader, bucket: &str) -> Result<Vec<T>> {
 
 /// Returns true if users and roles have not changed since they were copied. Returns `None` for etcd 3.4,
 /// which cannot tell.
-pub(super) async fn are_current(member: &MemberContext, client: &Client) -> Result<Option<bool>> {
+pub(super) async fn are_current(migration: &Migration, client: &Client) -> Result<Option<bool>> {
     match client.auth_status().await {
         Ok(status) => {
-            let view = member.auth.view();
+            let view = migration.member.auth.view();
             let revision = status.auth_revision.max(1);
             Ok(Some(
                 (status.enabled, revision) == (view.is_enabled(), view.revision()),
@@ -69,14 +151,14 @@ pub(super) async fn are_current(member: &MemberContext, client: &Client) -> Resu
 }
 
 /// As [`are_current`], but gives the member that copies a change some time.
-pub(super) async fn become_current(
-    member: &MemberContext,
+pub(super) async fn wait_until_current(
+    migration: &Migration,
     client: &Client,
     patience: Duration,
 ) -> Result<Option<bool>> {
-    let (mut changes, deadline) = (member.auth.changes(), Instant::now() + patience);
+    let (mut changes, deadline) = (migration.member.auth.changes(), Instant::now() + patience);
     loop {
-        let verdict = are_current(member, client).await?;
+        let verdict = are_current(migration, client).await?;
         if verdict != Some(false)
             || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
         {
@@ -86,49 +168,48 @@ pub(super) async fn become_current(
 }
 
 /// Copies users and roles again. Returns false if this cluster has taken over before.
-pub(super) async fn copy(member: &MemberContext, client: &Client) -> Result<bool> {
-    let users = download::read(member, client, read).await?;
+pub(super) async fn copy(migration: &Migration, client: &Client) -> Result<bool> {
+    let users = download::read(migration, client, read).await?;
     tracing::info!(revision = users.revision, "copying users and roles again");
-    propose_step(member, Step::Users(users)).await
+    propose_step(migration, Step::Users(users)).await
 }
 
-/// Gives the leader a moment to copy users and roles that have just changed in the old cluster.
-pub(crate) fn wait_for_users(member: &MemberContext) -> BoxFuture<'_, ()> {
+/// Gives the leader a moment to copy users and roles that have just changed in the source cluster.
+pub(super) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let Some(old) = member
-            .config
-            .follow
+        let Some(source) = migration
+            .source
             .as_ref()
-            .filter(|_| member.following.is_active())
+            .filter(|_| migration.following.owner().is_source())
         else {
             return;
         };
         // Otherwise the older ones decide.
-        let current = become_current(member, &old.client, ANSWER_WAIT);
+        let current = wait_until_current(migration, &source.client, ANSWER_WAIT);
         let _late = timeout(ANSWER_WAIT, current).await;
     })
 }
 
 /// Refuses a request that the caller may not make.
 pub(super) async fn check(
-    member: &MemberContext,
+    migration: &Migration,
     client: &Client,
     caller: Option<&Caller>,
     request: &Request,
 ) -> Result<()> {
-    if !member.auth.is_enabled() {
+    if !migration.member.auth.is_enabled() {
         return Ok(());
     }
     let mut attached = Attached::default();
-    if member.auth.view().admin(caller).is_err() {
+    if migration.member.auth.view().admin(caller).is_err() {
         for lease in leases(request) {
             let answer = client.lease_time_to_live(lease, true).await;
             let keys = answer.map_err(refusal)?.keys;
             attached.0.insert(lease, keys);
         }
     }
-    Ok(apply::permit(
-        &member.auth.view(),
+    Ok(commands::permit(
+        &migration.member.auth.view(),
         &attached,
         request,
         caller,
@@ -137,16 +218,16 @@ pub(super) async fn check(
 
 /// Refuses a renewal that the caller may not make.
 pub(super) async fn check_renewal(
-    member: &MemberContext,
+    migration: &Migration,
     client: &Client,
     caller: Option<&Caller>,
     id: i64,
 ) -> Result<()> {
     let same_right = Request::LeaseRevoke(LeaseRevokeRequest { id });
-    check(member, client, caller, &same_right).await
+    check(migration, client, caller, &same_right).await
 }
 
-/// The keys of the leases in a request, at the old cluster.
+/// The keys of the leases in a request, at the source cluster.
 #[derive(Default)]
 struct Attached(HashMap<i64, Vec<Bytes>>);
 

@@ -1,9 +1,8 @@
 //! Writes of clients while this cluster follows another one.
 //!
-//! A write goes to the old cluster and is never sent twice. The fence of a take-over refuses it without
+//! A write goes to the source cluster and is never sent twice. The fence of a cutover refuses it without
 //! effect, so it then waits for the outcome, and is applied here or sent again.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,49 +14,45 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::{Client, Txn};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::old_cluster::{OldCluster, refusal};
-use super::reads::{catch_up, settle};
+use super::Migration;
+use super::reads::{catch_up, wait_for_own_writes};
+use super::source::refusal;
 use super::steps::compact;
 use super::{fence, tokens, users};
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
+use crate::state::apply::commands::{self, Scope};
 use crate::state::apply::{Applied, Reply};
 use crate::state::auth::Caller;
 
-/// Pause before a write is sent again that no member of the old cluster has accepted.
+/// Pause before a write is sent again that no member of the source cluster has accepted.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
-
-/// Returns true if the old cluster takes requests of this kind.
-pub(crate) fn is_passed(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Txn(_)
-            | Request::Compaction(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-    )
-}
 
 /// Has the cluster that takes the writes carry out a request.
 ///
-/// Errors: those of [`MemberContext::propose`] and of the old cluster.
-pub(crate) async fn propose(
-    member: &MemberContext,
+/// Errors: those of proposing and of the source cluster.
+pub(super) async fn write(
+    migration: &Migration,
     caller: Option<Caller>,
     request: Request,
 ) -> Result<Reply> {
-    let deadline = Instant::now() + member.request_timeout();
-    let mut state = member.following.subscribe();
+    if commands::row(&request).scope != Scope::Data {
+        // Applying it refuses it while the source cluster owns the data.
+        migration.check_has_copy()?;
+        return migration.member.propose_as(caller, request).await;
+    }
+    let deadline = Instant::now() + migration.member.request_timeout();
+    let mut state = migration.following.subscribe();
     while Instant::now() < deadline {
         let phase = state.borrow_and_update().phase();
         match phase {
-            Phase::None if member.config.follow.is_some() => {
+            Phase::None if migration.source.is_some() => {
                 return Err(WireError::StillCopying.into());
             }
             Phase::None | Phase::Open => {
-                let here = member.propose_here(caller.clone(), request.clone()).await;
+                let here = migration
+                    .member
+                    .propose_as(caller.clone(), request.clone())
+                    .await;
                 // This cluster was given back, and this member has learned it by the refusal.
                 if !matches!(here, Err(Error::Wire(WireError::NotWhileFollowing))) {
                     return here;
@@ -68,23 +63,23 @@ pub(crate) async fn propose(
                 let _late = timeout_at(deadline, state.changed()).await;
             }
             Phase::Copying | Phase::Following => {
-                let old = OldCluster::of(member)?;
-                if old.is_read_only {
+                let source = migration.source()?;
+                if source.is_read_only {
                     // The cluster may have opened, and this member not know it yet.
-                    member.read_barrier().await?;
+                    migration.member.read_barrier().await?;
                     if state.borrow().phase() == phase {
                         return Err(WireError::FollowsReadOnly.into());
                     }
                     continue;
                 }
-                let _under_way = Arc::clone(&member.passed_on.under_way);
-                users::check(member, &old.client, caller.as_ref(), &request).await?;
-                match pass(member, &old.client, caller.as_ref(), &request).await {
+                let _in_flight = migration.notes.begin_write();
+                users::check(migration, &source.client, caller.as_ref(), &request).await?;
+                match forward(migration, &source.client, caller.as_ref(), &request).await {
                     Err(Error::Wire(WireError::NoLeader)) => sleep(REFUSED_PAUSE).await,
                     Err(Error::Wire(WireError::CorruptCluster)) => {
-                        member.read_barrier().await?;
+                        migration.member.read_barrier().await?;
                         if !state.has_changed().unwrap_or(true) {
-                            fence::lift_stale(member, &old.client).await?;
+                            fence::lift_stale(migration, &source.client).await?;
                         }
                     }
                     answer => return answer,
@@ -95,9 +90,9 @@ pub(crate) async fn propose(
     Err(WireError::Timeout.into())
 }
 
-/// Sends a write to the old cluster.
-async fn pass(
-    member: &MemberContext,
+/// Sends a write to the source cluster.
+async fn forward(
+    migration: &Migration,
     client: &Client,
     caller: Option<&Caller>,
     request: &Request,
@@ -106,15 +101,15 @@ async fn pass(
         Request::Compaction(compaction) => compaction.revision,
         _ => 0,
     };
-    if compacted > member.store.current_revision() {
+    if compacted > migration.member.store.current_revision() {
         // Otherwise the copy would need a snapshot.
-        catch_up(member).await?;
+        catch_up(migration).await?;
     }
-    let sending = tokens::as_caller(member, client, caller, |client| {
+    let sending = tokens::as_caller(migration, client, caller, |client| {
         send(client, request.clone())
     });
     let Reply { revision, applied } = sending.await.map_err(refusal)?;
-    let notes = &member.passed_on;
+    let notes = &migration.notes;
     notes.revision.fetch_max(revision, Ordering::AcqRel);
     if has_changed(&applied) {
         notes.writes.fetch_add(1, Ordering::Relaxed);
@@ -122,8 +117,8 @@ async fn pass(
     if compacted > 0 {
         // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
         let here = async {
-            settle(member).await?;
-            compact(member, compacted).await
+            wait_for_own_writes(migration).await?;
+            compact(migration, compacted).await
         };
         if let Err(error) = here.await {
             tracing::debug!(%error, "the copy is not compacted yet");
@@ -147,7 +142,8 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
             (response.header, Applied::Txn(response))
         }
         Request::Compaction(compaction) => {
-            // A physical one waits for this member's store. The old one could take longer than a request may.
+            // A physical one waits for this member's store. The source cluster could take longer than a
+            // request may.
             let header = client.compact(compaction.revision, false).await?.header;
             let revision = revision_in(header);
             (header, Applied::Compacted { revision })
@@ -162,7 +158,7 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
             let header = client.lease_revoke(revoke.id).await?.header;
             (header, Applied::LeaseRevoked)
         }
-        // `is_passed` lets no other request come here.
+        // No other command has the scope `Data`.
         _ => return Err(kvd_client::Error::Canceled),
     };
     Ok(Reply {

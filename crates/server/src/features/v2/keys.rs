@@ -16,7 +16,6 @@ use crate::replica::off_thread::off_thread;
 use crate::state::apply::v2::{self, Refusal};
 use crate::state::apply::{Applied, Pinned, Reply};
 use crate::state::auth::Caller;
-use crate::state::quota;
 use crate::telemetry::metrics::v2::Kind;
 
 /// Most revisions that a read tries, because a compaction may overtake it.
@@ -44,16 +43,13 @@ impl V2Keys {
     /// `as_root` means that the client has logged in as root. While auth is enabled, only root may
     /// use the v2 API, and applying the request checks that.
     ///
-    /// Errors: those of [`MemberContext::propose_for`] and [`MemberContext::check_quota`].
+    /// Errors: those of [`MemberContext::submit`].
     pub async fn write(&self, mut request: V2Request, as_root: bool) -> Result<V2Reply> {
         let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
         request.path = v2::clean(&request.path);
         if v2::depth(&request.path) > v2::DEPTH_MAX {
             return Ok(self.too_deep());
         }
-        let cost = quota::v2_cost(&request);
-        self.member.check_quota(cost).await?;
-        self.member.check_alarms(cost)?;
         request.now = now();
         if let Some(ttl) = &mut request.ttl {
             // The expiry in nanoseconds must fit into 64 bits.
@@ -66,7 +62,11 @@ impl V2Keys {
             }
             match self
                 .member
-                .propose_for(caller.clone(), command::Request::V2(request.clone()))
+                .submit(
+                    caller.clone(),
+                    command::Request::V2(request.clone()),
+                    Ok(()),
+                )
                 .await
             {
                 Ok(Reply {

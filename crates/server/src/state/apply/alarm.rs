@@ -24,8 +24,8 @@ use kvd_mvcc::{Store, Table, Writer};
 use parking_lot::RwLock;
 use prost::Message;
 
+use super::commands;
 use crate::error::{Error, Result};
-use crate::state::quota;
 
 /// The active alarms. Only the applier changes them.
 #[derive(Debug, Default)]
@@ -95,38 +95,10 @@ impl Alarms {
         if self.kinds.load(Ordering::Acquire) == 0 {
             return Ok(());
         }
-        let changes_keys = match request {
-            Request::Put(_)
-            | Request::DeleteRange(_)
-            | Request::Txn(_)
-            | Request::Compaction(_)
-            | Request::LeaseGrant(_)
-            | Request::LeaseRevoke(_)
-            | Request::LeaseExpire(_)
-            | Request::V2(_) => true,
-            Request::Alarm(_)
-            | Request::PublishMember(_)
-            | Request::SetClusterVersion(_)
-            | Request::DowngradeInfoSet(_)
-            | Request::Follow(_)
-            | Request::LeaseCheckpoint(_)
-            | Request::AuthEnable(_)
-            | Request::AuthDisable(_)
-            | Request::Authenticate(_)
-            | Request::AuthUserAdd(_)
-            | Request::AuthUserDelete(_)
-            | Request::AuthUserChangePassword(_)
-            | Request::AuthUserGrantRole(_)
-            | Request::AuthUserRevokeRole(_)
-            | Request::AuthRoleAdd(_)
-            | Request::AuthRoleDelete(_)
-            | Request::AuthRoleGrantPermission(_)
-            | Request::AuthRoleRevokePermission(_) => false,
-        };
-        if changes_keys && self.is_active(AlarmType::Corrupt) {
+        if commands::row(request).scope.is_data() && self.is_active(AlarmType::Corrupt) {
             return Err(WireError::CorruptCluster);
         }
-        if quota::cost(request) > 0 && self.is_active(AlarmType::Nospace) {
+        if commands::cost(request) > 0 && self.is_active(AlarmType::Nospace) {
             return Err(WireError::NoSpace);
         }
         Ok(())

@@ -8,20 +8,18 @@ use kvd_api::pb::etcdserverpb::ResponseOp;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::kvdcommandpb::command::Request;
-use kvd_api::pb::kvdcommandpb::v2_reply::Outcome as V2Outcome;
 use kvd_mvcc::{SnapshotReader, Store, Writer};
 use kvd_raft::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
 use prost::Message;
 
 use super::alarm::Alarms;
+use super::commands::{self, Durations};
 use super::follow::Following;
-use super::kind::{Durations, Kind};
 use super::outcome::{Applied, Failure, Outcome, Reply};
-use super::{auth, cluster, downgrade, kv, lease, reach, txn, v2};
+use super::{auth, cluster, protocol};
 use crate::error::Error;
 use crate::state::auth::{Auth, Verdict};
 use crate::state::leases::Leases;
-use crate::telemetry::metrics::v2::Kind as V2Kind;
 use crate::telemetry::metrics::{Metrics, Stopwatch};
 
 /// Receives the results of commands.
@@ -101,10 +99,10 @@ impl Applier {
         let (time, before) = (command.time, self.parts.store.current_revision());
         let is_awaited = request_id != 0 && self.parts.answers.is_awaited(request_id);
         let started = Stopwatch::start();
-        let kind = Kind::of(&request);
+        let row = commands::row(&request);
         let ApplierParts { auth, leases, .. } = &self.parts;
         let admitted = auth::admit(auth, leases, &request, command.caller);
-        let is_small = reach::is_small(&self.parts.store, leases, &request);
+        let is_small = commands::is_small(&self.parts.store, leases, &request);
         let apply = || self.request(request, admitted, entry, is_awaited);
         let result = match is_small {
             true => apply(),
@@ -126,8 +124,8 @@ impl Applier {
         let compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
         // As in etcd, a compaction below the compacted revision counts as success.
         self.durations
-            .observe(kind, result.is_ok() || compacted, took);
-        self.parts.metrics.applied(kind.name(), index, took);
+            .observe(row, result.is_ok() || compacted, took);
+        self.parts.metrics.applied(row.name, index, took);
         if let Ok(applied) = &result {
             count(&self.parts.metrics, applied);
         }
@@ -146,68 +144,11 @@ impl Applier {
         entry: &Committed,
         is_awaited: bool,
     ) -> Outcome<Applied> {
-        let term = entry.term;
-        let ApplierParts {
-            writer,
-            store,
-            alarms,
-            following,
-            leases,
-            auth,
-            metrics,
-            ..
-        } = &mut self.parts;
-        alarms.admit(&request)?;
+        let parts = &mut self.parts;
+        parts.alarms.admit(&request)?;
         admitted?;
-        following.admit(writer, &request)?;
-        match request {
-            Request::Put(mut put) => {
-                put.prev_kv &= is_awaited;
-                kv::put(writer, store, leases, put)
-            }
-            Request::DeleteRange(mut delete) => {
-                delete.prev_kv &= is_awaited;
-                kv::delete_range(writer, leases, &delete)
-            }
-            Request::Txn(txn) => txn::txn(writer, store, leases, txn, is_awaited),
-            Request::Compaction(compaction) => kv::compact(writer, store, &compaction),
-            Request::Alarm(alarm) => Ok(Applied::Alarm(alarms.apply(writer, &alarm))),
-            Request::LeaseGrant(grant) => lease::grant(writer, leases, &grant),
-            Request::LeaseRevoke(revoke) => lease::revoke(writer, leases, revoke.id),
-            Request::LeaseExpire(expire) => lease::expire(writer, leases, metrics, &expire, term),
-            Request::LeaseCheckpoint(checkpoint) => {
-                lease::checkpoint(writer, leases, &checkpoint, term)
-            }
-            Request::PublishMember(publish) => {
-                cluster::publish(writer, store, publish).map_err(Failure::fault)
-            }
-            Request::SetClusterVersion(version) => {
-                cluster::set_facts(writer, store, version).map_err(Failure::fault)
-            }
-            Request::DowngradeInfoSet(job) => downgrade::set(writer, job).map_err(Failure::fault),
-            Request::Authenticate(request) => auth::authenticate(auth, &request, entry.index),
-            change @ (Request::AuthEnable(_)
-            | Request::AuthDisable(_)
-            | Request::AuthUserAdd(_)
-            | Request::AuthUserDelete(_)
-            | Request::AuthUserChangePassword(_)
-            | Request::AuthUserGrantRole(_)
-            | Request::AuthUserRevokeRole(_)
-            | Request::AuthRoleAdd(_)
-            | Request::AuthRoleDelete(_)
-            | Request::AuthRoleGrantPermission(_)
-            | Request::AuthRoleRevokePermission(_)) => auth::change(writer, auth, change),
-            Request::Follow(step) => following.apply(writer, store, leases, auth, step),
-            Request::V2(request) => {
-                let kind = V2Kind::of(&request);
-                let applied = v2::apply(writer, leases, request)?;
-                if let Applied::V2(reply) = &applied {
-                    let went_well = matches!(reply.outcome, Some(V2Outcome::Event(_)));
-                    metrics.v2.count(kind, went_well);
-                }
-                Ok(applied)
-            }
-        }
+        parts.following.admit(&mut parts.writer, &request)?;
+        commands::apply(parts, request, entry, is_awaited)
     }
 
     fn entry(&mut self, entry: &Committed) -> Result<(), Fault> {
@@ -235,9 +176,15 @@ impl StateMachine for Applier {
     }
 
     fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
+        let before = self.parts.store.current_revision();
         for entry in entries {
             self.entry(entry)?;
         }
+        let after = self.parts.store.current_revision();
+        assert!(
+            after >= before,
+            "the revision went back from {before} to {after}"
+        );
         let Position { index, bytes } = position;
         self.parts
             .writer
@@ -289,6 +236,8 @@ impl StateMachine for Applier {
         leases
             .reload(store)
             .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        protocol::check_supported(store)
+            .map_err(|error| Fault::with_source("an installed snapshot cannot be used", error))?;
         on_applied(index);
         Ok(())
     }

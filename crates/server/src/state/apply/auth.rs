@@ -5,7 +5,6 @@
 use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::authpb;
-use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
@@ -15,11 +14,11 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, Caller as CommandCaller, FollowUse
 use kvd_mvcc::{Store, Table, Writer};
 use prost::Message;
 
+use super::commands;
 use super::outcome::{Applied, Failure, Outcome};
 use crate::error::Error;
 use crate::state::auth::{
-    Auth, Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE, ROOT_USER, Verdict, View,
-    is_valid_range, password, simple,
+    Auth, Caller, ENABLED, REVISION, ROOT_ROLE, ROOT_USER, View, is_valid_range, password, simple,
 };
 use crate::state::leases::Leases;
 
@@ -42,50 +41,7 @@ pub(super) fn admit(
         return Ok(());
     }
     let caller = caller.map(|caller| Caller::new(caller.user.into(), caller.auth_revision));
-    permit(&auth.view(), leases, request, caller.as_ref())
-}
-
-/// Checks that the caller has permission for a request.
-///
-/// Errors: those of [`View`].
-pub(crate) fn permit(
-    view: &View,
-    leases: &impl LeaseKeys,
-    request: &Request,
-    caller: Option<&Caller>,
-) -> Verdict {
-    match request {
-        Request::Put(put) => view.put(caller, put, leases),
-        Request::DeleteRange(delete) => view.delete_range(caller, delete),
-        Request::Txn(txn) => view.txn(caller, txn, leases),
-        Request::LeaseRevoke(revoke) => view.lease(caller, revoke.id, leases),
-        Request::AuthEnable(_)
-        | Request::AuthDisable(_)
-        | Request::AuthUserAdd(_)
-        | Request::AuthUserDelete(_)
-        | Request::AuthUserChangePassword(_)
-        | Request::AuthUserGrantRole(_)
-        | Request::AuthUserRevokeRole(_)
-        | Request::AuthRoleAdd(_)
-        | Request::AuthRoleDelete(_)
-        | Request::AuthRoleGrantPermission(_)
-        | Request::AuthRoleRevokePermission(_)
-        | Request::V2(_) => view.admin(caller),
-        Request::Compaction(_) if caller.is_some() => view.admin(caller),
-        Request::Alarm(alarm) if caller.is_some() && alarm.action() != AlarmAction::Get => {
-            view.admin(caller)
-        }
-        Request::Compaction(_)
-        | Request::Alarm(_)
-        | Request::LeaseGrant(_)
-        | Request::Authenticate(_)
-        | Request::LeaseExpire(_)
-        | Request::LeaseCheckpoint(_)
-        | Request::PublishMember(_)
-        | Request::DowngradeInfoSet(_)
-        | Request::Follow(_)
-        | Request::SetClusterVersion(_) => Ok(()),
-    }
+    commands::permit(&auth.view(), leases, request, caller.as_ref())
 }
 
 /// Replaces all users and roles by those of another cluster.
@@ -113,28 +69,6 @@ pub(super) fn replace(
     let revision = Bytes::copy_from_slice(&users.revision.to_be_bytes());
     writer.table_put(Table::Auth, Bytes::from_static(REVISION), revision);
     auth.reload(store).map_err(Failure::fault)
-}
-
-/// Applies a change of users and roles.
-pub(super) fn change(writer: &mut Writer, auth: &Auth, request: Request) -> Outcome<Applied> {
-    match request {
-        Request::AuthEnable(_) => enable(writer, auth),
-        Request::AuthDisable(_) => disable(writer, auth),
-        Request::AuthUserAdd(request) => user_add(writer, auth, request),
-        Request::AuthUserDelete(request) => user_delete(writer, auth, &request.name),
-        Request::AuthUserChangePassword(request) => change_password(writer, auth, &request),
-        Request::AuthUserGrantRole(request) => user_grant_role(writer, auth, request),
-        Request::AuthUserRevokeRole(request) => user_revoke_role(writer, auth, &request),
-        Request::AuthRoleAdd(request) => role_add(writer, auth, request.name),
-        Request::AuthRoleDelete(request) => role_delete(writer, auth, &request.role),
-        Request::AuthRoleGrantPermission(request) => role_grant_permission(writer, auth, request),
-        Request::AuthRoleRevokePermission(request) => {
-            role_revoke_permission(writer, auth, &request)
-        }
-        _ => Err(Failure::broken(
-            "a command that is not about users and roles was passed on as one",
-        )),
-    }
 }
 
 /// A change of users and roles. It is made on a copy of the view and written to the tables, and
@@ -203,7 +137,7 @@ impl<'a> Change<'a> {
 /// Enables auth. Does nothing if it is enabled.
 ///
 /// Answers: [`WireError::RootUserDoesNotExist`], [`WireError::RootUserDoesNotHaveRootRole`].
-fn enable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
+pub(super) fn enable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() {
         return Ok(Applied::AuthChanged);
@@ -218,7 +152,7 @@ fn enable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
 }
 
 /// Disables auth and drops all tokens. Does nothing if auth is disabled.
-fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
+pub(super) fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if !change.next.is_enabled() {
         return Ok(Applied::AuthChanged);
@@ -257,7 +191,11 @@ pub(super) fn authenticate(auth: &Auth, request: &Authenticate, index: u64) -> O
 /// Adds a user.
 ///
 /// Answers: [`WireError::UserNameIsEmpty`], [`WireError::UserNameAlreadyExists`].
-fn user_add(writer: &mut Writer, auth: &Auth, request: AuthUserAddRequest) -> Outcome<Applied> {
+pub(super) fn user_add(
+    writer: &mut Writer,
+    auth: &Auth,
+    request: AuthUserAddRequest,
+) -> Outcome<Applied> {
     if request.name.is_empty() {
         return Err(WireError::UserNameIsEmpty.into());
     }
@@ -284,7 +222,7 @@ fn user_add(writer: &mut Writer, auth: &Auth, request: AuthUserAddRequest) -> Ou
 ///
 /// Answers: [`WireError::InvalidAuthManagement`] for `root` while auth is enabled,
 /// [`WireError::UserNameNotFound`].
-fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
+pub(super) fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() && name == ROOT_USER {
         return Err(WireError::InvalidAuthManagement.into());
@@ -301,7 +239,7 @@ fn user_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied>
 /// Changes a user's password and drops the user's tokens.
 ///
 /// Answers: [`WireError::UserNameNotFound`].
-fn change_password(
+pub(super) fn change_password(
     writer: &mut Writer,
     auth: &Auth,
     request: &AuthUserChangePasswordRequest,
@@ -326,7 +264,7 @@ fn hashed(text: &str) -> Result<Bytes, Failure> {
 /// Grants a role to a user. Does nothing if the user has it.
 ///
 /// Answers: [`WireError::UserNameNotFound`], [`WireError::RoleNameNotFound`].
-fn user_grant_role(
+pub(super) fn user_grant_role(
     writer: &mut Writer,
     auth: &Auth,
     request: AuthUserGrantRoleRequest,
@@ -350,7 +288,7 @@ fn user_grant_role(
 ///
 /// Answers: [`WireError::InvalidAuthManagement`] for the role `root` of the user `root` while auth
 /// is enabled, [`WireError::UserNameNotFound`], [`WireError::RoleIsNotGrantedToTheUser`].
-fn user_revoke_role(
+pub(super) fn user_revoke_role(
     writer: &mut Writer,
     auth: &Auth,
     request: &AuthUserRevokeRoleRequest,
@@ -377,7 +315,7 @@ fn without_role(user: &mut authpb::User, role: &str) -> bool {
 /// Adds a role without permissions.
 ///
 /// Answers: [`WireError::RoleNameIsEmpty`], [`WireError::RoleNameAlreadyExists`].
-fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcome<Applied> {
+pub(super) fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcome<Applied> {
     if name.is_empty() {
         return Err(WireError::RoleNameIsEmpty.into());
     }
@@ -396,7 +334,7 @@ fn role_add(writer: &mut Writer, auth: &Auth, name: String) -> Outcome<Applied> 
 ///
 /// Answers: [`WireError::InvalidAuthManagement`] for `root` while auth is enabled,
 /// [`WireError::RoleNameNotFound`].
-fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
+pub(super) fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied> {
     let mut change = Change::new(writer, auth);
     if change.next.is_enabled() && name == ROOT_ROLE {
         return Err(WireError::InvalidAuthManagement.into());
@@ -423,7 +361,7 @@ fn role_delete(writer: &mut Writer, auth: &Auth, name: &str) -> Outcome<Applied>
 ///
 /// Answers: [`WireError::PermissionNotGiven`], [`WireError::InvalidAuthManagement`] for an empty
 /// range, [`WireError::RoleNameNotFound`].
-fn role_grant_permission(
+pub(super) fn role_grant_permission(
     writer: &mut Writer,
     auth: &Auth,
     request: AuthRoleGrantPermissionRequest,
@@ -452,7 +390,7 @@ fn role_grant_permission(
 /// Revokes a permission from a role. The range must equal the granted one.
 ///
 /// Answers: [`WireError::RoleNameNotFound`], [`WireError::PermissionIsNotGrantedToTheRole`].
-fn role_revoke_permission(
+pub(super) fn role_revoke_permission(
     writer: &mut Writer,
     auth: &Auth,
     request: &AuthRoleRevokePermissionRequest,

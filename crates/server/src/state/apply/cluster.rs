@@ -8,13 +8,12 @@
 //! | [`Table::Members`] | member ID, 8 bytes, big endian | encoded `Member` |
 //! | [`Table::MembersRemoved`] | member ID, 8 bytes, big endian | empty |
 //! | [`Table::Cluster`] | `clusterVersion` | `major.minor.patch` |
-//! | [`Table::Cluster`] | `backup` | encoded `BackupState`, while there is a continuous backup |
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
-use kvd_api::pb::kvdcommandpb::{BackupState, PublishMember, SetClusterVersion};
+use kvd_api::pb::kvdcommandpb::PublishMember;
 use kvd_mvcc::{Store, Table, Writer};
 use prost::Message;
 
@@ -25,7 +24,6 @@ use crate::error::{Error, Result};
 pub const STORAGE_VERSION: &str = "3.7.0";
 
 const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-const BACKUP: &[u8] = b"backup";
 
 /// Returns the members in order of ID.
 ///
@@ -123,44 +121,12 @@ pub(super) fn publish(
     Ok(Applied::Published)
 }
 
-/// Returns the state of the continuous backup. It is empty if there was none.
-///
-/// Errors: [`Error::Internal`] if the stored record cannot be decoded.
-pub fn backup(store: &Store) -> Result<BackupState> {
-    let record = store.table_get(Table::Cluster, BACKUP).unwrap_or_default();
-    BackupState::decode(record)
-        .map_err(|error| Error::Internal(format!("the stored state of the backup: {error}")))
-}
-
-/// Sets the cluster version, or the state of the backup. If another member has replaced that state since the
-/// proposal, the proposal has no effect.
-///
-/// Errors: those of [`backup`].
-pub(super) fn set_facts(
-    writer: &mut Writer,
-    store: &Store,
-    request: SetClusterVersion,
-) -> Result<Applied> {
-    // The version beside it is for older members.
-    let Some(next) = &request.backup else {
-        return Ok(set_version(writer, request));
-    };
-    // A member that ran an older version has missed some states. It takes the next one that is accepted.
-    let is_next = next.number > backup(store)?.number;
-    if is_next {
-        let record = next.encode_to_vec().into();
-        writer.table_put(Table::Cluster, Bytes::from_static(BACKUP), record);
-        store.note_backup(next.index, next.revision);
-    }
-    Ok(Applied::BackupNoted { is_next })
-}
-
 /// Sets the cluster version.
-pub(super) fn set_version(writer: &mut Writer, request: SetClusterVersion) -> Applied {
+pub(super) fn set_version(writer: &mut Writer, version: String) -> Applied {
     writer.table_put(
         Table::Cluster,
         Bytes::from_static(CLUSTER_VERSION),
-        request.version.into_bytes().into(),
+        version.into_bytes().into(),
     );
     Applied::ClusterVersionSet
 }

@@ -11,7 +11,7 @@
 //! Source: etcd `server/etcdserver/version`.
 
 use bytes::Bytes;
-use kvd_api::pb::kvdcommandpb::{DowngradeInfoSet, SetClusterVersion};
+use kvd_api::pb::kvdcommandpb::DowngradeInfoSet;
 use kvd_mvcc::{Store, Table, Writer};
 use serde::{Deserialize, Serialize};
 
@@ -56,7 +56,6 @@ pub(super) fn set(writer: &mut Writer, request: DowngradeInfoSet) -> Result<Appl
         true => job.target_version,
         false => STORAGE_VERSION.to_owned(),
     };
-    let backup = None;
-    cluster::set_version(writer, SetClusterVersion { version, backup });
+    cluster::set_version(writer, version);
     Ok(Applied::DowngradeSet)
 }

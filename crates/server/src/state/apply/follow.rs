@@ -15,6 +15,7 @@
 //! |---|---|---|
 //! | [`Table::Cluster`] | `follow` | encoded `FollowState`, if the cluster has ever followed another |
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -29,19 +30,42 @@ use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
 use prost::Message;
 use tokio::sync::watch;
 
+use super::commands::{self, Scope};
 use super::outcome::{Applied, Failure, Outcome};
 use super::{auth, lease};
 use crate::error::{Error, Result};
+use crate::limits;
 use crate::state::auth::Auth;
 use crate::state::leases::Leases;
 
 const KEY: &[u8] = b"follow";
 
+/// The cluster that takes the writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// This cluster, for good.
+    Here,
+    /// This cluster. It has changed nothing since the cutover, so it can still be given back.
+    HereUnchanged,
+    /// The source cluster.
+    Source {
+        /// False while this cluster's copy is incomplete.
+        has_copy: bool,
+    },
+}
+
+impl Owner {
+    /// Returns true if the source cluster takes the writes.
+    pub fn is_source(self) -> bool {
+        matches!(self, Owner::Source { .. })
+    }
+}
+
 /// The state of following another cluster. Only the applier changes it.
 pub struct Following {
     state: watch::Sender<FollowState>,
     /// False if every request may pass, as in nearly all clusters. Every request reads this.
-    is_checked: AtomicBool,
+    is_checked: Arc<AtomicBool>,
     /// True if this member was started to follow another cluster. No command depends on it.
     is_wanted: bool,
     /// Number of copied revisions that look like leases that have run out.
@@ -55,7 +79,7 @@ impl Following {
     pub fn restore(store: &Store, is_wanted: bool) -> Result<Following> {
         let following = Following {
             state: watch::Sender::new(FollowState::default()),
-            is_checked: AtomicBool::new(false),
+            is_checked: Arc::default(),
             is_wanted,
             expired: AtomicU64::new(0),
         };
@@ -75,11 +99,7 @@ impl Following {
     }
 
     fn replace(&self, state: FollowState) {
-        let is_free = match state.phase() {
-            Phase::None => !self.is_wanted,
-            Phase::Open => state.changed,
-            Phase::Copying | Phase::Following | Phase::Fencing | Phase::Lifting => false,
-        };
+        let is_free = self.owner_in(&state) == Owner::Here;
         self.is_checked.store(!is_free, Ordering::Release);
         self.state.send_replace(state);
     }
@@ -104,40 +124,41 @@ impl Following {
         self.state.borrow().phase()
     }
 
-    /// Returns true if a request may concern another cluster.
-    pub(crate) fn is_involved(&self) -> bool {
-        self.is_checked.load(Ordering::Acquire)
+    /// Returns a flag that is false while the owner is [`Owner::Here`]. Every request reads it.
+    pub(crate) fn may_be_upstream(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_checked)
     }
 
-    /// Returns true while another cluster takes the writes.
-    pub fn is_active(&self) -> bool {
-        self.is_involved() && !matches!(self.phase(), Phase::None | Phase::Open)
+    /// Returns the owner of the data.
+    pub fn owner(&self) -> Owner {
+        self.owner_in(&self.state.borrow())
     }
 
-    /// Returns true if the old cluster could continue: this one took over, and has changed nothing.
-    pub(crate) fn can_give_back(&self) -> bool {
-        self.is_involved() && self.phase() == Phase::Open
-    }
-
-    /// Refuses a request that needs the store, until that has a whole copy of the other cluster.
-    ///
-    /// Errors: [`WireError::StillCopying`].
-    pub fn check_whole(&self) -> std::result::Result<(), WireError> {
-        match self.is_involved() && matches!(self.phase(), Phase::None | Phase::Copying) {
-            true => Err(WireError::StillCopying),
-            false => Ok(()),
+    fn owner_in(&self, state: &FollowState) -> Owner {
+        match state.phase() {
+            Phase::None if self.is_wanted => Owner::Source { has_copy: false },
+            Phase::None => Owner::Here,
+            Phase::Copying => Owner::Source { has_copy: false },
+            Phase::Following | Phase::Fencing | Phase::Lifting => Owner::Source { has_copy: true },
+            Phase::Open if state.changed => Owner::Here,
+            Phase::Open => Owner::HereUnchanged,
         }
     }
 
-    /// Waits until this cluster takes the writes.
-    pub(crate) async fn opened(&self) {
+    /// Waits until `is_reached` accepts the owner.
+    pub(crate) async fn wait_for_owner(&self, is_reached: impl Fn(Owner) -> bool) {
         let mut states = self.state.subscribe();
-        let is_open = |state: &FollowState| match state.phase() {
-            Phase::None => !self.is_wanted,
-            phase => phase == Phase::Open,
-        };
         // `self` has the sender, so this cannot fail.
-        drop(states.wait_for(is_open).await);
+        drop(
+            states
+                .wait_for(|state| is_reached(self.owner_in(state)))
+                .await,
+        );
+    }
+
+    /// Returns true while the log accepts steps of the copy. Unlike the owner, it depends on no flag.
+    fn takes_copy(&self) -> bool {
+        !matches!(self.phase(), Phase::None | Phase::Open)
     }
 
     /// Returns the number of copied revisions that only deleted keys of one lease.
@@ -153,7 +174,9 @@ impl Following {
         writer: &mut Writer,
         request: &Request,
     ) -> std::result::Result<(), WireError> {
-        if !self.is_involved() || !is_of_a_client(request) {
+        if !self.is_checked.load(Ordering::Acquire)
+            || commands::row(request).scope == Scope::Cluster
+        {
             return Ok(());
         }
         let state = self.state();
@@ -182,7 +205,7 @@ impl Following {
     ) -> Outcome<Applied> {
         let accepted = match follow.step {
             Some(Step::Copy(copy)) => self.copy(writer, store, &copy)?,
-            Some(Step::Users(_)) if !self.is_active() => false,
+            Some(Step::Users(_)) if !self.takes_copy() => false,
             Some(Step::Users(users)) if self.has_newer(auth, &users) => true,
             Some(Step::Users(users)) => {
                 auth::replace(writer, store, auth, users)?;
@@ -237,7 +260,7 @@ impl Following {
     /// Adds records of the old cluster. Returns false if others were added since the proposal.
     fn copy(&self, writer: &mut Writer, store: &Store, copy: &FollowCopy) -> Outcome<bool> {
         let is_next = copy.after == 0 || copy.after == store.current_revision();
-        if !self.is_active() || !is_next {
+        if !self.takes_copy() || !is_next {
             return Ok(false);
         }
         let is_partial = self.state().phase() == Phase::Copying;
@@ -262,18 +285,9 @@ impl Following {
     }
 }
 
-/// Returns true if a request changes what clients store. Others concern this cluster's own members.
-pub(crate) fn is_of_a_client(request: &Request) -> bool {
-    !matches!(
-        request,
-        Request::Follow(_)
-            | Request::Alarm(_)
-            | Request::PublishMember(_)
-            | Request::SetClusterVersion(_)
-            | Request::DowngradeInfoSet(_)
-            | Request::LeaseCheckpoint(_)
-            | Request::Authenticate(_)
-    )
+/// Returns true if a step touches few keys. A cutover visits all keys with leases.
+pub(super) fn is_small(follow: &Follow) -> bool {
+    matches!(&follow.step, Some(Step::Copy(copy)) if copy.records.len() <= limits::INLINE_RANGE_KEYS)
 }
 
 /// Grants the leases of the old cluster with their whole TTL, as after an election, and attaches their

@@ -1,7 +1,7 @@
 //! Applies committed commands to the store, with the same result on every member.
 //!
 //! ```text
-//! kvd_raft ── entries, in order ──► Applier ── one command at a time ──► kv, txn, auth, ...
+//! kvd_raft ── entries, in order ──► Applier ── by its row in `commands` ► kv, txn, auth, ...
 //!                                      │                                      │ kvd_mvcc::Writer
 //!                                      │ after the last entry of the call     ▼
 //!                                      ├── Writer::commit(position)     one unit of write-back
@@ -23,32 +23,32 @@
 mod alarm;
 mod applier;
 mod auth;
+mod backup;
 mod cluster;
+pub(crate) mod commands;
 mod downgrade;
 mod follow;
-mod kind;
 mod kv;
 mod lease;
 mod outcome;
+mod protocol;
 mod range;
-mod reach;
+mod size;
 mod txn;
 pub mod v2;
 
 pub use alarm::Alarms;
 pub use applier::{Answers, Applier, ApplierParts};
-pub(crate) use auth::permit;
-pub use cluster::{
-    STORAGE_VERSION, backup, cluster_version, is_removed, member, members, storage_version,
-};
+pub use backup::backup;
+pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
 pub use downgrade::{Downgrade, downgrade};
-pub use follow::Following;
-pub(crate) use follow::is_of_a_client;
-pub(crate) use kind::{Durations, Kind};
+pub use follow::{Following, Owner};
 pub use outcome::{Applied, Reply};
+pub(crate) use protocol::check_supported;
+pub use protocol::protocol_level;
 pub(crate) use range::{Pinned, has_revision_filters, is_default_order, is_plain, range_within};
 pub use range::{View, range};
-pub(crate) use reach::{reads_few_keys, txn_is_small};
+pub(crate) use size::{reads_few_keys, txn_is_small};
 pub(crate) use txn::read_only_txn_within;
 pub use txn::{is_read_only, is_serializable, read_only_txn};
 

@@ -55,7 +55,7 @@ pub enum Applied {
     },
     /// A member's name and client URLs were stored.
     Published,
-    /// The cluster version was set.
+    /// The cluster version or the protocol level was set.
     ClusterVersionSet,
     /// A state of the continuous backup was proposed.
     BackupNoted {

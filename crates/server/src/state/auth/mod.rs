@@ -6,7 +6,7 @@
 //!                  ▼
 //!            services/*: View::read, put, txn, ...                           checks the keys
 //!                  │
-//!            propose_for(Caller, ...) ─► the log ─► apply/auth: View         checks again
+//!            submit(Caller, ...) ──────► the log ─► apply/auth: View         checks again
 //!                                                            │
 //!            users, roles ─► apply/auth: the tables of mvcc, a new View ─► Auth::publish
 //! ```

@@ -9,6 +9,8 @@ use super::view::{Verdict, View};
 /// The permission that an RPC needs while auth is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
+    /// None, also while the users are unknown. The credentials are ignored.
+    Public,
     /// None. The credentials are ignored.
     Open,
     /// None, but a token must be valid if there is one.
@@ -19,6 +21,8 @@ pub enum Rule {
     Messages,
     /// A user with the role `root`.
     Admin,
+    /// The same, but none while the users are unknown.
+    AdminIfKnown,
 }
 
 impl Rule {
@@ -31,9 +35,9 @@ impl Rule {
     /// [`kvd_api::error::WireError::RevisionOfAuthStoreIsOld`].
     pub fn check(self, view: &View, caller: Option<&Caller>) -> Verdict {
         match self {
-            Rule::Open | Rule::Anyone | Rule::Messages => Ok(()),
+            Rule::Public | Rule::Open | Rule::Anyone | Rule::Messages => Ok(()),
             Rule::User => view.somebody(caller),
-            Rule::Admin => {
+            Rule::Admin | Rule::AdminIfKnown => {
                 view.admin(caller)?;
                 view.fresh(caller)
             }

@@ -295,6 +295,12 @@ metrics! {
     debugging_mvcc_keys: IntGauge = "etcd_debugging_mvcc_keys_total";
     /// The version of kvd that is running. 1 for 'version' label with current version.
     build_info: IntGaugeVec = "kvd_build_info" ["version"];
+    /// 1 for the current state of each health condition: good, bad or unknown.
+    health_condition: IntGaugeVec = "kvd_health_condition" ["condition", "state"];
+    /// The protocol level that the cluster uses.
+    protocol_level: IntGauge = "kvd_protocol_level";
+    /// Restarts of a feature's task after it panicked or ended.
+    task_restarts: IntCounterVec = "kvd_task_restarts_total" ["task"];
     /// 1 if this member has a continuous backup, 0 otherwise.
     backup_enabled: IntGauge = "kvd_backup_enabled";
     /// The age in seconds of the oldest change that may be missing in the backup. 0 if it has everything.

@@ -4,6 +4,7 @@ mod determinism;
 mod follow;
 pub(super) mod harness;
 mod leases;
+mod protocol;
 mod requests;
 mod scripts;
 mod state_machine;

@@ -13,16 +13,33 @@ use super::{events, keys};
 use crate::state::apply::lease;
 use crate::state::apply::outcome::{Applied, Outcome};
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::v2::Kind;
+
+/// Applies a request as [`apply`] does, and counts it for `/v2/stats/store`.
+pub(in crate::state::apply) fn apply_counted(
+    writer: &mut Writer,
+    leases: &Leases,
+    metrics: &Metrics,
+    request: V2Request,
+) -> Outcome<Applied> {
+    let kind = Kind::of(&request);
+    let applied = apply(writer, leases, request)?;
+    if let Applied::V2(reply) = &applied {
+        let went_well = matches!(
+            reply.outcome,
+            Some(kvd_api::pb::kvdcommandpb::v2_reply::Outcome::Event(_))
+        );
+        metrics.v2.count(kind, went_well);
+    }
+    Ok(applied)
+}
 
 /// Applies one request at one revision. The result is a [`V2Reply`], also if the tree refuses the
 /// request.
 ///
 /// Answers: [`WireError::LeaseAlreadyExists`] if the proposer must choose another lease ID.
-pub(in crate::state::apply) fn apply(
-    writer: &mut Writer,
-    leases: &Leases,
-    request: V2Request,
-) -> Outcome<Applied> {
+fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Applied> {
     if request.ttl.is_some() && leases.contains(request.lease) {
         return Err(WireError::LeaseAlreadyExists.into());
     }

@@ -1,4 +1,4 @@
-//! Records of the old cluster on their way to this one's log, in portions of whole revisions.
+//! Records of the source cluster on their way to this one's log, in batches of whole revisions.
 
 use std::collections::VecDeque;
 
@@ -7,22 +7,22 @@ use kvd_api::pb::kvdcommandpb::{CopiedRecord, FollowCopy};
 use kvd_mvcc::{RevKey, Revision};
 use prost::Message;
 
-/// Bytes after which a portion ends with its revision.
-const PORTION_BYTES: usize = 1 << 20;
+/// Bytes after which a batch ends with its revision.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Records that wait for the log.
-pub(super) struct Portions {
+pub(super) struct Batches {
     full: VecDeque<FollowCopy>,
-    /// The last portion, which still grows.
+    /// The last batch, which still grows.
     open: FollowCopy,
     open_bytes: usize,
     last: Revision,
 }
 
-impl Portions {
+impl Batches {
     /// Starts with the revision after `revision`.
-    pub(super) fn after(revision: i64) -> Portions {
-        Portions {
+    pub(super) fn after(revision: i64) -> Batches {
+        Batches {
             full: VecDeque::new(),
             open: FollowCopy {
                 after: revision,
@@ -33,14 +33,14 @@ impl Portions {
         }
     }
 
-    /// Starts with the revision after `revision` too, but everything up to `compacted` is one portion.
-    pub(super) fn with_gap(revision: i64, compacted: i64) -> Portions {
-        let mut portions = Portions::after(revision);
-        portions.open.compacted = compacted;
-        portions
+    /// Starts with the revision after `revision` too, but everything up to `compacted` is one batch.
+    pub(super) fn with_gap(revision: i64, compacted: i64) -> Batches {
+        let mut batches = Batches::after(revision);
+        batches.open.compacted = compacted;
+        batches
     }
 
-    /// Returns the number of bytes in the open portion, if it is a gap.
+    /// Returns the number of bytes in the open batch, if it is a gap.
     pub(super) fn gap_bytes(&self) -> usize {
         match self.open.compacted {
             0 => 0,
@@ -53,7 +53,7 @@ impl Portions {
         self.last
     }
 
-    /// Returns the number of full portions.
+    /// Returns the number of full batches.
     pub(super) fn full(&self) -> usize {
         self.full.len()
     }
@@ -61,7 +61,7 @@ impl Portions {
     /// Adds a record, which must come after the last one.
     pub(super) fn add(&mut self, key: RevKey, pair: Bytes) {
         let is_done = match self.open.compacted {
-            0 => self.open_bytes >= PORTION_BYTES && key.revision().main != self.last.main,
+            0 => self.open_bytes >= BATCH_BYTES && key.revision().main != self.last.main,
             compacted => key.revision().main > compacted,
         };
         if is_done {
@@ -85,12 +85,12 @@ impl Portions {
         self.open_bytes = 0;
     }
 
-    /// Takes the first full portion, if there is one.
+    /// Takes the first full batch, if there is one.
     pub(super) fn take_full(&mut self) -> Option<FollowCopy> {
         self.full.pop_front()
     }
 
-    /// Takes the next portion, full or not. Returns `None` if nothing waits. No more records of the last
+    /// Takes the next batch, full or not. Returns `None` if nothing waits. No more records of the last
     /// revision may come.
     pub(super) fn take(&mut self) -> Option<FollowCopy> {
         let has_content = !self.open.records.is_empty() || self.open.compacted > 0;
@@ -107,32 +107,32 @@ mod tests {
 
     #[test]
     fn portions_end_with_a_revision_and_name_the_one_before() {
-        let mut portions = Portions::after(7);
-        let pair = Bytes::from(vec![0; PORTION_BYTES / 2]);
+        let mut batches = Batches::after(7);
+        let pair = Bytes::from(vec![0; BATCH_BYTES / 2]);
         for (main, sub) in [(8, 0), (9, 0), (9, 1), (9, 2), (10, 0)] {
-            portions.add(RevKey::new(Revision::new(main, sub), false), pair.clone());
+            batches.add(RevKey::new(Revision::new(main, sub), false), pair.clone());
         }
-        let taken: Vec<_> = std::iter::from_fn(|| portions.take())
-            .map(|portion| (portion.after, portion.records.len()))
+        let taken: Vec<_> = std::iter::from_fn(|| batches.take())
+            .map(|batch| (batch.after, batch.records.len()))
             .collect();
         assert_eq!(taken, [(7, 4), (9, 1)]);
-        portions.add(RevKey::new(Revision::new(11, 0), false), pair.clone());
-        assert_eq!(portions.take_full(), None);
-        assert_eq!(portions.take().map(|portion| portion.after), Some(10));
+        batches.add(RevKey::new(Revision::new(11, 0), false), pair.clone());
+        assert_eq!(batches.take_full(), None);
+        assert_eq!(batches.take().map(|batch| batch.after), Some(10));
     }
 
     #[test]
     fn a_gap_is_one_portion_also_without_records() {
-        let pair = Bytes::from(vec![0; PORTION_BYTES]);
-        let mut portions = Portions::with_gap(7, 20);
+        let pair = Bytes::from(vec![0; BATCH_BYTES]);
+        let mut batches = Batches::with_gap(7, 20);
         for main in [12, 15, 21] {
-            portions.add(RevKey::new(Revision::new(main, 0), false), pair.clone());
+            batches.add(RevKey::new(Revision::new(main, 0), false), pair.clone());
         }
-        let taken: Vec<_> = std::iter::from_fn(|| portions.take())
-            .map(|portion| (portion.after, portion.compacted, portion.records.len()))
+        let taken: Vec<_> = std::iter::from_fn(|| batches.take())
+            .map(|batch| (batch.after, batch.compacted, batch.records.len()))
             .collect();
         assert_eq!(taken, [(7, 20, 2), (20, 0, 1)]);
-        let empty = Portions::with_gap(7, 20).take().expect("a gap");
+        let empty = Batches::with_gap(7, 20).take().expect("a gap");
         assert_eq!((empty.after, empty.compacted), (7, 20));
     }
 }

@@ -1,4 +1,4 @@
-//! Takes over from the old cluster, and gives it back.
+//! Takes over from the source cluster, and gives it back.
 //!
 //! ```text
 //! checks ─► FENCING in this log ─► fence ─► last revision copied ─► leases ─► OPEN in this log
@@ -22,18 +22,18 @@ use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
 use tokio::time::timeout;
 
+use super::Migration;
 use super::compare::compare;
-use super::old_cluster::{ANSWER_WAIT, OldCluster, revision_of};
-use super::reads::reach;
+use super::reads::wait_for_revision;
+use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
 use super::status::{count_writes, reaches_soon};
-use super::steps::{become_next, failed, give_up, propose_whole};
+use super::steps::{advance_phase, failed, give_up, propose_whole};
 use super::{fence, users};
 use crate::cluster::members;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
-/// Part of the old cluster's quota that may be used, in percent. An alarm for a full store would lift the
+/// Part of the source cluster's quota that may be used, in percent. An alarm for a full store would lift the
 /// fence in some releases of etcd.
 const QUOTA_PERCENT: i64 = 95;
 /// Questions about leases at once.
@@ -43,24 +43,24 @@ const USERS_WAIT: Duration = Duration::from_millis(500);
 /// TTL of leases that only their keys tell about, in seconds.
 const UNKNOWN_TTL: i64 = 60;
 
-/// Makes this cluster the one that takes writes. Returns the last revision of the old one.
+/// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
 ///
-/// Errors: the reason why the old cluster continues.
-pub async fn take_over(member: Arc<MemberContext>, request: TakeOverRequest) -> Result<i64> {
+/// Errors: the reason why the source cluster continues.
+pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> Result<i64> {
     // A task of its own, because the caller may go away in between.
     let taking = tokio::spawn(async move {
-        member.read_barrier().await?;
-        let (old, state) = (OldCluster::of(&member), member.following.state());
+        migration.member.read_barrier().await?;
+        let (source, state) = (migration.source(), migration.following.state());
         match state.phase() {
             Phase::Following | Phase::Lifting if request.is_old_lost => {
-                open_alone(&member, old?, state).await
+                open_alone(&migration, source?, state).await
             }
             Phase::Following => {
-                let revision = fence_and_open(&member, old?, state, request.force).await?;
-                wait_for_members(&member).await?;
+                let revision = fence_and_open(&migration, source?, state, request.force).await?;
+                wait_for_members(&migration).await?;
                 Ok(revision)
             }
-            Phase::None if old.is_ok() => Err(WireError::StillCopying.into()),
+            Phase::None if source.is_ok() => Err(WireError::StillCopying.into()),
             Phase::None => Err(failed("this cluster follows no other one")),
             Phase::Copying => Err(WireError::StillCopying.into()),
             Phase::Fencing | Phase::Lifting => Err(failed("another take-over is under way")),
@@ -77,15 +77,17 @@ pub async fn take_over(member: Arc<MemberContext>, request: TakeOverRequest) -> 
         .map_err(|error| Error::Internal(error.to_string()))?
 }
 
-/// Waits until no member needs the old cluster, because the caller may stop it next. A member that does not
-/// answer cannot be waited for.
-async fn wait_for_members(member: &MemberContext) -> Result<()> {
-    let waits = apply::members(&member.store)?.into_iter().map(|record| {
-        members::ask_until(member, record.id, |it| {
-            it.is_none_or(|it| !it.needs_old_cluster)
-        })
-    });
-    if timeout(member.request_timeout(), join_all(waits))
+/// Waits until no member needs the source cluster, because the caller may stop it next. A member that does
+/// not answer cannot be waited for.
+async fn wait_for_members(migration: &Migration) -> Result<()> {
+    let waits = apply::members(&migration.member.store)?
+        .into_iter()
+        .map(|record| {
+            members::ask_until(&migration.member, record.id, |it| {
+                it.is_none_or(|it| !it.needs_old_cluster)
+            })
+        });
+    if timeout(migration.member.request_timeout(), join_all(waits))
         .await
         .is_err()
     {
@@ -96,61 +98,61 @@ async fn wait_for_members(member: &MemberContext) -> Result<()> {
 
 /// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
 async fn prepare(
-    member: &MemberContext,
-    old: &OldCluster,
+    migration: &Migration,
+    source: &SourceCluster,
     force: bool,
 ) -> Result<HashMap<i64, i64>> {
-    check_room(member)?;
-    let (client, _) = old.nearest_member().await?;
-    fence::lift_stale(member, client).await?;
-    check_health(old, client).await?;
+    check_room(migration)?;
+    let (client, _) = source.nearest_member().await?;
+    fence::lift_stale(migration, client).await?;
+    check_health(source, client).await?;
     if !force {
-        check_close(member, client).await?;
-        compare(member, old).await?;
-        check_clients(member, client).await?;
+        check_close(migration, client).await?;
+        compare(migration, source).await?;
+        check_clients(migration, client).await?;
     }
-    if users::are_current(member, client).await? != Some(true) {
-        users::copy(member, client).await?;
+    if users::are_current(migration, client).await? != Some(true) {
+        users::copy(migration, client).await?;
     }
     let leases = leases(client, &HashMap::new()).await?;
     Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
 }
 
 async fn fence_and_open(
-    member: &MemberContext,
-    old: &OldCluster,
+    migration: &Migration,
+    source: &SourceCluster,
     state: FollowState,
     force: bool,
 ) -> Result<i64> {
-    let ttls = prepare(member, old, force).await?;
+    let ttls = prepare(migration, source, force).await?;
     // The checks may have taken minutes.
-    let (client, _) = old.nearest_member().await?;
+    let (client, _) = source.nearest_member().await?;
     if !force {
-        check_close(member, client).await?;
+        check_close(migration, client).await?;
     }
     let state = FollowState {
         failure: String::new(),
         ..state
     };
-    if !become_next(member, state.clone(), Phase::Fencing).await? {
+    if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
         return Err(failed("another take-over is under way"));
     }
     let fencing = FollowState {
         number: state.number + 1,
         ..state
     };
-    let opening = open(member, client, &fencing, &ttls);
+    let opening = open(migration, client, &fencing, &ttls);
     let opened = timeout(fence::FENCED_MAX, opening).await;
     let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
-        return Ok(member.following.state().revision);
+        return Ok(migration.following.state().revision);
     };
     let failure = error.to_string();
     // If this fails, the leader does it later.
-    if let Err(error) = give_up(member, fencing, &failure).await {
+    if let Err(error) = give_up(migration, fencing, &failure).await {
         tracing::warn!(%error, "the take-over is not given up yet");
     }
-    member.read_barrier().await?;
-    match member.following.state() {
+    migration.member.read_barrier().await?;
+    match migration.following.state() {
         // The answer to the opening was lost, and it came first.
         state if state.phase() == Phase::Open => Ok(state.revision),
         state if state.phase() == Phase::Fencing => Err(failed(format!(
@@ -160,29 +162,31 @@ async fn fence_and_open(
     }
 }
 
-/// Fences the old cluster, copies the rest and opens this one.
+/// Fences the source cluster, copies the rest and opens this one.
 async fn open(
-    member: &MemberContext,
+    migration: &Migration,
     client: &Client,
     fencing: &FollowState,
     ttls: &HashMap<i64, i64>,
 ) -> Result<()> {
     let started = Instant::now();
-    fence::raise(member, client, fencing.number).await?;
+    fence::raise(migration, client, fencing.number).await?;
     let copying = async {
         let revision = revision_of(client).await?;
-        reach(member, revision).await.map(|()| revision)
+        wait_for_revision(migration, revision)
+            .await
+            .map(|()| revision)
     };
     let (revision, leases, users_are_current) = tokio::try_join!(
         copying,
         leases(client, ttls),
-        users::become_current(member, client, USERS_WAIT)
+        users::wait_until_current(migration, client, USERS_WAIT)
     )?;
     if users_are_current == Some(false) {
         return Err(failed("users or roles have just changed: try again"));
     }
     let took = started.elapsed();
-    if !open_at(member, fencing, revision, leases).await? {
+    if !open_at(migration, fencing, revision, leases).await? {
         return Err(failed("the state changed in between"));
     }
     tracing::info!(
@@ -194,7 +198,7 @@ async fn open(
 }
 
 async fn open_at(
-    member: &MemberContext,
+    migration: &Migration,
     state: &FollowState,
     revision: i64,
     leases: Vec<LeaseRecord>,
@@ -211,18 +215,22 @@ async fn open_at(
         leases,
         unknown_ttl: UNKNOWN_TTL,
     };
-    propose_whole(member, follow).await
+    propose_whole(migration, follow).await
 }
 
-/// Opens this cluster without the old one, which must not answer any more.
-async fn open_alone(member: &MemberContext, old: &OldCluster, state: FollowState) -> Result<i64> {
-    if old.nearest_member().await.is_ok() {
+/// Opens this cluster without the source cluster, which must not answer any more.
+async fn open_alone(
+    migration: &Migration,
+    source: &SourceCluster,
+    state: FollowState,
+) -> Result<i64> {
+    if source.nearest_member().await.is_ok() {
         return Err(failed(
             "the old cluster answers: take over without --old-cluster-lost",
         ));
     }
-    let revision = member.store.current_revision();
-    match open_at(member, &state, revision, Vec::new()).await? {
+    let revision = migration.member.store.current_revision();
+    match open_at(migration, &state, revision, Vec::new()).await? {
         true => Ok(revision),
         false => Err(failed("the state changed in between: try again")),
     }
@@ -255,11 +263,14 @@ async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRe
 }
 
 /// Refuses if this cluster would take no writes afterwards.
-fn check_room(member: &MemberContext) -> Result<()> {
-    if let Some(alarm) = member.active_alarms().first() {
+fn check_room(migration: &Migration) -> Result<()> {
+    if let Some(alarm) = migration.member.active_alarms().first() {
         return Err(failed(format!("this cluster has an alarm: {alarm:?}")));
     }
-    let (size, quota) = (member.store.size(), member.config.quota());
+    let (size, quota) = (
+        migration.member.store.size(),
+        migration.member.config.quota(),
+    );
     match u64::try_from(quota) {
         Ok(quota) if size / QUOTA_PERCENT.unsigned_abs() >= quota / 100 => Err(failed(format!(
             "the copy has {size} bytes, and the quota of this cluster is {quota}: raise \
@@ -269,13 +280,13 @@ fn check_room(member: &MemberContext) -> Result<()> {
     }
 }
 
-/// Refuses an old cluster that could lose its fence.
-async fn check_health(old: &OldCluster, client: &Client) -> Result<()> {
+/// Refuses an source cluster that could lose its fence.
+async fn check_health(source: &SourceCluster, client: &Client) -> Result<()> {
     let alarms = client.alarm_list().await?.alarms;
     if let Some(alarm) = alarms.first() {
         return Err(failed(format!("the old cluster has an alarm: {alarm:?}")));
     }
-    let client = old.client.with_timeout(ANSWER_WAIT);
+    let client = source.client.with_timeout(ANSWER_WAIT);
     let statuses = join_all(client.endpoints().map(|endpoint| client.status(endpoint))).await;
     for (endpoint, status) in client.endpoints().zip(statuses) {
         if let Ok(status) = status
@@ -290,11 +301,11 @@ async fn check_health(old: &OldCluster, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a take-over that would take long.
-async fn check_close(member: &MemberContext, client: &Client) -> Result<()> {
+/// Refuses a cutover that would take long.
+async fn check_close(migration: &Migration, client: &Client) -> Result<()> {
     let revision = revision_of(client).await?;
-    if !reaches_soon(member, revision).await {
-        let behind = revision - member.store.current_revision();
+    if !reaches_soon(migration, revision).await {
+        let behind = revision - migration.member.store.current_revision();
         return Err(failed(format!(
             "the copy is {behind} revisions behind: try again later"
         )));
@@ -302,9 +313,9 @@ async fn check_close(member: &MemberContext, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a take-over that would shut clients out.
-async fn check_clients(member: &MemberContext, client: &Client) -> Result<()> {
-    let (writes, direct) = count_writes(member, client).await?;
+/// Refuses a cutover that would shut clients out.
+async fn check_clients(migration: &Migration, client: &Client) -> Result<()> {
+    let (writes, direct) = count_writes(migration, client).await?;
     if direct > 0 {
         return Err(failed(format!(
             "{direct} of {writes} changes did not come through this cluster: move the other clients first"
@@ -313,28 +324,28 @@ async fn check_clients(member: &MemberContext, client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Lets the old cluster continue, while this one has changed nothing.
+/// Lets the source cluster continue, while this one has changed nothing.
 ///
 /// Errors: the reason why it cannot.
-pub async fn give_back(member: &MemberContext) -> Result<()> {
-    member.read_barrier().await?;
-    let state = member.following.state();
+pub async fn give_back(migration: &Migration) -> Result<()> {
+    migration.member.read_barrier().await?;
+    let state = migration.following.state();
     if state.phase() != Phase::Open {
         return Err(failed("this cluster has not taken over"));
     }
-    if member.config.follow.is_none() {
+    if migration.source.is_none() {
         return Err(failed(
             "the old cluster's fence cannot be lifted: start the members with --follow again",
         ));
     }
-    if !become_next(member, state, Phase::Lifting).await? {
+    if !advance_phase(migration, state, Phase::Lifting).await? {
         return Err(failed(
             "this cluster has accepted changes since it took over, which the old one does not have",
         ));
     }
-    let mut states = member.following.subscribe();
+    let mut states = migration.following.subscribe();
     let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
-    match timeout(member.request_timeout(), lifted).await {
+    match timeout(migration.member.request_timeout(), lifted).await {
         Ok(_) => Ok(()),
         Err(_) => Err(failed(
             "the old cluster does not answer: it continues when it does",

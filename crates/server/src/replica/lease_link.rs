@@ -6,14 +6,14 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
+use super::context::MemberContext;
 use crate::limits;
-use crate::replica::context::MemberContext;
 
 /// A client of another member's `Lessor` service.
-pub(super) type Client = LessorClient<Channel>;
+pub(crate) type Client = LessorClient<Channel>;
 
 /// Returns a client of the member `id`, or `None` if it is not in the cluster.
-pub(super) fn client(member: &MemberContext, id: u64) -> Option<Client> {
+pub(crate) fn client(member: &MemberContext, id: u64) -> Option<Client> {
     let client = LessorClient::new(member.node.peer(id)?.channel());
     Some(client.max_decoding_message_size(limits::LEASE_REPLY_BYTES_MAX))
 }
@@ -27,18 +27,18 @@ pub struct LeaseLink {
 
 /// Renewals that wait until a quorum has noted them. One question serves all of them.
 #[derive(Default)]
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     /// The latest term of these renewals.
-    pub(super) term: u64,
-    pub(super) ids: Vec<i64>,
-    pub(super) callers: Vec<oneshot::Sender<Noted>>,
+    pub(crate) term: u64,
+    pub(crate) ids: Vec<i64>,
+    pub(crate) callers: Vec<oneshot::Sender<Noted>>,
     /// Set while a task asks.
-    pub(super) is_running: bool,
+    pub(crate) is_running: bool,
 }
 
 /// The answer of a quorum that was asked to note renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Noted {
+pub(crate) enum Noted {
     /// A quorum has noted them.
     Yes,
     /// A later leader has asked, or too few members answer.
@@ -56,12 +56,12 @@ impl LeaseLink {
         }
     }
 
-    pub(super) fn runtime(&self) -> &Handle {
+    pub(crate) fn runtime(&self) -> &Handle {
         &self.runtime
     }
 
     /// Locks the renewals that wait.
-    pub(super) fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    pub(crate) fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock()
     }
 }

@@ -4,8 +4,6 @@
 //! heartbeats, need not wait for them.
 
 use kvd_api::pb::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
-use kvd_api::pb::kvdcommandpb::command::Request;
-use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_mvcc::{RangeOptions, Store};
 
 use super::range::limit_at_store;
@@ -14,7 +12,7 @@ use crate::state::leases::Leases;
 
 /// Returns true if a range has at most [`limits::INLINE_RANGE_KEYS`] keys. Looks into the index, and
 /// there no further than the answer needs.
-fn holds_few_keys(store: &Store, key: &[u8], range_end: &[u8], revision: i64) -> bool {
+pub(super) fn holds_few_keys(store: &Store, key: &[u8], range_end: &[u8], revision: i64) -> bool {
     let few = limits::INLINE_RANGE_KEYS;
     if range_end.is_empty() || store.keys_count() <= few as u64 {
         return true;
@@ -60,20 +58,7 @@ fn op_is_small(store: &Store, op: &RequestOp) -> bool {
     }
 }
 
-/// Returns true if applying `request` touches few keys.
-pub(super) fn is_small(store: &Store, leases: &Leases, request: &Request) -> bool {
-    match request {
-        Request::DeleteRange(delete) => holds_few_keys(store, &delete.key, &delete.range_end, 0),
-        Request::Txn(txn) => txn_is_small(store, txn),
-        Request::LeaseRevoke(revoke) => leases.keys_count(revoke.id) <= limits::INLINE_RANGE_KEYS,
-        Request::LeaseExpire(expire) => leases.keys_count(expire.id) <= limits::INLINE_RANGE_KEYS,
-        Request::Follow(follow) => match &follow.step {
-            Some(Step::Copy(copy)) => copy.records.len() <= limits::INLINE_RANGE_KEYS,
-            // A take-over visits all keys with leases.
-            _ => false,
-        },
-        // A change of a folder may reach all nodes below it.
-        Request::V2(_) => false,
-        _ => true,
-    }
+/// Returns true if the lease has few keys.
+pub(super) fn has_few_keys(leases: &Leases, id: i64) -> bool {
+    leases.keys_count(id) <= limits::INLINE_RANGE_KEYS
 }

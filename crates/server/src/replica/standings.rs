@@ -20,7 +20,7 @@ impl Standings {
     /// Returns the last look if it is fresh, else the result of `look`. One caller looks at a time.
     ///
     /// Errors: those of `look`.
-    pub(super) async fn get(
+    pub(crate) async fn get(
         &self,
         look: impl Future<Output = Result<Arc<[Standing]>>>,
     ) -> Result<Arc<[Standing]>> {

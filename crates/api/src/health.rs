@@ -1,0 +1,353 @@
+//! Health conditions: the state of one aspect of a member, with its cause and remedy.
+//!
+//! A member of kvd judges its own [`Figures`] and reports the result. `kvctl doctor` judges those of a member
+//! that reports no conditions, such as an etcd, by the same rules. A figure that is missing makes its
+//! condition unknown, never good.
+
+use crate::amounts::{counted, size};
+use crate::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
+pub use crate::pb::kvdpb::Condition;
+pub use crate::pb::kvdpb::condition::State;
+
+/// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
+pub const WATCH_LAG: i64 = 10_000;
+/// Share of the quota above which a store is nearly full.
+const FULL: f64 = 0.8;
+/// Share of a store's file above which unused space is worth freeing, and the smallest such file.
+const UNUSED: (f64, i64) = (0.5, 256 << 20);
+/// The 99th percentile of a sync, in seconds, above which a disk is too slow for the default timeouts.
+const SYNC_MAX: f64 = 0.064;
+/// The same for a message to another member and its answer.
+const ROUND_TRIP_MAX: f64 = 0.256;
+/// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
+const VALUES_MIN: f64 = 1000.0;
+/// Seconds before the expiry of a certificate at which it should be renewed.
+const RENEWAL: i64 = 14 * 24 * 3600;
+
+impl Condition {
+    /// Makes a condition that was checked and holds.
+    pub fn good(name: &str) -> Condition {
+        Condition::new(name, State::Good, String::new(), String::new())
+    }
+
+    /// Makes a condition that was checked and does not hold.
+    pub fn bad(name: &str, cause: impl Into<String>, remedy: impl Into<String>) -> Condition {
+        Condition::new(name, State::Bad, cause.into(), remedy.into())
+    }
+
+    /// Makes a condition that was not checked.
+    pub fn unknown(name: &str, cause: impl Into<String>) -> Condition {
+        Condition::new(name, State::Unknown, cause.into(), String::new())
+    }
+
+    /// Makes a condition that was checked. It is bad if there is a `cause`.
+    pub fn checked(name: &str, cause: Option<String>, remedy: impl Into<String>) -> Condition {
+        match cause {
+            Some(cause) => Condition::bad(name, cause, remedy),
+            None => Condition::good(name),
+        }
+    }
+
+    /// Returns the names and values of its fields in JSON.
+    pub fn fields(&self) -> [(&'static str, &str); 4] {
+        [
+            ("name", &self.name),
+            ("state", self.state().name()),
+            ("cause", &self.cause),
+            ("remedy", &self.remedy),
+        ]
+    }
+
+    fn new(name: &str, state: State, cause: String, remedy: String) -> Condition {
+        Condition {
+            name: name.to_owned(),
+            state: state.into(),
+            cause,
+            remedy,
+        }
+    }
+}
+
+impl State {
+    /// All states.
+    pub const ALL: [State; 3] = [State::Good, State::Bad, State::Unknown];
+
+    /// Returns the state's name in metrics and JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            State::Good => "good",
+            State::Bad => "bad",
+            State::Unknown => "unknown",
+        }
+    }
+}
+
+/// The measurements by which a member is judged.
+pub struct Figures<'a> {
+    /// The member's name.
+    pub name: &'a str,
+    /// Its status.
+    pub status: &'a StatusResponse,
+    /// The members of its cluster.
+    pub members: &'a [Member],
+    /// The cluster's alarms. `None` if they are not known.
+    pub alarms: Option<&'a [AlarmMember]>,
+    /// Number of watchers that lag by [`WATCH_LAG`] revisions or more. `None` if it is not known.
+    pub lagging_watchers: Option<u64>,
+    /// The histogram of syncs: upper bounds in seconds, each with the number of values up to it.
+    pub syncs: Vec<(f64, f64)>,
+    /// The same for round trips to the other members.
+    pub round_trips: Vec<(f64, f64)>,
+    /// The kind of port of each certificate, and the seconds until it expires.
+    pub certificates: Vec<(String, i64)>,
+}
+
+impl Figures<'_> {
+    /// Returns the conditions that follow from the figures.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let no_leader =
+            (self.status.leader == 0).then(|| format!("member {} has no leader", self.name));
+        let mut conditions = vec![
+            Condition::checked(
+                "leader",
+                no_leader,
+                "Check the network between the members, and their logs.",
+            ),
+            self.watchers(),
+            self.quota(),
+            self.fragmentation(),
+            self.disk_latency(),
+        ];
+        conditions.extend((self.members.len() > 1).then(|| self.network_latency()));
+        conditions.extend(
+            self.certificates
+                .iter()
+                .map(|(port, left)| self.certificate(port, *left)),
+        );
+        conditions.extend(self.alarms());
+        conditions
+    }
+
+    fn watchers(&self) -> Condition {
+        let Some(lagging) = self.lagging_watchers else {
+            return Condition::unknown("watchers", "the member does not count slow watchers");
+        };
+        let (name, watchers) = (self.name, counted(lagging, "watcher"));
+        Condition::checked(
+            "watchers",
+            (lagging > 0)
+                .then(|| format!("{watchers} of {name} lag by {WATCH_LAG} revisions or more")),
+            "A client reads too slowly: find it with `kvctl top`, or let it watch fewer keys.",
+        )
+    }
+
+    fn quota(&self) -> Condition {
+        let (used, quota) = (self.status.db_size_in_use, self.status.db_size_quota);
+        if quota == 0 {
+            return Condition::unknown("quota", "the member does not report its quota");
+        }
+        let cause = (quota > 0 && used as f64 > FULL * quota as f64).then(|| {
+            let (used, quota) = (size(used.unsigned_abs()), size(quota.unsigned_abs()));
+            format!(
+                "the store of {} is nearly full: {used} of {quota}",
+                self.name
+            )
+        });
+        Condition::checked(
+            "quota",
+            cause,
+            "Find what fills it with `kvctl tree --by=size`, delete or compact, or raise --quota-backend-bytes.",
+        )
+    }
+
+    fn fragmentation(&self) -> Condition {
+        let whole = self.status.db_size;
+        let unused = whole - self.status.db_size_in_use;
+        let cause = (whole >= UNUSED.1 && unused as f64 > UNUSED.0 * whole as f64).then(|| {
+            let unused = size(unused.unsigned_abs());
+            format!("{unused} of the store of {} are unused", self.name)
+        });
+        let remedy = "Free them with `kvctl defrag`, one member at a time.";
+        Condition::checked("fragmentation", cause, remedy)
+    }
+
+    fn disk_latency(&self) -> Condition {
+        let Some(took) = percentile(&self.syncs) else {
+            return Condition::unknown(
+                "disk_latency",
+                format!("fewer than {VALUES_MIN} syncs were measured"),
+            );
+        };
+        let (name, ms) = (self.name, took * 1000.0);
+        Condition::checked(
+            "disk_latency",
+            (took > SYNC_MAX).then(|| {
+                format!("the disk of {name} is slow: 1 of 100 syncs takes {ms:.0} ms or more")
+            }),
+            "Use a faster disk, or one that the member does not share.",
+        )
+    }
+
+    fn network_latency(&self) -> Condition {
+        let Some(took) = percentile(&self.round_trips) else {
+            let cause = format!("fewer than {VALUES_MIN} round trips were measured");
+            return Condition::unknown("network_latency", cause);
+        };
+        let (name, ms) = (self.name, took * 1000.0);
+        Condition::checked(
+            "network_latency",
+            (took > ROUND_TRIP_MAX).then(|| {
+                format!("the network of {name} is slow: 1 of 100 answers takes {ms:.0} ms or more")
+            }),
+            "Set --heartbeat-interval to the round trip, and --election-timeout to ten times as much.",
+        )
+    }
+
+    fn certificate(&self, port: &str, seconds_left: i64) -> Condition {
+        let when = match (seconds_left, seconds_left.unsigned_abs() / 3600) {
+            (..=0, _) => "has expired".to_owned(),
+            (_, hours @ ..48) => format!("expires in {}", counted(hours, "hour")),
+            (_, hours) => format!("expires in {}", counted(hours / 24, "day")),
+        };
+        let cause = format!("a certificate on the {port} port of {} {when}", self.name);
+        Condition::checked(
+            &format!("{port}_certificates"),
+            (seconds_left < RENEWAL).then_some(cause),
+            "Write the new one over its file. The member reads it without a restart.",
+        )
+    }
+
+    /// Returns one bad condition for each alarm, or else a single condition.
+    fn alarms(&self) -> Vec<Condition> {
+        let Some(alarms) = self.alarms else {
+            return vec![Condition::unknown(
+                "alarms",
+                "the alarms could not be listed",
+            )];
+        };
+        let mut conditions: Vec<Condition> = alarms
+            .iter()
+            .filter_map(|alarm| self.alarm(alarm))
+            .collect();
+        if conditions.is_empty() {
+            conditions.push(Condition::good("alarms"));
+        }
+        conditions
+    }
+
+    fn alarm(&self, alarm: &AlarmMember) -> Option<Condition> {
+        let member = self
+            .members
+            .iter()
+            .find(|member| member.id == alarm.member_id);
+        let name = member.map_or_else(|| format!("{:x}", alarm.member_id), member_name);
+        match alarm.alarm() {
+            AlarmType::None => None,
+            AlarmType::Nospace => Some(Condition::bad(
+                "alarms",
+                format!("{name} is out of space: the cluster takes no writes"),
+                "Delete keys, then `kvctl compaction`, `kvctl defrag` and `kvctl alarm disarm`.",
+            )),
+            AlarmType::Corrupt => Some(Condition::bad(
+                "alarms",
+                format!("the data of {name} differs from that of the others"),
+                match member {
+                    Some(member) => format!("Stop it, and replace it: {}.", replacement(member)),
+                    None => "Disarm the alarm of a member that is gone: `kvctl alarm disarm`."
+                        .to_owned(),
+                },
+            )),
+        }
+    }
+}
+
+/// Returns a member's name, or its ID until it has started.
+pub fn member_name(member: &Member) -> String {
+    match &member.name[..] {
+        "" => format!("{:x}", member.id),
+        name => name.to_owned(),
+    }
+}
+
+/// Returns the steps that give a member a new disk.
+pub fn replacement(member: &Member) -> String {
+    let (id, name, urls) = (member.id, member_name(member), member.peer_ur_ls.join(","));
+    format!(
+        "`kvctl member remove {id:x}`, delete its data, `kvctl member add {name} --peer-urls={urls}`, and \
+         start it with --initial-cluster-state=existing"
+    )
+}
+
+/// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]
+/// values.
+fn percentile(buckets: &[(f64, f64)]) -> Option<f64> {
+    let all = buckets.iter().map(|(_, count)| *count).fold(0.0, f64::max);
+    let below = buckets.iter().filter(|(_, count)| *count < 0.99 * all);
+    (all >= VALUES_MIN).then(|| below.map(|(bound, _)| *bound).fold(0.0, f64::max))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the condition `name` of a member with figures that `change` has set.
+    fn judge(name: &str, change: impl FnOnce(&mut Figures<'_>)) -> Condition {
+        let status = StatusResponse::default();
+        let mut figures = Figures {
+            name: "m0",
+            status: &status,
+            members: &[],
+            alarms: None,
+            lagging_watchers: None,
+            syncs: Vec::new(),
+            round_trips: Vec::new(),
+            certificates: Vec::new(),
+        };
+        change(&mut figures);
+        let mut conditions = figures.conditions().into_iter();
+        conditions
+            .find(|it| it.name == name)
+            .expect("the condition")
+    }
+
+    #[test]
+    fn a_missing_figure_makes_its_condition_unknown() {
+        for name in ["watchers", "quota", "disk_latency", "alarms"] {
+            assert_eq!(judge(name, |_| {}).state(), State::Unknown, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_disk_is_judged_by_the_percentile_of_enough_syncs() {
+        let with = |syncs: &[(f64, f64)]| judge("disk_latency", |it| it.syncs = syncs.to_vec());
+        let slow = with(&[
+            (0.1, 500.0),
+            (0.2, 980.0),
+            (0.4, 1000.0),
+            (f64::INFINITY, 1000.0),
+        ]);
+        assert_eq!(
+            slow.cause,
+            "the disk of m0 is slow: 1 of 100 syncs takes 200 ms or more"
+        );
+        assert_eq!(
+            with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(),
+            State::Good
+        );
+        assert_eq!(
+            with(&[(0.1, 0.0), (f64::INFINITY, 999.0)]).state(),
+            State::Unknown
+        );
+    }
+
+    #[test]
+    fn certificates_are_renewed_two_weeks_before_they_expire() {
+        let expiry = |days: i64| {
+            let certificates = vec![("client".to_owned(), days * 86_400)];
+            judge("client_certificates", |it| it.certificates = certificates)
+        };
+        assert_eq!(expiry(15).state(), State::Good);
+        let soon = "a certificate on the client port of m0 expires in 3 days";
+        assert_eq!(expiry(3).cause, soon);
+    }
+}

@@ -1,0 +1,112 @@
+//! Gets the health conditions of a member. A member that reports none is judged by its status and metrics.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use kvd_api::health::{Condition, Figures, State, WATCH_LAG, member_name};
+use kvd_client::pb::{Member, StatusResponse};
+use kvd_client::{Client, Subject};
+use serde::Deserialize;
+
+use super::metrics::Metrics;
+
+/// Age in seconds of a change that is not in the backup, above which the backup of kvd 0.1 does not work.
+const BACKUP_AGE_MAX: f64 = 300.0;
+
+/// The body of `/v1/conditions`.
+#[derive(Deserialize)]
+struct Report {
+    conditions: Vec<Reported>,
+}
+
+#[derive(Deserialize)]
+struct Reported {
+    name: String,
+    state: String,
+    cause: String,
+    remedy: String,
+}
+
+/// Returns the conditions of `member`, which has answered with `status` and `metrics`.
+pub(super) async fn of(
+    client: &Client,
+    member: &Member,
+    members: &[Member],
+    status: &StatusResponse,
+    metrics: &Metrics,
+) -> Vec<Condition> {
+    if let Some(conditions) = reported(client, member).await {
+        return conditions;
+    }
+    let alarms = client.alarm_list().await.ok();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let expiries = metrics
+        .by("kvd_tls_certificate_not_after_seconds", "port")
+        .into_iter();
+    let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
+    let figures = Figures {
+        name: &member_name(member),
+        status,
+        members,
+        alarms: alarms.as_ref().map(|listed| &listed.alarms[..]),
+        lagging_watchers: lagging
+            .get(&WATCH_LAG.to_string())
+            .map(|count| *count as u64),
+        syncs: metrics.buckets("etcd_disk_wal_fsync_duration_seconds"),
+        round_trips: metrics.buckets("etcd_network_peer_round_trip_time_seconds"),
+        certificates: expiries
+            .map(|(port, end)| (port, (end - now.as_secs_f64()) as i64))
+            .collect(),
+    };
+    let mut conditions = figures.conditions();
+    conditions.extend(of_features(figures.name, metrics));
+    conditions
+}
+
+/// Returns the member's own list, or `None` if it has none.
+async fn reported(client: &Client, member: &Member) -> Option<Vec<Condition>> {
+    let client = client.only(member.client_ur_ls.first()?).ok()?;
+    let report = client.report(Subject::Conditions).await.ok()?;
+    let Report { conditions } = serde_json::from_str(&report).ok()?;
+    let convert = |Reported {
+                       name,
+                       state,
+                       cause,
+                       remedy,
+                   }| {
+        let state = State::ALL.into_iter().find(|known| known.name() == state);
+        let state = state.unwrap_or(State::Unknown).into();
+        Condition {
+            name,
+            state,
+            cause,
+            remedy,
+        }
+    };
+    Some(conditions.into_iter().map(convert).collect())
+}
+
+/// Returns the bad conditions of backup and migration on a member of kvd that reports only metrics.
+fn of_features(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
+    let is_late = metrics.sum("kvd_backup_age_seconds") > BACKUP_AGE_MAX;
+    let has_failed = metrics.sum("kvd_backup_last_proof_timestamp_seconds") > 0.0
+        && metrics.sum("kvd_backup_last_proof_ok") == 0.0;
+    let backup = (is_late || has_failed).then(|| {
+        let cause = "the backup lacks recent changes, or its last verification failed";
+        Condition::bad(
+            "backup",
+            cause,
+            "`kvctl backup status` on each member tells the last failure.",
+        )
+    });
+    let migration = (metrics.sum("kvd_follow_trouble") > 0.0).then(|| {
+        let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
+        Condition::bad(
+            "migration",
+            cause,
+            "`kvctl follow status` tells the reason.",
+        )
+    });
+    backup.into_iter().chain(migration)
+}

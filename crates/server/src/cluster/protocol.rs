@@ -1,0 +1,106 @@
+//! Raises the cluster's protocol level when a command needs it and all members support it.
+
+use std::sync::Arc;
+
+use kvd_api::health::member_name;
+use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::standing::Standing;
+
+use super::members;
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::state::apply;
+
+/// Serves this member's requests for a higher level until the task is aborted.
+pub(crate) async fn run(member: Arc<MemberContext>) {
+    let mut requests = member.level_requests.wanted.subscribe();
+    loop {
+        let level = *requests.borrow_and_update();
+        if level > apply::protocol_level(&member.store) {
+            let raised = raise(&member, level).await;
+            *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
+        }
+        // `member` has the sender, so this cannot fail.
+        drop(requests.changed().await);
+    }
+}
+
+async fn raise(member: &MemberContext, level: u32) -> Result<()> {
+    let members = supporters(&members::standings(member).await?, level)?;
+    member
+        .propose(Request::SetProtocolLevel(SetProtocolLevel {
+            level,
+            members,
+        }))
+        .await?;
+    if apply::protocol_level(&member.store) >= level {
+        tracing::info!(
+            level,
+            "raised the protocol level; older versions of kvd can no longer join"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the IDs of all members if each has confirmed `level`.
+///
+/// Errors: [`Error::Refused`] with the first member that has not.
+fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
+    let confirm = |standing: &Standing| {
+        let name = member_name(&standing.member);
+        match &standing.answer {
+            Ok(answer) if answer.protocol_level >= level => Ok(standing.member.id),
+            Ok(answer) => Err(format!(
+                "member {name:?} supports level {}; update kvd on it",
+                answer.protocol_level
+            )),
+            Err(reason) => Err(format!(
+                "member {name:?} did not answer ({reason}); start or remove it"
+            )),
+        }
+    };
+    standings
+        .iter()
+        .map(confirm)
+        .collect::<Result<_, _>>()
+        .map_err(Error::Refused)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::pb::etcdserverpb::Member;
+    use kvd_api::standing::MemberStatus;
+
+    use super::*;
+
+    fn standing(id: u64, level: Option<u32>) -> Standing {
+        let answer = level.map(|protocol_level| MemberStatus {
+            protocol_level,
+            ..MemberStatus::default()
+        });
+        Standing {
+            member: Member {
+                id,
+                name: format!("m{id}"),
+                ..Member::default()
+            },
+            answer: answer.ok_or_else(|| "cannot connect".to_owned()),
+        }
+    }
+
+    #[test]
+    fn a_level_needs_the_answer_of_every_member() {
+        let with = |level| supporters(&[standing(1, Some(2)), standing(2, level)], 1);
+        assert_eq!(with(Some(1)).expect("both support it"), [1, 2]);
+        let refusal = |level| with(level).expect_err("m2 is in the way").to_string();
+        assert_eq!(
+            refusal(Some(0)),
+            "member \"m2\" supports level 0; update kvd on it"
+        );
+        assert_eq!(
+            refusal(None),
+            "member \"m2\" did not answer (cannot connect); start or remove it"
+        );
+    }
+}

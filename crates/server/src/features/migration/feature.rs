@@ -1,0 +1,212 @@
+//! The migration as the core sees it: an [`Upstream`] for requests, and a [`Reporter`].
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use kvd_api::error::WireError;
+use kvd_api::health::Condition;
+use kvd_api::pb::etcdserverpb::TxnRequest;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_mvcc::Store;
+
+use super::notes::Notes;
+use super::source::SourceCluster;
+use super::{leases, reads, tokens, user_changes, users, writes};
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+use crate::replica::health::Reporter;
+use crate::replica::upstream::{ChangedBy, Freshness, Routed, Upstream};
+use crate::state::apply::{Following, Owner, Reply};
+use crate::state::auth::Caller;
+use crate::state::leases::TimeToLive;
+
+/// Name of the health condition.
+const CONDITION: &str = "migration";
+/// Remedy of the health condition.
+const REMEDY: &str = "`kvctl follow status` tells the reason.";
+
+/// A member's part in following a source cluster.
+pub struct Migration {
+    pub(crate) member: Arc<MemberContext>,
+    /// The replicated state.
+    pub following: Arc<Following>,
+    /// `None` without `--follow`.
+    pub(super) source: Option<SourceCluster>,
+    pub(super) notes: Notes,
+}
+
+impl Migration {
+    pub(crate) fn new(
+        member: Arc<MemberContext>,
+        following: Arc<Following>,
+        source: Option<SourceCluster>,
+    ) -> Migration {
+        Migration {
+            member,
+            following,
+            source,
+            notes: Notes::default(),
+        }
+    }
+
+    /// Returns the source cluster.
+    ///
+    /// Errors: [`WireError::FollowIsMissing`].
+    pub(super) fn source(&self) -> Result<&SourceCluster> {
+        self.source
+            .as_ref()
+            .ok_or_else(|| WireError::FollowIsMissing.into())
+    }
+
+    /// Refuses a request that needs the store while the copy is incomplete.
+    ///
+    /// Errors: [`WireError::StillCopying`].
+    pub(super) fn check_has_copy(&self) -> Result<(), WireError> {
+        match self.following.owner() {
+            Owner::Source { has_copy: false } => Err(WireError::StillCopying),
+            Owner::Source { has_copy: true } | Owner::HereUnchanged | Owner::Here => Ok(()),
+        }
+    }
+}
+
+impl Upstream for Migration {
+    fn owns_data(&self) -> bool {
+        self.following.owner().is_source()
+    }
+
+    fn check_users_known(&self) -> Result<()> {
+        users::check_known(self)
+    }
+
+    fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>> {
+        writes::write(self, caller, request).boxed()
+    }
+
+    fn wait_readable(&self, freshness: Freshness) -> BoxFuture<'_, Result<()>> {
+        match freshness {
+            Freshness::Complete => async { Ok(self.check_has_copy()?) }.boxed(),
+            Freshness::Serializable => reads::wait_for_own_writes(self).boxed(),
+            Freshness::Linearizable => reads::catch_up(self).boxed(),
+        }
+    }
+
+    fn authorize_reads<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        reads: TxnRequest,
+    ) -> BoxFuture<'a, Result<()>> {
+        tokens::check_reads(self, caller, reads)
+    }
+
+    fn authorize_renewal<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        id: i64,
+    ) -> BoxFuture<'a, Result<()>> {
+        leases::check_renewal(self, caller, id).boxed()
+    }
+
+    fn renew(&self, id: i64) -> BoxFuture<'_, Result<Routed<Option<i64>>>> {
+        leases::renew(self, id).boxed()
+    }
+
+    fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>> {
+        leases::time_to_live(self, id, keys).boxed()
+    }
+
+    fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>> {
+        leases::leases(self).boxed()
+    }
+
+    fn log_in<'a>(
+        &'a self,
+        name: &'a str,
+        password: &'a str,
+    ) -> BoxFuture<'a, Result<Routed<String>>> {
+        tokens::log_in(self, name, password).boxed()
+    }
+
+    fn change_users<'a>(
+        &'a self,
+        caller: Option<&'a Caller>,
+        request: &'a Request,
+    ) -> BoxFuture<'a, Result<ChangedBy>> {
+        user_changes::change_users(self, caller, request)
+    }
+
+    fn wait_for_users(&self) -> BoxFuture<'_, ()> {
+        users::wait_for_users(self)
+    }
+}
+
+impl Reporter for Migration {
+    fn conditions(&self) -> Vec<Condition> {
+        let name = &self.member.config.name;
+        let condition = if !self.notes.trouble().is_empty() {
+            let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
+            Condition::bad(CONDITION, cause, REMEDY)
+        } else if !self.owns_data() {
+            return Vec::new();
+        } else if self.source.is_none() {
+            let cause =
+                format!("{name} runs without --follow, but its cluster follows another one");
+            Condition::bad(
+                CONDITION,
+                cause,
+                "Start it with the flags --follow… of the other members.",
+            )
+        } else if self.check_has_copy().is_err() {
+            Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")
+        } else if !self.member.is_leader() {
+            Condition::unknown(CONDITION, "only the leader copies the source cluster")
+        } else {
+            Condition::good(CONDITION)
+        };
+        vec![condition]
+    }
+
+    fn collect_metrics(&self) {
+        let has_trouble = !self.notes.trouble().is_empty();
+        self.member.metrics.follow_trouble.set(has_trouble.into());
+    }
+
+    fn add_standing(&self, reply: &mut StandingReply) {
+        reply.can_follow = true;
+        reply.passed_on = self.notes.writes.load(Ordering::Relaxed);
+        reply.follow_trouble = self.notes.trouble();
+        reply.needs_old_cluster = self.owns_data() || self.notes.has_writes_in_flight();
+    }
+}
+
+/// Checks that `--follow` fits the data. Logs if it has no effect.
+///
+/// Errors: [`Error::Config`] if this member has data of its own.
+pub(crate) fn check_start(has_source: bool, following: &Following, store: &Store) -> Result<()> {
+    let state = following.state();
+    match (has_source, state.phase()) {
+        (true, Phase::None) if store.current_revision() > 1 => {
+            return Err(Error::Config(
+                "--follow: this member has data of its own. A cluster that follows another one begins \
+                 with empty data directories; otherwise remove the flag"
+                    .to_owned(),
+            ));
+        }
+        (true, Phase::Open) => {
+            let revision = state.revision;
+            tracing::info!(
+                revision,
+                "--follow has no effect: this cluster has taken over"
+            );
+        }
+        (false, _) if following.owner().is_source() => tracing::warn!(
+            "this cluster follows another one, and this member was started without --follow: it refuses \
+             most requests"
+        ),
+        _ => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! The connections to the source cluster.
+
+use std::time::Duration;
+
+use futures_util::future::select_ok;
+use kvd_api::error::{WireError, passed_on};
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_client::{Builder, Client, GetOptions};
+
+use super::Migration;
+use crate::error::{Error, Result};
+use crate::limits;
+use crate::replica::upstream::Routed;
+
+/// Time for a member of the source cluster to tell its revision. After it, another one is asked.
+pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
+
+/// The cluster that this one follows (`--follow`).
+#[derive(Clone, Debug)]
+pub struct SourceCluster {
+    /// A client of all its members, for the requests of clients.
+    pub(super) client: Client,
+    /// A client of each member, with connections of its own. A large copy would delay the requests.
+    pub(super) members: Vec<Client>,
+    /// Refuses the writes of clients instead of forwarding them.
+    pub(super) is_read_only: bool,
+}
+
+impl SourceCluster {
+    /// Makes clients with the endpoints and credentials of `builder`. They connect when they are used.
+    ///
+    /// Errors: an endpoint or a certificate cannot be used.
+    pub fn new(builder: Builder, is_read_only: bool) -> kvd_client::Result<SourceCluster> {
+        // A member without a leader then refuses at once and without effect, so another one can be asked.
+        let client = builder
+            .require_leader(true)
+            .request_timeout(limits::REQUEST_TIMEOUT_BASE)
+            .send_bytes_max(usize::MAX)
+            .build()?;
+        let members = client.endpoints().map(|endpoint| client.only(endpoint));
+        Ok(SourceCluster {
+            members: members.collect::<kvd_client::Result<_>>()?,
+            client,
+            is_read_only,
+        })
+    }
+
+    /// Returns the first member that answers with the consent of a majority, and the header of its answer.
+    pub(super) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
+        let questions = self.members.iter().map(|client| {
+            Box::pin(async move { header_of(client).await.map(|header| (client, header)) })
+        });
+        Ok(select_ok(questions).await?.0)
+    }
+}
+
+/// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.
+async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
+    let answer = client
+        .with_timeout(ANSWER_WAIT)
+        .get(b"\0", GetOptions::new().keys_only())
+        .await?;
+    Ok(answer.header.unwrap_or_default())
+}
+
+/// Returns the current revision of the cluster behind `client`, confirmed by its majority.
+pub(super) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
+    Ok(header_of(client).await?.revision)
+}
+
+/// Drops an answer of the source cluster if this one has taken over since.
+pub(super) async fn unless_cut_over<T>(
+    migration: &Migration,
+    answer: kvd_client::Result<T>,
+) -> Result<Routed<T>> {
+    migration.member.read_barrier().await?;
+    match migration.following.owner().is_source() {
+        true => Ok(Routed::Answered(answer.map_err(refusal)?)),
+        false => Ok(Routed::Here),
+    }
+}
+
+/// Returns the error for a client whose request failed at the source cluster.
+pub(super) fn refusal(error: kvd_client::Error) -> Error {
+    if let Some(wire) = error.wire() {
+        return wire.into();
+    }
+    match error {
+        kvd_client::Error::Etcd { code, message } => {
+            Error::Peer(Box::new(passed_on(code, message)))
+        }
+        kvd_client::Error::NoConnection { .. } => WireError::NoLeader.into(),
+        // The request may have taken effect.
+        kvd_client::Error::DeadlineExceeded | kvd_client::Error::ConnectionLost { .. } => {
+            WireError::Timeout.into()
+        }
+        other => Error::Internal(format!("a request that was passed on: {other}")),
+    }
+}

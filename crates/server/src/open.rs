@@ -1,0 +1,240 @@
+//! Opens a member: its directories, store, identity and log.
+
+use std::sync::{Arc, Weak};
+
+use kvd_raft::Node;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::datadir::identity::{self, Resolved};
+use crate::datadir::space::Space;
+use crate::datadir::{directories, log_location};
+use crate::error::{Error, Result};
+use crate::features;
+use crate::features::migration::{self, Migration};
+use crate::limits;
+use crate::replica::budget::Budget;
+use crate::replica::context::{MemberContext, Requests};
+use crate::replica::health::Reporters;
+use crate::replica::leaderless::Leaderless;
+use crate::replica::lease_link::LeaseLink;
+use crate::replica::protocol::LevelRequests;
+use crate::replica::standings::Standings;
+use crate::replica::upstream::UpstreamLink;
+use crate::replica::waiters::Waiters;
+use crate::state::apply::{self, Alarms, Applier, Following};
+use crate::state::auth::Auth;
+use crate::state::leases::Leases;
+use crate::supervisor::{Ending, Supervisor};
+use crate::telemetry::audit::Audit;
+use crate::telemetry::metrics::{self, Metrics};
+
+/// Opens the store and starts consensus. Returns the migration with the member in it, because each refers to
+/// the other.
+pub(crate) async fn open(
+    mut config: Config,
+    settings: &features::Settings,
+    metrics: Arc<Metrics>,
+    supervisor: &Arc<Supervisor>,
+) -> Result<Arc<Migration>> {
+    config.store.is_backed_up = settings.backup.is_some();
+    // The directories come before the identity, so they are durable if it exists.
+    directories::prepare(&config)?;
+    let space = Space::new(&config.member_dir(), &config.wal_path());
+    // The lock of the store keeps a second process out, so the store comes first.
+    let (store, writer) = open_store(&config, &metrics, supervisor).await?;
+    let Resolved {
+        identity,
+        bootstrap,
+    } = identify(&config, &store)?;
+    let waiters = Arc::new(Waiters::default());
+    let (applied_sender, applied) = watch::channel(0);
+    let alarms = Arc::new(Alarms::restore(&store)?);
+    let following = Arc::new(Following::restore(&store, settings.source.is_some())?);
+    migration::check_start(settings.source.is_some(), &following, &store)?;
+    let leases = Arc::new(Leases::restore(&store)?);
+    let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
+    let auth = Arc::new(Auth::restore(&store, &config.auth)?);
+    let applier = Applier::new(apply::ApplierParts {
+        writer,
+        store: store.clone(),
+        alarms: Arc::clone(&alarms),
+        following: Arc::clone(&following),
+        leases: Arc::clone(&leases),
+        auth: Arc::clone(&auth),
+        answers: Arc::clone(&waiters) as _,
+        on_applied: Arc::new(move |index| {
+            applied_sender.send_replace(index);
+        }),
+        metrics: Arc::clone(&metrics),
+    });
+    let options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
+    let node = Node::start(options, applier, bootstrap).await?;
+    log_location::record_start(&config);
+    Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
+        let member = MemberContext {
+            requests: Requests::new(&node, applied, waiters, &metrics),
+            budget: Budget::new(config.memory_limit, metrics::private_bytes),
+            upstream_link: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            busiest: Arc::default(),
+            scans: Default::default(),
+            lease_link: LeaseLink::new(),
+            standings: Standings::default(),
+            reporters: Reporters::default(),
+            level_requests: LevelRequests::default(),
+            leaderless: Leaderless::new(),
+            changes: tokio::sync::Mutex::default(),
+            config,
+            store,
+            node,
+            alarms,
+            leases,
+            auth,
+            audit,
+            space,
+            metrics,
+        };
+        Migration::new(Arc::new(member), following, settings.source.clone())
+    }))
+}
+
+/// Returns which member this is, and logs it.
+///
+/// Errors: those of [`identity::resolve`] and [`identity::check_place`].
+fn identify(config: &Config, store: &kvd_mvcc::Store) -> Result<Resolved> {
+    let resolved = identity::resolve(config, store.applied().is_none())?;
+    let identity = &resolved.identity;
+    identity::check_place(config, identity.member_id, &apply::members(store)?)?;
+    tracing::info!(
+        cluster_id = format!("{:x}", identity.cluster_id),
+        local_member_id = format!("{:x}", identity.member_id),
+        name = config.name,
+        revision = store.current_revision(),
+        fresh = resolved.bootstrap.is_some(),
+        "starting a member"
+    );
+    Ok(resolved)
+}
+
+/// Opens the store, and defragments it if the settings want that. It reports flushes to `metrics` and
+/// faults to `supervisor`.
+///
+/// Errors: those of the store; [`Error::Identity`] if the log of the store is missing.
+async fn open_store(
+    config: &Config,
+    metrics: &Arc<Metrics>,
+    supervisor: &Arc<Supervisor>,
+) -> Result<(kvd_mvcc::Store, kvd_mvcc::Writer)> {
+    let mut options = config.store.clone();
+    let supervisor = Arc::downgrade(supervisor);
+    options.on_fault = Some(Arc::new(move |fault| {
+        if let Some(supervisor) = supervisor.upgrade() {
+            supervisor.end(Ending::Failed(store_fault(fault)));
+        }
+    }));
+    let flushes = Arc::clone(metrics);
+    options.on_flush = Some(Arc::new(move |_, took| {
+        flushes.backend_commit.observe(took.as_secs_f64());
+    }));
+    let compactions = Arc::clone(metrics);
+    options.on_compaction = Some(Arc::new(move |step| compactions.compacted(step)));
+    let dir = config.member_dir().join("store");
+    let opened = tokio::task::spawn_blocking(move || kvd_mvcc::open(&dir, options)).await;
+    let opened =
+        opened.map_err(|error| Error::Internal(format!("opening the store failed: {error}")));
+    let (store, writer) = opened??;
+    apply::check_supported(&store)?;
+    if let Ok(state) = apply::backup(&store) {
+        // A compaction that waits for the backup goes on at once if the backup has everything.
+        store.note_backup(state.index, state.revision);
+    }
+    log_location::check(config, store.applied().map(|position| position.index))?;
+    directories::create(&[&config.wal_path()], false)?;
+    defragment_at_start(config, &store).await?;
+    Ok((store, writer))
+}
+
+/// Defragments the store if that frees at least `bootstrap_defrag_bytes`.
+async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result<()> {
+    let (size, in_use) = (store.size(), store.size_in_use());
+    let free = size.saturating_sub(in_use);
+    if config.bootstrap_defrag_bytes == 0 {
+        return Ok(());
+    }
+    if free < config.bootstrap_defrag_bytes {
+        tracing::info!(
+            size,
+            in_use,
+            threshold = config.bootstrap_defrag_bytes,
+            "Skipping defragmentation: it would free less than the threshold"
+        );
+        return Ok(());
+    }
+    let store = store.clone();
+    let done = tokio::task::spawn_blocking(move || store.defragment()).await;
+    let done = done.map_err(|error| {
+        Error::Internal(format!("defragmenting the store did not finish: {error}"))
+    })??;
+    tracing::info!(
+        before = done.before,
+        after = done.after,
+        "defragmented the store"
+    );
+    Ok(())
+}
+
+/// Describes the fault of a store. The engines return the system's error as text.
+fn store_fault(fault: &kvd_mvcc::Error) -> String {
+    let fault = format!("the store failed: {fault}");
+    if fault.contains("No space left on device") {
+        return format!(
+            "{fault}; nothing acknowledged is lost: free some space and start the member again"
+        );
+    }
+    fault
+}
+
+fn raft_options(
+    config: &Config,
+    identity: &identity::Identity,
+    store: &kvd_mvcc::Store,
+    waiters: &Arc<Waiters>,
+    metrics: &Arc<Metrics>,
+    space: &Space,
+) -> kvd_raft::Options {
+    let failing = Arc::clone(waiters);
+    let (members, levels) = (store.clone(), store.clone());
+    kvd_raft::Options {
+        member_id: identity.member_id,
+        cluster_id: identity.cluster_id,
+        wal_dir: config.wal_path(),
+        snapshot_dir: config.member_dir().join("snap"),
+        heartbeat: config.heartbeat_interval,
+        election: config.election_timeout,
+        pre_vote: config.pre_vote,
+        snapshot_count: config.snapshot_count,
+        catchup_entries: config.catchup_entries,
+        segment_bytes: config.wal_segment_bytes,
+        batch_commands_max: limits::BATCH_COMMANDS_MAX,
+        batch_bytes_max: limits::BATCH_BYTES_MAX,
+        inflight_max: limits::INFLIGHT_ENTRIES_MAX,
+        queue_max: limits::PROPOSALS_MAX,
+        on_failed: Arc::new(move |ids, failure| failing.fail(ids, failure)),
+        purgeable_index: store.purgeable_index(),
+        space_is_tight: space.is_tight(),
+        force_new_cluster: config.force_new_cluster.then(|| kvd_raft::Member {
+            id: identity.member_id,
+            name: config.name.clone(),
+            peer_urls: config.peer_urls.clone(),
+            voter: true,
+        }),
+        is_removed: Arc::new(move |id| apply::is_removed(&members, id)),
+        protocol_level: Arc::new(move || apply::protocol_level(&levels)),
+        events: Arc::clone(metrics) as Arc<dyn kvd_raft::Events>,
+        stall: config.wal_stall,
+        disk: Arc::clone(&config.wal_disk),
+        dialer: Arc::clone(&config.dialer),
+    }
+}

@@ -1,0 +1,131 @@
+//! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
+//!
+//! A full store or disk refuses a write before it is proposed, because applying it must not depend on a
+//! member's own disk. A full disk of a follower stops no writes while the other voters are a quorum without
+//! it.
+//!
+//! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
+
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use kvd_api::pb::kvdcommandpb::command;
+use kvd_raft::Role;
+
+use super::context::MemberContext;
+use crate::datadir::space::Room;
+use crate::error::Result;
+use crate::state::apply::Reply;
+use crate::state::apply::commands::{self, Scope};
+use crate::state::auth::{Caller, View};
+
+impl MemberContext {
+    /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's
+    /// permission again. `form` is the result of validating the request.
+    ///
+    /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
+    /// [`MemberContext::propose`] and of the upstream.
+    pub async fn submit(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+        form: Result<(), WireError>,
+    ) -> Result<Reply> {
+        // Checked before the quota, so that a caller without permission cannot raise the alarm.
+        let permit = |view: &View| commands::permit(view, &*self.leases, &request, caller.as_ref());
+        if let Err(refusal) = self.authorize(permit).await {
+            // As in etcd, a malformed request gets that error first.
+            form?;
+            return Err(refusal);
+        }
+        let cost = commands::cost(&request);
+        // An upstream has a quota and alarms of its own.
+        let grows_store = cost > 0 && self.owns_data();
+        if grows_store {
+            self.check_quota(cost).await?;
+        }
+        form?;
+        if grows_store {
+            self.check_alarms()?;
+        }
+        match self.upstream() {
+            Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
+                upstream.write(caller, request).await
+            }
+            _ => self.propose_as(caller, request).await,
+        }
+    }
+
+    /// Refuses a request that would add `cost` bytes to a full store or disk, and raises the
+    /// NOSPACE alarm.
+    ///
+    /// Errors: [`WireError::NoSpace`]; those of [`MemberContext::propose`].
+    async fn check_quota(&self, cost: u64) -> Result<()> {
+        if let Some(room) = self.space.lacks(cost, || self.store.waiting_bytes())
+            && !self.can_be_spared()
+        {
+            Box::pin(self.raise_no_space(&room)).await?;
+            return Err(WireError::NoSpace.into());
+        }
+        let Ok(quota) = u64::try_from(self.config.quota()) else {
+            return Ok(());
+        };
+        if self.store.size().saturating_add(cost) < quota {
+            return Ok(());
+        }
+        if !self.alarms.is_active(AlarmType::Nospace) {
+            let size = self.store.size();
+            tracing::warn!(quota, size, "the store is full: raising NOSPACE");
+            Box::pin(self.activate_no_space()).await?;
+        }
+        Err(WireError::NoSpace.into())
+    }
+
+    /// Refuses a request while an alarm is active. Applying it would refuse it too, but only after it has
+    /// filled the log.
+    ///
+    /// Errors: [`WireError::CorruptCluster`], [`WireError::NoSpace`].
+    fn check_alarms(&self) -> Result<()> {
+        if self.alarms.is_active(AlarmType::Corrupt) {
+            return Err(WireError::CorruptCluster.into());
+        }
+        if self.alarms.is_active(AlarmType::Nospace) {
+            return Err(WireError::NoSpace.into());
+        }
+        Ok(())
+    }
+
+    /// Returns true if this member follows and the other voters are a quorum without it.
+    pub(crate) fn can_be_spared(&self) -> bool {
+        let status = self.status();
+        let others = status.voters.iter().filter(|id| **id != self.member_id);
+        let connected = others.filter(|id| self.node.connected_since(**id).is_some());
+        status.role != Role::Leader && connected.count() > status.voters.len() / 2
+    }
+
+    /// Raises the NOSPACE alarm because of a disk that is nearly full, unless it is active.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    pub(crate) async fn raise_no_space(&self, room: &Room) -> Result<()> {
+        if self.alarms.is_active(AlarmType::Nospace) {
+            return Ok(());
+        }
+        tracing::warn!(
+            disk = %room.path.display(),
+            free = room.free,
+            reserve = room.reserve,
+            "the disk is nearly full: raising NOSPACE. Free some space, or delete keys; then `kvctl \
+             compact`, `kvctl defrag` and `kvctl alarm disarm`"
+        );
+        self.activate_no_space().await
+    }
+
+    async fn activate_no_space(&self) -> Result<()> {
+        let alarm = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: self.member_id,
+            alarm: AlarmType::Nospace as i32,
+        };
+        self.propose(command::Request::Alarm(alarm)).await.map(drop)
+    }
+}

@@ -1,0 +1,68 @@
+//! Sets the gauges that are read from the member's state when its metrics are requested.
+
+use std::time::SystemTime;
+
+use super::context::MemberContext;
+use crate::state::apply;
+
+impl MemberContext {
+    /// Returns all metrics in Prometheus' format.
+    pub fn metrics_text(&self) -> String {
+        self.collect_metrics();
+        self.metrics.render()
+    }
+
+    /// Sets the gauges that show the store, the alarms and the conditions.
+    fn collect_metrics(&self) {
+        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        let metrics = &self.metrics;
+        // The signal for new indexes comes late.
+        metrics.raft_status(&self.subscribe_raft_status().borrow(), self.member_id);
+        metrics.mvcc_db_size.set(gauge(self.store.size()));
+        // A clock before 1970 is shown as 0.
+        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let clock = clock.unwrap_or_default().as_millis();
+        metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
+        metrics
+            .mvcc_db_size_in_use
+            .set(gauge(self.store.size_in_use()));
+        metrics.quota_backend_bytes.set(self.config.quota());
+        metrics
+            .debugging_mvcc_keys
+            .set(gauge(self.store.keys_count()));
+        metrics
+            .debugging_mvcc_current_revision
+            .set(self.store.current_revision());
+        metrics
+            .debugging_mvcc_compact_revision
+            .set(self.store.compacted_revision());
+        metrics
+            .debugging_auth_revision
+            .set(gauge(self.auth.view().revision()));
+        let watches = self.store.watch_stats();
+        metrics.debugging_mvcc_watch_stream.set(watches.streams);
+        metrics.debugging_mvcc_watcher.set(watches.watchers);
+        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
+        metrics.debugging_mvcc_pending_events.set(watches.pending);
+        let lag = self.store.watch_lag();
+        metrics.watch_lag_max.set(lag.max);
+        for (revisions, watchers) in lag.watchers {
+            let lagging = &metrics.watch_lagging;
+            lagging
+                .with_label_values(&[&revisions.to_string()])
+                .set(watchers);
+        }
+        metrics.leases.set(gauge(self.leases.len() as u64));
+        metrics.set_alarms(&self.active_alarms());
+        metrics
+            .protocol_level
+            .set(apply::protocol_level(&self.store).into());
+        for reporter in self.reporters.all() {
+            reporter.collect_metrics();
+        }
+        metrics.set_conditions(&self.conditions());
+        if let Some(version) = apply::cluster_version(&self.store) {
+            metrics.set_cluster_version(&version);
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! The background tasks of a member, and the phase in which each runs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use kvd_api::error::WireError;
+use kvd_api::pb::kvdcommandpb::SetClusterVersion;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_raft::Role;
+use tokio::task::JoinSet;
+
+use crate::cluster::lease::expiry_loop;
+use crate::cluster::removal::{outdated, removed};
+use crate::cluster::{compactor, corruption, no_space, protocol};
+use crate::error::Error;
+use crate::features::{Features, autopilot, migration};
+use crate::limits;
+use crate::replica::context::MemberContext;
+use crate::state::apply::{self, Following, Owner, STORAGE_VERSION};
+use crate::supervisor::{Ending, Supervisor};
+
+/// Time between two tries.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// Starts all tasks.
+pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Features) {
+    let member = || Arc::clone(&features.member);
+    for (name, task) in [
+        (
+            "raft status",
+            watch_status(member(), Arc::clone(supervisor)).boxed(),
+        ),
+        ("lease expiry", expiry_loop::run(member()).boxed()),
+        ("compaction", compactor::run(member()).boxed()),
+        ("disk space", no_space::run(member()).boxed()),
+        ("corruption check", corruption::periodic(member()).boxed()),
+        ("compaction check", corruption::compaction(member()).boxed()),
+        ("protocol level", protocol::run(member()).boxed()),
+        ("token sweep", sweep_tokens(member()).boxed()),
+    ] {
+        supervisor.start_core(name, task);
+    }
+    let autopilot = Arc::clone(&features.autopilot);
+    supervisor.start_feature("autopilot", move || {
+        autopilot::run(Arc::clone(&autopilot)).boxed()
+    });
+    let migration = Arc::clone(&features.migration);
+    supervisor.start_feature("migration", move || {
+        migration::run(Arc::clone(&migration)).boxed()
+    });
+    let (backup, following) = (
+        Arc::clone(&features.backup),
+        Arc::clone(&features.migration.following),
+    );
+    supervisor.start_feature("backup", move || {
+        let backup = Arc::clone(&backup);
+        while_owner(Arc::clone(&following), move || Arc::clone(&backup).run()).boxed()
+    });
+}
+
+/// Runs a task whenever this cluster owns the data, and aborts it whenever a source cluster does. A copy
+/// has no leases, and may lack revisions. Returns if the task does.
+async fn while_owner<F: Future<Output = ()>>(following: Arc<Following>, start: impl Fn() -> F) {
+    loop {
+        following.wait_for_owner(|owner| !owner.is_source()).await;
+        tokio::select! {
+            () = start() => return,
+            () = following.wait_for_owner(Owner::is_source) => {}
+        }
+    }
+}
+
+/// Removes expired tokens, so that they take no memory.
+async fn sweep_tokens(member: Arc<MemberContext>) {
+    let mut ticks = tokio::time::interval(limits::TOKEN_SWEEP);
+    loop {
+        ticks.tick().await;
+        member.auth.sweep();
+    }
+}
+
+/// Watches Raft's status. Reports faults and changes of the leader, and sets the cluster version
+/// once.
+async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
+    let mut status = member.node.status();
+    let mut leader = None;
+    let mut setting = JoinSet::new();
+    loop {
+        let now = status.borrow_and_update().clone();
+        member.metrics.raft_status(&now, member.member_id);
+        if let Some(fault) = &now.fault {
+            return supervisor.end(Ending::Failed(format!("consensus failed: {fault}")));
+        }
+        if now.removed {
+            removed(&member).await;
+            return supervisor.end(Ending::Removed);
+        }
+        if let Some(lost) = &now.outdated {
+            let why = outdated(&member, lost).await;
+            return supervisor.end(Ending::Failed(why));
+        }
+        // While a member installs the store of its leader, it does not hear the leader.
+        let is_deaf = now.leader.is_none() && member.metrics.received_percent().is_some();
+        if now.leader != leader && !is_deaf {
+            member.metrics.v2.leads(now.leader.unwrap_or(0));
+            tracing::info!(
+                "{}",
+                election(member.member_id, leader, now.leader, now.term)
+            );
+            leader = now.leader;
+            member.leaderless.note(leader.is_some());
+        }
+        let must_set = now.role == Role::Leader && apply::cluster_version(&member.store).is_none();
+        while setting.try_join_next().is_some() {}
+        if must_set && setting.is_empty() {
+            // A separate task, because the answer may take seconds and this loop must see faults.
+            setting.spawn(set_cluster_version(Arc::clone(&member)));
+        }
+        let changed = match is_deaf {
+            // The transfer may end without a further change.
+            true => tokio::time::timeout(RETRY, status.changed())
+                .await
+                .unwrap_or(Ok(())),
+            false => status.changed().await,
+        };
+        if changed.is_err() {
+            return;
+        }
+    }
+}
+
+/// Describes a change of the leader. The words are etcd's, because scripts count them (raft
+/// `node.go`).
+fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> String {
+    match (before, now) {
+        (None, Some(now)) => format!("raft.node: {own_id:x} elected leader {now:x} at term {term}"),
+        (Some(before), Some(now)) => {
+            format!(
+                "raft.node: {own_id:x} changed leader from {before:x} to {now:x} at term {term}"
+            )
+        }
+        (before, None) => {
+            let before = before.unwrap_or(0);
+            format!("raft.node: {own_id:x} lost leader {before:x} at term {term}")
+        }
+    }
+}
+
+/// Sets the cluster version. Gives up if this member no longer leads.
+async fn set_cluster_version(member: Arc<MemberContext>) {
+    while member.is_leader() && apply::cluster_version(&member.store).is_none() {
+        let version = STORAGE_VERSION.to_owned();
+        let request = Request::SetClusterVersion(SetClusterVersion {
+            version,
+            backup: None,
+        });
+        match member.propose(request).await {
+            // A stopping member refuses all further proposals.
+            Ok(_) | Err(Error::Wire(WireError::ServerStopped)) => return,
+            Err(error) => {
+                tracing::debug!(%error, "the cluster version could not be set; trying again");
+                tokio::time::sleep(RETRY).await;
+            }
+        }
+    }
+}

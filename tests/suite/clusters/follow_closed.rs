@@ -1,0 +1,169 @@
+//! A cluster that follows another one refuses its clients while it does not know that cluster's users.
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use kvd_client::pb::{AlarmMember, AlarmType};
+use kvd_client::{Client, GetOptions, WatchOptions, WireError};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::programs::any_etcd;
+use kvd_tests::{http, wait};
+
+use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
+
+fn root(cluster: &Cluster) -> Result<Client> {
+    Ok(Client::builder(cluster.client_urls())
+        .user("root", "secret")
+        .build()?)
+}
+
+async fn turn_authentication_on(source: &Cluster) -> Result<()> {
+    let source = client(source)?;
+    source.user_add("root", "secret").await?;
+    source.user_grant_role("root", "root").await?;
+    source.auth_enable().await?;
+    Ok(())
+}
+
+/// Returns the flags of root's account at `source`.
+fn account(source: &Cluster) -> Result<[String; 2]> {
+    let password = source.folder().join("password");
+    std::fs::write(&password, "secret")?;
+    Ok([
+        "--follow-user=root".to_owned(),
+        format!("--follow-password-file={}", password.display()),
+    ])
+}
+
+/// Waits until no member shows the key `secret` to a caller without a login.
+async fn wait_closed(cluster: &Cluster) -> Result<()> {
+    for url in cluster.client_urls() {
+        let member = client(cluster)?.only(&url)?;
+        wait::until("a refusal", SOON, || async {
+            let answer = member.get("secret", GetOptions::new().serializable()).await;
+            ensure!(answer.is_err(), "{answer:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()> {
+    let source = Cluster::start(1, &["--enable-v2", "--bcrypt-cost=4"]).await?;
+    // A key of API version 2 cannot be copied, so the first copy never ends.
+    let written = http::form(
+        &source.members[0].client_address(),
+        "PUT",
+        "/v2/keys/a",
+        "value=1",
+    )?;
+    ensure!(written.status == 201, "{written:?}");
+    client(&source)?.lease_grant(600, 7).await?;
+    turn_authentication_on(&source).await?;
+    let [user, password] = account(&source)?;
+    let from = format!("--follow={}", source.members[0].client_url());
+    let cluster = Cluster::start(1, &[&from, &user, &password, "--enable-v2"]).await?;
+    wait_phase(&cluster, "copying").await?;
+
+    let anybody = client(&cluster)?;
+    let alarm = AlarmMember {
+        member_id: 1,
+        alarm: AlarmType::Nospace.into(),
+    };
+    let refusals = tokio::join!(
+        async { anybody.set("a", "1").await.err() },
+        async { anybody.leases().await.err() },
+        async { anybody.lease_renew(7).await.err() },
+        async { anybody.lease_time_to_live(7, true).await.err() },
+        async { anybody.alarm_raise(&alarm).await.err() },
+        async { anybody.member_list(false).await.err() },
+        async { anybody.authenticate("root", "secret").await.err() },
+        async { anybody.take_over(true, false).await.err() },
+    );
+    for (number, refusal) in <[_; 8]>::from(refusals).into_iter().enumerate() {
+        let wire = refusal.as_ref().and_then(kvd_client::Error::wire);
+        ensure!(
+            wire == Some(WireError::StillCopying),
+            "call {number}: {refusal:?}"
+        );
+    }
+    let address = cluster.members[0].client_address();
+    for (path, status) in [
+        ("/livez", 200),
+        ("/readyz", 503),
+        ("/v1/members", 503),
+        ("/v2/keys/a", 401),
+    ] {
+        let reply = http::get(&address, path)?;
+        ensure!(reply.status == status, "{path}: {reply:?}");
+    }
+    let status = said(kvctl(
+        &cluster,
+        &["follow", "status", "--user=root:secret"],
+    )?)?;
+    ensure!(status.starts_with("copying"), "{status}");
+    Ok(())
+}
+
+async fn closes_without_an_account(program: Option<&Path>) -> Result<()> {
+    let mut source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
+    client(&source)?.set("secret", "1").await?;
+    let mut cluster = follow(&source.members[0].client_url(), &[]).await?;
+    let mut watch = client(&cluster)?
+        .watch("secret", WatchOptions::new())
+        .await?;
+    turn_authentication_on(&source).await?;
+    wait_closed(&cluster).await?;
+    ensure!(tokio::time::timeout(SOON, watch.next()).await?.is_err());
+    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    ensure!(status.starts_with("following"), "{status}");
+
+    // The log keeps it closed, also if the source cluster is gone after a restart.
+    source.members[0].kill()?;
+    for member in &mut cluster.members {
+        member.kill()?;
+        member.add_arguments(&account(&source)?.each_ref().map(String::as_str));
+    }
+    cluster.start_all().await?;
+    let answer = client(&cluster)?
+        .get("secret", GetOptions::new().serializable())
+        .await;
+    ensure!(answer.is_err_and(|error| error.to_string().contains("its users are not copied")));
+
+    source.restart(0).await?;
+    let root = root(&cluster)?;
+    wait::until("the users", SOON, || async {
+        Ok(root.value("secret").await?)
+    })
+    .await?;
+    wait_closed(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_kvd_closes_until_it_gets_an_account() -> Result<()> {
+    closes_without_an_account(None).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_etcd_closes_until_it_gets_an_account() -> Result<()> {
+    closes_without_an_account(any_etcd()?.as_deref()).await
+}
+
+/// etcd 3.4 has no AuthStatus.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_with_an_account_learns_that_etcd_turned_authentication_on() -> Result<()> {
+    let source = Cluster::start_program(any_etcd()?.as_deref(), 1, &["--bcrypt-cost=4"]).await?;
+    client(&source)?.set("secret", "1").await?;
+    let [user, password] = account(&source)?;
+    let cluster = follow(&source.members[0].client_url(), &[&user, &password]).await?;
+    turn_authentication_on(&source).await?;
+    wait_closed(&cluster).await?;
+    let root = root(&cluster)?;
+    wait::until("the users", SOON, || async {
+        Ok(root.value("secret").await?)
+    })
+    .await?;
+    wait_closed(&cluster).await
+}
