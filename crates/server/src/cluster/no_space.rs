@@ -21,7 +21,7 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
     let mut since: Option<Instant> = None;
     loop {
         ticks.tick().await;
-        let Some(room) = member.space.look(member.store.waiting_bytes()) else {
+        let Some(room) = member.space.measure(member.store.waiting_bytes()) else {
             member.space.hold();
             since = None;
             continue;

@@ -125,7 +125,7 @@ impl Space {
             credit: AtomicU64::new(0),
             passing: Arc::default(),
         };
-        if let Some(room) = space.look(0) {
+        if let Some(room) = space.measure(0) {
             space.release(wal_dir);
             tracing::warn!(
                 disk = %room.path.display(),
@@ -189,7 +189,7 @@ impl Space {
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend);
         match spent {
             Ok(_) => None,
-            Err(_) => self.look(waiting() + cost),
+            Err(_) => self.measure(waiting() + cost),
         }
     }
 
@@ -240,7 +240,7 @@ impl Space {
     }
 
     /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.
-    pub(crate) fn look(&self, waiting: u64) -> Option<Room> {
+    pub(crate) fn measure(&self, waiting: u64) -> Option<Room> {
         let (mut low, mut tight, mut credit) = (None, false, u64::MAX);
         for disk in &self.disks {
             let room = match disk.room() {

@@ -57,7 +57,7 @@ async fn lead(member: &Arc<MemberContext>, term: u64) {
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_TICK);
     loop {
         ticks.tick().await;
-        notes.tend(member, term).await;
+        notes.declare_or_retry(member, term).await;
         revoke_expired(member, term).await;
         checkpoint(member, term).await;
     }
@@ -100,7 +100,7 @@ impl Notes {
 
     /// Declares the notes in the log, or asks again if renewals can be noted. The answer changes
     /// when the last member has been upgraded.
-    async fn tend(&mut self, member: &Arc<MemberContext>, term: u64) {
+    async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: u64) {
         match *self {
             Notes::Declared if member.leases.noting_term().is_some() => {}
             Notes::Declared => *self = Notes::Missing(Instant::now()),

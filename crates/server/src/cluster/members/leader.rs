@@ -72,7 +72,7 @@ async fn commit_picked(
 ) -> Result<Option<Done>> {
     let _turn = member.changes.lock().await;
     loop {
-        let basis = look(member).await?;
+        let basis = current_basis(member).await?;
         let members = apply::members(&member.store)?;
         let Some(change) = pick() else {
             return Ok(None);
@@ -103,7 +103,7 @@ async fn commit_picked(
 
 /// Returns the current members as the basis of a change. On return the member records are as recent
 /// as the basis.
-async fn look(member: &MemberContext) -> Result<Basis> {
+async fn current_basis(member: &MemberContext) -> Result<Basis> {
     member.read_barrier().await?;
     let basis = member.node.basis()?;
     member.wait_applied(basis.index()).await?;

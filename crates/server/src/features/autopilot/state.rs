@@ -81,7 +81,7 @@ struct Track {
 
 impl Track {
     /// Records one look. `before` is the time of the look before; `None` for a new member.
-    fn look(&mut self, now: Instant, is_open: bool, before: Option<Instant>) {
+    fn observe(&mut self, now: Instant, is_open: bool, before: Option<Instant>) {
         if is_open {
             self.contact = Some(now);
             self.silent = Duration::ZERO;
@@ -161,7 +161,7 @@ impl Autopilot {
             let is_new = !watched.members.contains_key(&id);
             let track = watched.members.entry(id).or_default();
             let is_open = id == own_id || node.connected_since(id).is_some();
-            track.look(now, is_open, looked.filter(|_| !is_new));
+            track.observe(now, is_open, looked.filter(|_| !is_new));
             let has = match id == own_id {
                 true => Some(status.last_index),
                 false => node.matched_index(id),
@@ -310,18 +310,18 @@ mod tests {
         let begun = Instant::now();
         let at = |millis| begun + Duration::from_millis(millis);
         let mut track = Track::default();
-        track.look(at(0), false, None);
+        track.observe(at(0), false, None);
         assert_eq!(track.silent, Duration::ZERO);
-        track.look(at(500), false, Some(at(0)));
-        track.look(at(1_000), false, Some(at(500)));
+        track.observe(at(500), false, Some(at(0)));
+        track.observe(at(1_000), false, Some(at(500)));
         assert_eq!(track.silent, Duration::from_secs(1));
         // An hour without a look.
-        track.look(at(3_600_000), false, Some(at(1_000)));
+        track.observe(at(3_600_000), false, Some(at(1_000)));
         assert_eq!(track.silent, Duration::from_secs(2));
         // A clock that went back.
-        track.look(at(1_000), false, Some(at(3_600_000)));
+        track.observe(at(1_000), false, Some(at(3_600_000)));
         assert_eq!(track.silent, Duration::from_secs(2));
-        track.look(at(1_500), true, Some(at(1_000)));
+        track.observe(at(1_500), true, Some(at(1_000)));
         assert_eq!(track.silent, Duration::ZERO);
         assert_eq!(track.contact, Some(at(1_500)));
     }

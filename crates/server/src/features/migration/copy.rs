@@ -368,7 +368,7 @@ async fn guard(migration: &Migration, source: &SourceCluster, state: &FollowStat
         if timeout(GUARD_INTERVAL, given_back).await.is_ok() {
             return Ok(());
         }
-        // An source cluster that does not answer was stopped, as it should be.
+        // A source cluster that does not answer was stopped, as it should be.
         if let Ok((
             _,
             ResponseHeader {

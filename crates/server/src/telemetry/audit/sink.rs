@@ -156,7 +156,7 @@ impl Writer {
     }
 
     fn put(&mut self, batch: &[u8]) {
-        self.look();
+        self.check_file();
         let lines = || batch.iter().filter(|byte| **byte == b'\n').count() as u64;
         if !(self.has_room)(&self.file, batch.len() as u64) {
             let reason = "its disk is nearly full; free some space, or set --audit-log-path";
@@ -188,7 +188,7 @@ impl Writer {
     }
 
     /// Opens the path again if the file was renamed or removed.
-    fn look(&mut self) {
+    fn check_file(&mut self) {
         if self.looked.elapsed() < REOPEN {
             return;
         }
