@@ -30,15 +30,13 @@ use crate::error::{Error, Result, root_cause};
 use crate::login::{Authenticator, Credentials, Token};
 use crate::namespace::Namespace;
 use crate::observed::{Observer, RequestReport};
-use crate::retry::{self, Rule};
+use crate::retry::{self, Refusals, Rule};
 use crate::shared::Shared;
 #[cfg(feature = "tls")]
 use crate::tls::TlsOptions;
 
 /// Default limit of a request in bytes, as in clientv3.
 const SEND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// Maximum number of tokens tried for one request.
-const TOKENS_MAX: usize = 3;
 /// Default interval and answer timeout of pings.
 const KEEP_ALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
 /// Default limit of an answer in bytes, as in clientv3.
@@ -359,15 +357,16 @@ impl Client {
     /// Sends a request with the token of the client's user.
     fn send_as_user<'a>(&'a self, rule: Rule, call: &'a dyn Repeat) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            for _ in 1..TOKENS_MAX {
+            let mut refusals = Refusals::until(self.deadline());
+            loop {
                 let token = self.who().await?;
                 match self.send(rule, call, token.as_ref()).await {
-                    Err(error) if self.is_outdated(&error, token.as_ref()).await => {}
+                    Err(error)
+                        if self.is_outdated(&error, token.as_ref()).await
+                            && refusals.allow_retry(&error).await => {}
                     other => return other,
                 }
             }
-            let token = self.who().await?;
-            self.send(rule, call, token.as_ref()).await
         })
     }
 
@@ -421,7 +420,7 @@ impl Client {
         F: Future<Output = std::result::Result<Response<T>, Status>>,
     {
         let deadline = self.deadline();
-        let mut tokens = 0;
+        let mut refusals = Refusals::until(deadline);
         loop {
             let token = self.who().await?;
             let connection = self.balancer().connect(deadline).await?;
@@ -436,8 +435,8 @@ impl Client {
                 }
                 Err(status) => {
                     let error = retry::from_status(&status);
-                    tokens += 1;
-                    if tokens >= TOKENS_MAX || !self.is_outdated(&error, token.as_ref()).await {
+                    let is_outdated = self.is_outdated(&error, token.as_ref()).await;
+                    if !is_outdated || !refusals.allow_retry(&error).await {
                         return Err(error);
                     }
                 }

@@ -1,13 +1,16 @@
 //! Leases, which delete their keys when they are not renewed.
 //!
 //! Each renewal is a stream with one message, so that it can be repeated at another endpoint if a
-//! member fails.
+//! member fails. The stream stays open until the answer, because etcd's gRPC proxy drops a renewal
+//! whose client has finished sending.
 //!
 //! Source: etcd `Lease` service; `client/v3/lease.go`.
 
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, stream};
 use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse,
@@ -16,14 +19,18 @@ use kvd_api::pb::etcdserverpb::{
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::retry::{Rule, stream_error};
+use crate::retry::Rule;
 
 /// Pause after a renewal that failed.
 const RENEW_RETRY: Duration = Duration::from_millis(500);
+/// Time for the server to end the stream of a renewal.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Assumed TTL in seconds until the first answer.
 const UNKNOWN_TTL: i64 = 60;
 
@@ -102,23 +109,15 @@ impl Client {
     /// Renews a lease once. The TTL in the answer is 0 if there is no such lease.
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
-        let deadline = Instant::now() + self.request_timeout();
-        let mut replies = self
+        let reply = self
             .unary(Rule::Repeatable, request, |channel, request| {
-                let mut stub = self.lease_stub(channel);
-                let request = request.map(|message| futures_util::stream::iter([message]));
-                async move { stub.lease_keep_alive(request).await }
+                renew_on_stream(self.lease_stub(channel), request)
             })
             .await?;
-        match timeout_at(deadline, replies.message()).await {
-            Ok(Ok(Some(reply))) => Ok(reply),
-            Ok(Ok(None)) => Err(Error::ConnectionLost {
-                endpoint: self.endpoint_list(),
-                reason: "the stream ended without an answer".to_owned(),
-            }),
-            Ok(Err(status)) => Err(stream_error(status, &self.endpoint_list(), deadline)),
-            Err(_) => Err(Error::DeadlineExceeded),
-        }
+        reply.ok_or_else(|| Error::ConnectionLost {
+            endpoint: self.endpoint_list(),
+            reason: "the stream ended without an answer".to_owned(),
+        })
     }
 
     /// Renews a lease once, as etcd's `KeepAliveOnce` does.
@@ -145,6 +144,24 @@ impl Client {
         }
         renewals
     }
+}
+
+/// Opens a stream, sends one renewal and returns the answer, or `None` if the server ends the stream.
+async fn renew_on_stream(
+    mut stub: LeaseClient<Channel>,
+    request: Request<LeaseKeepAliveRequest>,
+) -> std::result::Result<Response<Option<LeaseKeepAliveResponse>>, Status> {
+    let (hold_open, closed) = oneshot::channel::<()>();
+    let request = request.map(|message| {
+        let messages = stream::iter([message]).chain(stream::pending());
+        messages.take_until(closed)
+    });
+    let mut replies = stub.lease_keep_alive(request).await?.into_inner();
+    let reply = replies.message().await?;
+    drop(hold_open);
+    // Dropping the stream before its end would count as a cancelled call at the server.
+    tokio::spawn(async move { drop(timeout(CLOSE_TIMEOUT, replies.message()).await) });
+    Ok(Response::new(reply))
 }
 
 /// A granted lease whose ID the caller has not received. It is revoked on drop.

@@ -4,6 +4,9 @@
 //! with every request. A server refuses an unknown or outdated token before the request has any
 //! effect. The client then authenticates again and repeats the request, even a write.
 //!
+//! A server also refuses a request if users or roles changed while it was under way. A client whose user
+//! is the name in its certificate repeats it without a login.
+//!
 //! Source: etcd `client/v3/retry_interceptor.go`.
 
 use std::fmt;
@@ -99,12 +102,14 @@ impl Authenticator {
         })
     }
 
-    /// Returns true if `error` says that the `attached` token is outdated. The next call of
-    /// [`Authenticator::token`] gets another.
+    /// Returns true if `error` says that the caller's identity is outdated, and another attempt can succeed.
+    /// The next call of [`Authenticator::token`] replaces the `attached` token.
     pub(crate) async fn outdated(&self, error: &Error, attached: Option<&Token>) -> bool {
-        let Some(Credentials::Password { .. }) = &self.credentials else {
-            return false;
-        };
+        match &self.credentials {
+            Some(Credentials::Password { .. }) => {}
+            Some(Credentials::Token(_)) => return false,
+            None => return error.wire() == Some(WireError::RevisionOfAuthStoreIsOld),
+        }
         let refused = match error.wire() {
             Some(WireError::InvalidAuthToken | WireError::RevisionOfAuthStoreIsOld) => true,
             // Authentication was enabled after this client found it disabled.

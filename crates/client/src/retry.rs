@@ -32,6 +32,8 @@ use crate::pause::jittered;
 
 /// Maximum number of times that one request is sent.
 const ATTEMPTS_MAX: usize = 100;
+/// Maximum number of tokens tried for one request.
+const TOKENS_MAX: usize = 3;
 /// Pause between attempts, before jitter.
 const BACKOFF: Duration = Duration::from_millis(25);
 
@@ -154,6 +156,42 @@ pub(crate) async fn run<'a>(
             }
             sleep_until(wake).await;
         }
+    }
+}
+
+/// Limits the attempts of a request that is refused because its caller's identity is outdated.
+pub(crate) struct Refusals {
+    count: usize,
+    tokens: usize,
+    deadline: Instant,
+}
+
+impl Refusals {
+    pub(crate) fn until(deadline: Instant) -> Refusals {
+        Refusals {
+            count: 0,
+            tokens: 0,
+            deadline,
+        }
+    }
+
+    /// Counts a refusal, and returns true when the request may be sent again.
+    pub(crate) async fn allow_retry(&mut self, error: &Error) -> bool {
+        if error.wire() != Some(WireError::RevisionOfAuthStoreIsOld) {
+            self.tokens += 1;
+            return self.tokens < TOKENS_MAX;
+        }
+        // This error recurs for as long as users are being changed.
+        self.count += 1;
+        if self.count == 1 {
+            return true;
+        }
+        let wake = Instant::now() + jittered(BACKOFF);
+        if self.count >= ATTEMPTS_MAX || wake >= self.deadline {
+            return false;
+        }
+        sleep_until(wake).await;
+        true
     }
 }
 

@@ -32,6 +32,8 @@ enum Mood {
     Answers,
     /// Refuses so many requests with Unavailable.
     Unavailable(usize),
+    /// Refuses so many requests because users have changed.
+    OldAuthRevision(usize),
     /// Refuses every request with an error that no repetition helps.
     Compacted,
     /// Never answers.
@@ -52,7 +54,12 @@ impl Fake {
         let nth = self.requests.fetch_add(1, Ordering::SeqCst);
         match self.mood {
             Mood::Unavailable(first) if nth < first => Err(WireError::Timeout.into()),
-            Mood::Answers | Mood::Unavailable(_) => Ok(Response::new(T::default())),
+            Mood::OldAuthRevision(first) if nth < first => {
+                Err(WireError::RevisionOfAuthStoreIsOld.into())
+            }
+            Mood::Answers | Mood::Unavailable(_) | Mood::OldAuthRevision(_) => {
+                Ok(Response::new(T::default()))
+            }
             Mood::Compacted => Err(WireError::Compacted.into()),
             Mood::Silent => pending().await,
             Mood::Dies => {
@@ -272,6 +279,28 @@ async fn a_read_is_repeated_while_the_server_is_unavailable() {
         .await
         .expect("fourth attempt");
     assert_eq!(server.requests(), 4);
+}
+
+#[tokio::test]
+async fn a_write_without_a_token_is_repeated_while_users_change() {
+    let server = Server::start(Mood::OldAuthRevision(5)).await;
+    client(&[server.address], LONG)
+        .put("a", "1", PutOptions::new())
+        .await
+        .expect("sixth attempt");
+    assert_eq!(server.requests(), 6);
+}
+
+#[tokio::test]
+async fn a_given_token_with_an_old_revision_is_sent_once() {
+    let server = Server::start(Mood::OldAuthRevision(5)).await;
+    let client = client(&[server.address], LONG).with_token(Some("old"));
+    let error = client
+        .put("a", "1", PutOptions::new())
+        .await
+        .expect_err("refused");
+    assert_eq!(error.wire(), Some(WireError::RevisionOfAuthStoreIsOld));
+    assert_eq!(server.requests(), 1);
 }
 
 #[tokio::test]

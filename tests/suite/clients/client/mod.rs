@@ -6,6 +6,7 @@ mod dropped;
 mod examples;
 mod guards;
 mod outages;
+mod proxy;
 mod settings;
 mod streams;
 
