@@ -6,6 +6,7 @@
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
 //! [`directory`] syncs directories. [`health`] judges a member by its figures.
+//! [`escape`] makes text safe for terminals, logs and shells.
 //! [`go`] parses texts as Go does. [`near`] helps to find the meaning of a mistyped word.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
@@ -17,6 +18,7 @@ pub mod call;
 mod debug;
 pub mod directory;
 pub mod error;
+pub mod escape;
 pub mod folders;
 pub mod go;
 pub mod health;

@@ -5,6 +5,7 @@
 use std::io;
 
 use kvd_api::error::WireError;
+use kvd_api::escape;
 use kvd_client::{Code, Error};
 
 pub(crate) const SUCCESS: u8 = 0;
@@ -112,7 +113,7 @@ impl Failure {
             report = format!("Error: {}\n", self.message);
         }
         report.push_str(&self.details);
-        report
+        escape::json(&report).into_owned()
     }
 }
 

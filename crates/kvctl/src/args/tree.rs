@@ -165,6 +165,30 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Returns true for the commands that etcdctl does not have, whose output is escaped.
+    pub(crate) fn is_own(&self) -> bool {
+        matches!(
+            self,
+            Command::Autopilot(_)
+                | Command::Backup(_)
+                | Command::Follow(_)
+                | Command::History(_)
+                | Command::Diff(_)
+                | Command::Revert(_)
+                | Command::Tree(_)
+                | Command::Edit(_)
+                | Command::Find(_)
+                | Command::Cp(_)
+                | Command::Mv(_)
+                | Command::Export(_)
+                | Command::Import(_)
+                | Command::Doctor(_)
+                | Command::Top(_)
+                | Command::Playground(_)
+                | Command::Profile(_)
+        )
+    }
+
     /// Returns true if the endpoints need not belong to one cluster, because each is asked by itself
     /// or none is.
     pub(crate) fn asks_each_endpoint(&self) -> bool {

@@ -72,7 +72,7 @@ async fn tell_holder(client: &Client, name: &[u8]) {
         .sort(SortTarget::Create, SortOrder::Ascend);
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
     if let Ok([holder, ..]) = holder.as_deref() {
-        let key = String::from_utf8_lossy(&holder.key);
+        let key = super::daily::in_a_line(&holder.key);
         let (lease, since) = (holder.lease, holder.create_revision);
         let line = format!("Waiting for {key}, with lease {lease:x} since revision {since}.");
         // Without standard error nobody reads it.

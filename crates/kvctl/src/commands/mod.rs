@@ -11,7 +11,7 @@ use crate::args::{
     AlarmCommand, AutopilotCommand, BackupCommand, CheckCommand, Command, Globals, help,
 };
 use crate::failure::{Failure, Outcome};
-use crate::print::Streams;
+use crate::print::{Escaping, Streams};
 
 mod alarm;
 mod auth;
@@ -52,7 +52,17 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     if !command.asks_each_endpoint() {
         runtime(1)?.block_on(diagnosis::one_cluster(globals))?;
     }
-    match dispatch(globals, command, to) {
+    // These write colours, and escape each key and value themselves.
+    let has_colours =
+        matches!(command, Command::Diff(_) | Command::History(_)) && globals.write_out != "json";
+    let outcome = match command.is_own() && !has_colours {
+        true => {
+            let (out, err) = (&mut Escaping(to.out), &mut Escaping(to.err));
+            dispatch(globals, command, &mut Streams { out, err })
+        }
+        false => dispatch(globals, command, to),
+    };
+    match outcome {
         Err(failure) => {
             let why = match failure.doubt {
                 Some(doubt) => runtime(1)?.block_on(diagnosis::explain(globals, doubt)),

@@ -20,6 +20,7 @@ use prost::Message as _;
 use crate::failure::{Failure, Outcome};
 
 mod autopilot;
+mod escaping;
 mod fields;
 mod json;
 mod protobuf;
@@ -28,6 +29,8 @@ mod table;
 
 #[cfg(test)]
 mod tests;
+
+pub(crate) use escaping::Escaping;
 
 /// Printed text: data goes to `out`, messages go to `err`.
 pub(crate) struct Streams<'s> {

@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::SystemTime;
 
 use chrono::{DateTime, Local};
+use kvd_api::escape;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 
@@ -82,11 +83,11 @@ impl Fields {
     pub(super) fn finish(self, format: LogFormat, head: &Head<'_>) -> String {
         let time = humantime::format_rfc3339_micros(head.time);
         let caller = caller(head.file, head.line);
-        let text = |text: &str| Value::from(text).to_string();
+        let text = |text: &str| json(&Value::from(text));
         let fields: Vec<String> = self
             .order
             .iter()
-            .filter_map(|name| Some(format!("{}:{}", text(name), self.fields.get(name)?)))
+            .filter_map(|name| Some(format!("{}:{}", text(name), json(self.fields.get(name)?))))
             .collect();
         match format {
             LogFormat::Json => {
@@ -105,7 +106,7 @@ impl Fields {
             }
             LogFormat::Plain => self.plain(head),
             LogFormat::Console => {
-                let message = self.message.replace('\n', "\\n");
+                let message = escape::line(&self.message);
                 let mut line = format!("{time}\t{}\t{caller}\t{message}", head.level);
                 if !fields.is_empty() {
                     line.push_str(&format!("\t{{{}}}", fields.join(", ")));
@@ -130,8 +131,8 @@ impl Fields {
             .iter()
             .filter_map(|name| {
                 let value = match self.fields.get(name)? {
-                    Value::String(text) => visible(text),
-                    other => other.to_string(),
+                    Value::String(text) => escape::line(text).into_owned(),
+                    other => json(other),
                 };
                 Some(format!("{name}: {value}"))
             })
@@ -140,7 +141,7 @@ impl Fields {
             [] => String::new(),
             texts => format!(" ({})", texts.join(", ")),
         };
-        let message = visible(self.message.trim_end_matches([' ', ':']));
+        let message = escape::line(self.message.trim_end_matches([' ', ':']));
         format!("{time} {mark}{message}{fields}\n")
     }
 }
@@ -154,13 +155,9 @@ fn truncated(text: &str, bytes_max: usize) -> Option<String> {
     Some(format!("{start}… ({} bytes)", text.len()))
 }
 
-/// Escapes control characters. Clients choose some texts, and a terminal would obey them.
-fn visible(text: &str) -> String {
-    let escaped = |c: char| match c.is_control() {
-        true => c.escape_default().collect(),
-        false => String::from(c),
-    };
-    text.chars().map(escaped).collect()
+/// Returns a value as JSON that a terminal does not act on. Clients choose some texts.
+fn json(value: &Value) -> String {
+    escape::json(&value.to_string()).into_owned()
 }
 
 impl Visit for Fields {

@@ -94,7 +94,8 @@ fn tell_source(
     for (id, member) in &cluster.members {
         let urls = member.peer_urls.as_deref().unwrap_or_default().join(",");
         let learner = if member.is_learner { ", learner" } else { "" };
-        writeln!(out, "member: {id:x} {}={urls}{learner}", member.name)?;
+        let name = kvd_api::escape::line(&member.name);
+        writeln!(out, "member: {id:x} {name}={urls}{learner}")?;
     }
     let database = &source.database;
     let (path, index) = (database.path.display(), database.index);

@@ -277,18 +277,7 @@ pub(super) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
     for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {
         for change in hunk.iter_changes() {
             let line = change.value().trim_end_matches('\n');
-            // A control character in a value must not act on the terminal.
-            let visible: String = line
-                .chars()
-                .map(|c| {
-                    if c.is_control() && c != '\t' {
-                        '�'
-                    } else {
-                        c
-                    }
-                })
-                .collect();
-            let line = format!("{}{visible}", change.tag());
+            let line = format!("{}{}", change.tag(), kvd_api::escape::json(line));
             let sign = line.chars().next().unwrap_or(' ');
             writeln!(to.out, "  {}", painted(sign, &line))?;
         }

@@ -29,6 +29,7 @@ use std::io::{BufRead as _, IsTerminal as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub(super) use kvd_api::amounts::{counted, size};
+use kvd_api::escape::is_special;
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 
@@ -105,7 +106,7 @@ fn as_json(bytes: &[u8]) -> Value {
 /// is cut.
 pub(super) fn in_a_line(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
-    let is_plain = !text.chars().any(char::is_control) && std::str::from_utf8(bytes).is_ok();
+    let is_plain = !text.contains(is_special) && std::str::from_utf8(bytes).is_ok();
     let cut: String = text.chars().take(SHOWN).collect();
     let mut line = match is_plain {
         true => cut.clone(),

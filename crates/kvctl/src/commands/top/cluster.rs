@@ -158,7 +158,7 @@ impl Picture {
         for (member, answer) in &now.members {
             let name = match &member.name[..] {
                 "" => format!("{:x}", member.id),
-                name => name.to_owned(),
+                name => kvd_api::escape::line(name).into_owned(),
             };
             let answer = match answer {
                 Ok(answer) => answer,

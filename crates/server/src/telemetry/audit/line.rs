@@ -46,7 +46,8 @@ fn is_absent<T: Default + PartialEq>(value: &T) -> bool {
 impl Line<'_> {
     /// Returns the line as JSON, with a newline.
     pub(super) fn encode(&self) -> String {
-        serde_json::to_string(self).expect("texts and numbers are JSON") + "\n"
+        let json = serde_json::to_string(self).expect("texts and numbers are JSON");
+        kvd_api::escape::json(&json).into_owned() + "\n"
     }
 }
 
