@@ -4,6 +4,7 @@
 //! that reports no conditions, such as an etcd, by the same rules. A figure that is missing makes its
 //! condition unknown, never good.
 
+use crate::escape::{self, shell_word};
 use crate::amounts::{counted, size};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 pub use crate::pb::kvdpb::Condition;
@@ -265,15 +266,23 @@ impl Figures<'_> {
 pub fn member_name(member: &Member) -> String {
     match &member.name[..] {
         "" => format!("{:x}", member.id),
-        name => name.to_owned(),
+        name => escape::line(name).into_owned(),
     }
 }
 
 /// Returns the steps that give a member a new disk.
 pub fn replacement(member: &Member) -> String {
-    let (id, name, urls) = (member.id, member_name(member), member.peer_ur_ls.join(","));
+    let (id, urls) = (member.id, shell_word(member.peer_ur_ls.join(",")));
+    let name = match member.name.is_empty() {
+        true => member_name(member),
+        false => shell_word(&member.name),
+    };
+    let arguments = match member.name.starts_with('-') {
+        true => format!("--peer-urls={urls} -- {name}"),
+        false => format!("{name} --peer-urls={urls}"),
+    };
     format!(
-        "`kvctl member remove {id:x}`, delete its data, `kvctl member add {name} --peer-urls={urls}`, and \
+        "`kvctl member remove {id:x}`, delete its data, `kvctl member add {arguments}`, and \
          start it with --initial-cluster-state=existing"
     )
 }

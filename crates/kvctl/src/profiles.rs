@@ -9,6 +9,7 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use kvd_api::escape::shell_word;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
@@ -42,8 +43,8 @@ impl Profiles {
         };
         let mode = fs::metadata(path)?.permissions().mode();
         if mode & 0o077 != 0 {
-            let remedy = format!("other users can read it; chmod 600 {}", path.display());
-            return Err(wrong(&remedy));
+            let file = shell_word(path.as_os_str().as_encoded_bytes());
+            return Err(wrong(&format!("other users can read it; chmod 600 {file}")));
         }
         serde_json::from_str(&text).map_err(|error| wrong(&error.to_string()))
     }

@@ -68,7 +68,7 @@ pub(super) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_
         let message = format!(
             "prefix {} has keys. Delete with 'kvctl del --prefix {}' first",
             quote(args.prefix.as_bytes()),
-            args.prefix
+            kvd_api::escape::shell_word(&args.prefix)
         );
         return Err(Failure::invalid_input(message));
     }

@@ -80,7 +80,11 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
             .map(move |url| format!("{name}={url}"))
     });
     let cluster: Vec<String> = entries.collect();
-    let quoted = |text: &str| quote(text.as_bytes());
+    // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
+    let quoted = |text: &str| match text.contains(['$', '`', '!']) {
+        true => kvd_api::escape::shell_word(text),
+        false => quote(text.as_bytes()),
+    };
     writeln!(to.out)?;
     writeln!(to.out, "ETCD_NAME={}", quoted(name))?;
     writeln!(

@@ -241,8 +241,8 @@ pub(crate) fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
             "replace the member: `kvctl member remove {member_id:x}`, remove {}{wal}, `kvctl \
              member add {} --peer-urls={}`, and start it with --initial-cluster-state=existing",
             config.member_dir().display(),
-            config.name,
-            config.peer_urls.join(",")
+            kvd_api::escape::shell_word(&config.name),
+            kvd_api::escape::shell_word(config.peer_urls.join(","))
         )
     };
     format!(

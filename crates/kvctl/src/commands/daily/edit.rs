@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::process::Command;
 
+use kvd_api::escape::shell_word;
 use kvd_client::{Compare, GetOptions, Op, PutOptions, Txn};
 use tempfile::NamedTempFile;
 
@@ -88,7 +89,8 @@ pub(in super::super) async fn edit(
     }
     // As with git, emptying the file is the way out.
     if new.is_empty() && !old.is_empty() {
-        let key = in_a_line(&key);
+        let end_of_flags = if key.starts_with(b"-") { "-- " } else { "" };
+        let key = format!("{end_of_flags}{}", shell_word(&key));
         return Err(
             Failure::error("the file is empty: nothing was written").with_details(format!(
                 "`kvctl put {key} ''` stores an empty value, `kvctl del {key}` removes the key.\n"

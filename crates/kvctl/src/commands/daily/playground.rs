@@ -98,13 +98,12 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
     )?;
     writeln!(to.out, "export KVCTL_ENDPOINTS={}", clients.join(","))?;
     if let Some(authorities) = authorities {
-        writeln!(to.out, "export KVCTL_CACERT={}", authorities.display())?;
+        let file = kvd_api::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
+        writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
     let page = format!("\nThe page is at {}/ui/.", clients[0]);
-    say(
-        to,
-        &format!("{page} Ctrl-C ends the cluster and removes its data."),
-    )?;
+    let end = "Ctrl-C ends the cluster and removes its data.";
+    say(to, &format!("{page} {end}"))?;
     signals.next().await;
     Ok(())
 }
