@@ -19,6 +19,8 @@ pub(crate) type Profile = BTreeMap<String, String>;
 
 /// All profiles of a user.
 #[derive(Debug, Default, Deserialize, PartialEq, Serialize)]
+// A misspelled `current` would send commands to the default endpoint.
+#[serde(deny_unknown_fields)]
 pub(crate) struct Profiles {
     /// The profile that commands use if none is named.
     pub(crate) current: Option<String>,
@@ -96,6 +98,23 @@ impl Profiles {
             Failure::error(format!("there is no profile {name:?}; there are: {list}"))
         })
     }
+}
+
+/// Refuses a profile that is empty, or has a key that is none of the global `flags`.
+pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Result<(), Failure> {
+    let why = match profile.keys().find(|key| !flags.contains(&key.as_str())) {
+        Some(key) => format!(
+            "has the unknown key {key:?}: use one of {}",
+            flags.join(", ")
+        ),
+        None if profile.is_empty() => "is empty: give it \"endpoints\"".to_owned(),
+        None => return Ok(()),
+    };
+    let file = path().unwrap_or_default();
+    Err(Failure::error(format!(
+        "{}: profile {name:?} {why}",
+        file.display()
+    )))
 }
 
 /// Returns the user's file, or `None` without a home.

@@ -12,7 +12,7 @@ use super::tree::{CommandLine, command, line_command, watch_line_command};
 use super::{Command, Globals, ProfileCommand, WatchArgs};
 use super::{habits, help, surplus};
 use crate::failure::Failure;
-use crate::profiles::{Profile, Profiles};
+use crate::profiles::{self, Profile, Profiles};
 
 /// A command line that can be carried out.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub(crate) fn parse(
             all.extend(words.to_vec());
             let matches = read(&root, &all).map_err(|err| failure(&err, &root, words))?;
             let mut line = from_matches(&matches)?;
-            let (profile, mut with_profile) = profile_flags(&line.globals, &matches)?;
+            let (profile, mut with_profile) = profile_flags(&root, &line.globals, &matches)?;
             if !with_profile.is_empty() {
                 with_profile.extend(all);
                 let matches = read(&root, &with_profile);
@@ -102,6 +102,7 @@ fn given_globals(root: &clap::Command, matches: &ArgMatches) -> Profile {
 /// Returns the name of the chosen profile, and its flags that neither the command line nor the
 /// environment has.
 pub(super) fn profile_flags(
+    root: &clap::Command,
     globals: &Globals,
     matches: &ArgMatches,
 ) -> Result<(Option<String>, Vec<OsString>), Failure> {
@@ -110,6 +111,10 @@ pub(super) fn profile_flags(
         return Ok((None, Vec::new()));
     };
     let name = globals.profile().or(profiles.current.as_deref());
+    let globals = root.get_arguments().filter(|arg| arg.is_global_set());
+    let flags = globals.filter_map(clap::Arg::get_long);
+    let flags: Vec<&str> = flags.filter(|flag| *flag != "profile").collect();
+    profiles::check_flags(name.unwrap_or_default(), profile, &flags)?;
     let others = profile
         .iter()
         .filter(|(name, _)| !is_set(matches, &name.replace('-', "_")));

@@ -160,7 +160,7 @@ fn globals() -> Option<Globals> {
     all.extend(words);
     let matches = read(&root, &all).ok()?;
     let globals = Globals::from_arg_matches(&matches).ok()?;
-    let (_, mut with_profile) = profile_flags(&globals, &matches).ok()?;
+    let (_, mut with_profile) = profile_flags(&root, &globals, &matches).ok()?;
     with_profile.extend(all);
     Globals::from_arg_matches(&read(&root, &with_profile).ok()?).ok()
 }
