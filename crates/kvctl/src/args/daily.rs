@@ -156,6 +156,24 @@ pub(crate) struct ImportArgs {
     /// Replace keys that have another value, without asking
     #[arg(long)]
     pub(crate) overwrite: bool,
+    /// Read keys and values as text or base64, if the input does not show which
+    #[arg(long, value_name = "string", value_parser = encoding)]
+    pub(crate) encoding: Option<Encoding>,
+}
+
+/// The form of keys and values in the strings of JSON.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Text,
+    Base64,
+}
+
+fn encoding(name: &str) -> Result<Encoding, String> {
+    match name {
+        "text" => Ok(Encoding::Text),
+        "base64" => Ok(Encoding::Base64),
+        _ => Err("use text or base64".to_owned()),
+    }
 }
 
 #[derive(Args, Clone, Debug)]

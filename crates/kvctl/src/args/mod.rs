@@ -34,7 +34,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use common::revision;
 pub(crate) use daily::{
-    CopyArgs, DiffArgs, DoctorArgs, EditArgs, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
+    CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs, HistoryArgs, ImportArgs,
     PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
 pub(crate) use environment::{Environment, variable};

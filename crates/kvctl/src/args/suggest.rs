@@ -25,7 +25,7 @@ pub(crate) struct Sources {
 }
 
 /// The arguments whose values are few, by their IDs.
-const VALUES: [(&str, &[&str]); 9] = [
+const VALUES: [(&str, &[&str]); 10] = [
     (
         "write_out",
         &["simple", "table", "json", "fields", "protobuf"],
@@ -34,6 +34,7 @@ const VALUES: [(&str, &[&str]); 9] = [
     ("order", &["ASCEND", "DESCEND"]),
     ("sort_by", &["KEY", "VERSION", "CREATE", "MODIFY", "VALUE"]),
     ("by", &["name", "keys", "size"]),
+    ("encoding", &["text", "base64"]),
     ("load", &["s", "m", "l", "xl"]),
     ("endpoints", &["127.0.0.1:2379"]),
     ("command_timeout", &["5s", "30s", "1m"]),

@@ -254,9 +254,9 @@ const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and writes it 
 const EXPORT_LONG: &str = "Prints the keys below a prefix as JSON, one a line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";
 
-const IMPORT_LONG: &str = "Writes the lines of `kvctl export`, from a file or standard input. Skips keys that \
-    are there with the same value, and asks before it replaces others. It can run again after an \
-    interruption.\n\n$ kvctl import app.jsonl\n";
+const IMPORT_LONG: &str = "Writes the output of `kvctl export` or `etcdctl get -w json`, from a file or \
+    standard input. Skips keys that are there with the same value, and asks before it replaces \
+    others. It can run again after an interruption.\n\n$ kvctl import app.jsonl\n";
 
 const DOCTOR_LONG: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
     certificates and versions. Prints \

@@ -18,6 +18,7 @@ mod import;
 mod metrics;
 mod pages;
 mod playground;
+mod records;
 mod replay;
 mod revert;
 mod times;

@@ -1,0 +1,270 @@
+//! Reads the input of `import`: a sequence of JSON values, on one line each or on several.
+//!
+//! | Value | Printed by | Keys and values |
+//! |---|---|---|
+//! | `{"key": …, "value": …}` | `kvctl export` | text |
+//! | `{"header": …, "kvs": […]}` | `etcdctl get -w json` | base64 |
+//! | `{"key": …, "mod_revision": …}` | the same through `jq '.kvs[]'` | base64 |
+//! | an array of these | `jq .kvs` | |
+
+use std::io::{self, BufRead, Cursor, Read};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kvd_api::escape::is_special;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::in_a_line;
+use crate::args::Encoding;
+use crate::failure::Failure;
+
+/// Size of a batch in bytes. A batch is checked before its first key is written.
+const BATCH_BYTES: usize = 16 << 20;
+
+/// A key to write.
+pub(super) struct Record {
+    /// The line of the input on which its JSON value begins.
+    pub(super) line: usize,
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+    /// The ID of its lease, or 0.
+    pub(super) lease: i64,
+    /// The lease's time to live in seconds. etcdctl does not print it.
+    pub(super) ttl: Option<i64>,
+    ambiguity: Option<Ambiguity>,
+}
+
+/// A second meaning of a record. The input is refused if all records of its first batch have it.
+#[derive(Clone, Copy, PartialEq)]
+enum Ambiguity {
+    /// The record has the form of `export`, but its key is also the base64 of a text.
+    Base64,
+    /// etcdctl omits an empty value, and with `--keys-only` every value.
+    KeysOnly,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "a text or {\"base64\": …} is wanted")]
+enum Text {
+    Plain(String),
+    Coded { base64: String },
+}
+
+/// The fields of all objects in the table above.
+#[derive(Deserialize)]
+#[serde(expecting = "an object of `kvctl export` or `etcdctl get -w json`")]
+struct Object {
+    key: Option<Text>,
+    value: Option<Text>,
+    lease: Option<Value>,
+    ttl: Option<i64>,
+    #[serde(alias = "createRevision")]
+    create_revision: Option<IgnoredAny>,
+    #[serde(alias = "modRevision")]
+    mod_revision: Option<IgnoredAny>,
+    header: Option<IgnoredAny>,
+    kvs: Option<Vec<Object>>,
+    count: Option<Value>,
+    deleted: Option<IgnoredAny>,
+}
+
+/// The records of an input.
+pub(super) struct Records {
+    input: Lines,
+    /// The encoding that the user has named.
+    encoding: Option<Encoding>,
+    is_first_batch: bool,
+}
+
+impl Records {
+    pub(super) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
+        // PowerShell saves output as UTF-16. UTF-8 never has these bytes.
+        if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
+            let mut bytes = Vec::new();
+            input.read_to_end(&mut bytes)?;
+            input = Box::new(Cursor::new(kvd_api::text_file::decode(bytes)?));
+        }
+        Ok(Records {
+            input: Lines {
+                input,
+                line: Cursor::default(),
+                number: 0,
+            },
+            encoding,
+            is_first_batch: true,
+        })
+    }
+
+    /// Returns the next records, or none at the end of the input.
+    pub(super) fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES {
+            let first_byte = self.input.skip_white_space();
+            let line = self.input.number;
+            let Some(first_byte) = first_byte.map_err(|error| invalid(line, error))? else {
+                break;
+            };
+            let mut json = serde_json::Deserializer::from_reader(&mut self.input);
+            let objects = match first_byte {
+                b'[' => Vec::deserialize(&mut json),
+                _ => Object::deserialize(&mut json).map(|object| vec![object]),
+            };
+            for object in objects.map_err(|error| invalid(line, error))? {
+                let records = object.records(line, self.encoding);
+                for record in records.map_err(|why| invalid(line, why))? {
+                    bytes += size_of::<Record>() + record.key.len() + record.value.len();
+                    batch.push(record);
+                }
+            }
+        }
+        if std::mem::take(&mut self.is_first_batch) && self.encoding.is_none() {
+            refuse_ambiguous(&batch)?;
+        }
+        Ok(batch)
+    }
+}
+
+pub(super) fn invalid(line: usize, why: impl std::fmt::Display) -> Failure {
+    Failure::invalid_input(format!("line {line}: {why}"))
+}
+
+fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
+    let Some(first) = batch.first() else {
+        return Ok(());
+    };
+    let is_shared = |one| batch.iter().all(|record| record.ambiguity == Some(one));
+    let key = in_a_line(&first.key);
+    let why = match first.ambiguity.filter(|one| is_shared(*one)) {
+        None => return Ok(()),
+        Some(Ambiguity::Base64) => format!(
+            "the key {key} and all others may be base64: add --encoding=base64 if etcdctl printed \
+             them, or --encoding=text to write them as they are"
+        ),
+        Some(Ambiguity::KeysOnly) => format!(
+            "the key {key} and all others have no value: get them without --keys-only, or add \
+             --encoding=base64 to write empty values"
+        ),
+    };
+    Err(invalid(first.line, why))
+}
+
+impl Object {
+    fn records(self, line: usize, encoding: Option<Encoding>) -> Result<Vec<Record>, String> {
+        let is_empty_range =
+            self.header.is_some() && self.count.is_none() && self.deleted.is_none();
+        match self.kvs {
+            Some(pairs) => {
+                let records = pairs
+                    .into_iter()
+                    .map(|pair| pair.record(line, encoding, true));
+                records.collect()
+            }
+            None if self.key.is_none() && is_empty_range => Ok(Vec::new()),
+            None => {
+                let is_etcdctl = self.create_revision.is_some() || self.mod_revision.is_some();
+                Ok(vec![self.record(line, encoding, is_etcdctl)?])
+            }
+        }
+    }
+
+    fn record(
+        self,
+        line: usize,
+        named: Option<Encoding>,
+        is_etcdctl: bool,
+    ) -> Result<Record, String> {
+        let key = self.key.ok_or(
+            "missing field `key`: import reads the output of `kvctl export` and `etcdctl get -w json`",
+        )?;
+        let is_base64 = named.map_or(is_etcdctl, |named| named == Encoding::Base64);
+        let ambiguity = match (&key, &self.value) {
+            (_, None) if is_base64 || is_etcdctl => Some(Ambiguity::KeysOnly),
+            (_, None) => return Err("missing field `value`".to_owned()),
+            (Text::Plain(key), Some(Text::Plain(value))) if !is_base64 && self.ttl.is_none() => {
+                (is_base64_of_text(key) && STANDARD.decode(value).is_ok())
+                    .then_some(Ambiguity::Base64)
+            }
+            _ => None,
+        };
+        let lease = match &self.lease {
+            None => Some(0),
+            // etcd's gateway prints numbers as strings.
+            Some(Value::String(id)) if is_etcdctl => id.parse().ok(),
+            Some(Value::String(_)) if self.ttl.is_none() => Some(0),
+            Some(Value::String(id)) => u64::from_str_radix(id, 16).ok().map(u64::cast_signed),
+            Some(number) => number.as_i64(),
+        };
+        let value = self.value.map(|value| value.decode(is_base64));
+        Ok(Record {
+            line,
+            key: key.decode(is_base64)?,
+            value: value.transpose()?.unwrap_or_default(),
+            lease: lease
+                .ok_or_else(|| format!("lease {} is no ID", self.lease.unwrap_or_default()))?,
+            ttl: self.ttl,
+            ambiguity,
+        })
+    }
+}
+
+fn is_base64_of_text(text: &str) -> bool {
+    let decoded = STANDARD.decode(text).ok().map(String::from_utf8);
+    matches!(decoded, Some(Ok(text)) if !text.is_empty() && !text.contains(is_special))
+}
+
+impl Text {
+    fn decode(self, is_base64: bool) -> Result<Vec<u8>, String> {
+        let (text, remedy) = match self {
+            Text::Plain(text) if !is_base64 => return Ok(text.into_bytes()),
+            Text::Plain(text) => (text, "; add --encoding=text if it is decoded already"),
+            Text::Coded { base64 } => (base64, ""),
+        };
+        let decoded = STANDARD.decode(&text);
+        decoded.map_err(|_| format!("{} is not base64{remedy}", in_a_line(text.as_bytes())))
+    }
+}
+
+/// An input that counts its lines, and drops a byte order mark at the start of each.
+struct Lines {
+    input: Box<dyn BufRead>,
+    line: Cursor<Vec<u8>>,
+    number: usize,
+}
+
+impl Lines {
+    /// Returns the unread part of the line, or of the next one. It is empty at the end of the input.
+    fn rest(&mut self) -> io::Result<&[u8]> {
+        if self.line.fill_buf()?.is_empty() {
+            self.number += 1;
+            let line = self.line.get_mut();
+            line.clear();
+            self.input.read_until(b'\n', line)?;
+            let start = if line.starts_with(b"\xef\xbb\xbf") {
+                3
+            } else {
+                0
+            };
+            self.line.set_position(start);
+        }
+        self.line.fill_buf()
+    }
+
+    /// Returns the next other byte without reading it, or `None` at the end of the input.
+    fn skip_white_space(&mut self) -> io::Result<Option<u8>> {
+        loop {
+            match self.rest()?.first().copied() {
+                Some(byte) if byte.is_ascii_whitespace() => self.line.consume(1),
+                other => return Ok(other),
+            }
+        }
+    }
+}
+
+impl Read for Lines {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.rest()?;
+        self.line.read(buffer)
+    }
+}
