@@ -23,7 +23,9 @@ use failure::{Failure, Outcome};
 use print::Streams;
 
 fn main() -> ExitCode {
-    commands::suggest_if_asked();
+    if let Some(code) = commands::suggest_if_asked() {
+        return code;
+    }
     let words: Vec<OsString> = std::env::args_os().skip(1).collect();
     let environment = Environment::new(std::env::vars_os());
     let mut out = BufWriter::new(io::stdout().lock());

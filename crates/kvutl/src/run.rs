@@ -6,7 +6,6 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
-use clap_complete::env::CompleteEnv;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
@@ -19,9 +18,9 @@ use crate::{commands, print};
 pub fn run() -> ExitCode {
     // Every file that a command writes, temporary ones too, has keys, values or hashes of passwords.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
-    CompleteEnv::with_factory(Cli::command)
-        .var(commands::SUGGEST)
-        .complete();
+    if let Some(code) = kvd_completion::answer_if_asked("kvutl", |_| Cli::command()) {
+        return code;
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return refused(&error),

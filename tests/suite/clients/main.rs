@@ -8,6 +8,8 @@ mod http;
 mod kvctl;
 mod kvctl_daily;
 mod kvctl_hints;
+mod kvctl_shells;
+mod kvctl_text;
 mod lease;
 mod lock;
 mod services;

@@ -88,22 +88,22 @@ enum Word {
     Nothing,
 }
 
-/// Returns the command line with suggestions for all values.
-pub(crate) fn suggesting(sources: Sources) -> Command {
-    with_words(command(), sources)
+/// Returns the command line with suggestions for all values. `typed` has the words up to the cursor.
+pub(crate) fn suggesting(sources: Sources, typed: &[OsString]) -> Command {
+    with_words(command(), sources, typed)
 }
 
-fn with_words(command: Command, sources: Sources) -> Command {
+fn with_words(command: Command, sources: Sources, typed: &[OsString]) -> Command {
     let word = WORDS
         .iter()
         .find(|(name, _)| *name == command.get_name())
         .map_or(Word::Nothing, |(_, word)| *word);
     command
         .mut_args(|arg| match arg.is_positional() {
-            true => of_word(arg, word, sources),
+            true => of_word(arg, word, sources, typed),
             false => of_flag(arg),
         })
-        .mut_subcommands(|below| with_words(below, sources))
+        .mut_subcommands(|below| with_words(below, sources, typed))
 }
 
 fn of_flag(arg: Arg) -> Arg {
@@ -117,12 +117,12 @@ fn of_flag(arg: Arg) -> Arg {
     }
 }
 
-fn of_word(arg: Arg, word: Word, sources: Sources) -> Arg {
+fn of_word(arg: Arg, word: Word, sources: Sources, typed: &[OsString]) -> Arg {
     let arg = arg.hide(false);
     match word {
-        Word::Key => arg.add(asking(sources.keys)),
-        Word::Member => arg.add(asking(sources.members)),
-        Word::Lease => arg.add(asking(sources.leases)),
+        Word::Key => arg.add(asking(sources.keys, typed.to_vec())),
+        Word::Member => arg.add(asking(sources.members, typed.to_vec())),
+        Word::Lease => arg.add(asking(sources.leases, typed.to_vec())),
         Word::File => arg.value_hint(ValueHint::AnyPath),
         Word::Shell => arg.add(few(&["bash", "zsh", "fish", "powershell"])),
         Word::Nothing => arg,
@@ -133,9 +133,9 @@ fn few(values: &'static [&'static str]) -> ArgValueCandidates {
     ArgValueCandidates::new(|| values.iter().map(CompletionCandidate::new).collect())
 }
 
-fn asking(source: Source) -> ArgValueCompleter {
+fn asking(source: Source, typed: Vec<OsString>) -> ArgValueCompleter {
     ArgValueCompleter::new(move |current: &OsStr| {
-        let (Some(begun), Some(globals)) = (current.to_str(), globals()) else {
+        let (Some(begun), Some(globals)) = (current.to_str(), globals(&typed)) else {
             return Vec::new();
         };
         source(&globals, begun)
@@ -149,16 +149,12 @@ fn asking(source: Source) -> ArgValueCompleter {
 }
 
 /// Returns the global flags of the unfinished command line, the environment and the profile.
-fn globals() -> Option<Globals> {
-    let words: Vec<OsString> = std::env::args_os()
-        .skip_while(|word| word != "--")
-        .skip(2)
-        .collect();
+fn globals(words: &[OsString]) -> Option<Globals> {
     let root = command().ignore_errors(true);
-    let line = read(&root, &words).ok()?;
+    let line = read(&root, words).ok()?;
     let environment = Environment::new(std::env::vars_os());
     let mut all = environment.flags(&root, &line, true, &mut |_| {}).ok()?;
-    all.extend(words);
+    all.extend_from_slice(words);
     let matches = read(&root, &all).ok()?;
     let globals = Globals::from_arg_matches(&matches).ok()?;
     let (_, mut with_profile) = profile_flags(&root, &globals, &matches).ok()?;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::process::ExitCode;
 use std::time::Duration;
 
-use clap_complete::env::{CompleteEnv, Shells};
 use kvd_client::{Client, GetOptions, Result};
 
 use super::runtime;
@@ -17,8 +17,6 @@ use crate::print::Streams;
 const PATIENCE: Duration = Duration::from_millis(200);
 /// Maximum number of keys that are read for suggestions.
 const KEYS_MAX: i64 = 1_000;
-/// The variable by which the scripts ask for suggestions.
-const VARIABLE: &str = "KVCTL_COMPLETE";
 
 const SOURCES: Sources = Sources {
     keys,
@@ -31,24 +29,20 @@ pub(super) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
         let message = format!("accepts 1 arg(s), received {}", words.len());
         return Err(Failure::error(message).with_details(usage()));
     };
-    let shells = Shells::builtins();
-    let Some(script) = shell.to_str().and_then(|name| shells.completer(name)) else {
+    let Some(script) = kvd_completion::script(&shell.to_string_lossy(), "kvctl") else {
         let message = format!("invalid argument {shell:?} for \"kvctl completion\"");
         return Err(Failure::error(message).with_details(usage()));
     };
-    script.write_registration(VARIABLE, "kvctl", "kvctl", "kvctl", &mut to.out)?;
-    Ok(())
+    Ok(to.out.write_all(&script)?)
 }
 
 fn usage() -> String {
     help::usage_of("completion")
 }
 
-/// Answers a shell that asks for suggestions, and ends the process. Returns if no shell asks.
-pub(crate) fn suggest_if_asked() {
-    CompleteEnv::with_factory(|| suggesting(SOURCES))
-        .var(VARIABLE)
-        .complete();
+/// Answers a shell that asks for suggestions, and returns the exit code. Returns `None` if no shell asks.
+pub(crate) fn suggest_if_asked() -> Option<ExitCode> {
+    kvd_completion::answer_if_asked("kvctl", |words| suggesting(SOURCES, words))
 }
 
 type Names = Vec<(String, String)>;
@@ -77,7 +71,10 @@ fn keys(globals: &Globals, begun: &str) -> Names {
             let Ok(key) = String::from_utf8(kv.key.to_vec()) else {
                 continue;
             };
-            let rest = &key[begun.len()..];
+            // The command would read a key such as `--prefix` as a flag.
+            let Some(rest) = key.strip_prefix(begun).filter(|_| !key.starts_with('-')) else {
+                continue;
+            };
             let end = rest.find('/').map_or(key.len(), |at| begun.len() + at + 1);
             names.insert(key[..end].to_owned(), String::new());
         }

@@ -14,23 +14,18 @@ mod store;
 
 use std::io::Write;
 
-use clap_complete::env::{Bash, Elvish, EnvCompleter, Fish, Powershell, Zsh};
-
 use crate::args::Shell;
 use crate::failure::Outcome;
 
-/// The variable by which the completion scripts ask for suggestions.
-pub(crate) const SUGGEST: &str = "KVUTL_COMPLETE";
-
 /// Writes a completion script. It asks kvutl itself for suggestions.
 pub(crate) fn completion(shell: Shell, out: &mut dyn Write) -> Outcome {
-    let script: &dyn EnvCompleter = match shell {
-        Shell::Bash => &Bash,
-        Shell::Elvish => &Elvish,
-        Shell::Fish => &Fish,
-        Shell::Powershell => &Powershell,
-        Shell::Zsh => &Zsh,
+    let name = match shell {
+        Shell::Bash => "bash",
+        Shell::Elvish => "elvish",
+        Shell::Fish => "fish",
+        Shell::Powershell => "powershell",
+        Shell::Zsh => "zsh",
     };
-    script.write_registration(SUGGEST, "kvutl", "kvutl", "kvutl", out)?;
-    Ok(())
+    let script = kvd_completion::script(name, "kvutl").expect("each of these shells has a script");
+    Ok(out.write_all(&script)?)
 }

@@ -1,0 +1,106 @@
+//! Quotes suggestions for bash, which inserts them as they are.
+//!
+//! Readline replaces only the end of a word: the part after an open quote, or after a character such as `:`
+//! or `=`. With several suggestions it inserts their common prefix.
+
+use kvd_api::escape::is_literal_in_shells;
+
+use crate::words::{Syntax, split};
+
+/// The script. It passes the line up to the cursor, because bash's own words are split at `:` and `=`.
+pub(crate) const SCRIPT: &str = r#"_clap_complete_PROGRAM() {
+    local suggestion
+    COMPREPLY=()
+    while IFS= read -r suggestion; do
+        COMPREPLY+=("$suggestion")
+    done < <(VARIABLE=bash VARIABLE_TYPE=$COMP_TYPE PROGRAM -- "${COMP_LINE:0:COMP_POINT}" "$2")
+    case ${COMPREPLY-} in
+        *[=/:] | *[=/:][\'\"]) ;;
+        *) compopt +o nospace 2>/dev/null ;;
+    esac
+}
+complete -o nospace -o bashdefault -o nosort -F _clap_complete_PROGRAM PROGRAM 2>/dev/null ||
+    complete -o nospace -o bashdefault -F _clap_complete_PROGRAM PROGRAM
+"#;
+
+/// The values of `COMP_TYPE` with which readline inserts the common prefix: Tab, `!` and `@`.
+const INSERTS_PREFIX: [&str; 3] = ["9", "33", "64"];
+
+/// Returns the texts that may replace `replaced`, the end of `line`. `kind` is bash's `COMP_TYPE`.
+pub(crate) fn replacements(line: &str, replaced: &str, kind: &str, values: &[&str]) -> Vec<String> {
+    let kept = split(line.strip_suffix(replaced).unwrap_or(line), Syntax::Posix);
+    let quote = kept.open_quote;
+    // Readline drops the line's quote if the replacement begins with one, and adds none if it ends with one.
+    let mark: String = quote.into_iter().collect();
+    let opened = |rest: &str| match rest.strip_prefix('~') {
+        // The user means the home directory.
+        Some(path) if quote.is_none() && replaced.starts_with("~/") => {
+            format!("~{}", escape(path, None))
+        }
+        _ => format!("{mark}{}", escape(rest, quote)),
+    };
+    let rests = values
+        .iter()
+        .filter_map(|value| value.strip_prefix(&kept.last));
+    let mut texts: Vec<String> = rests.clone().map(|rest| opened(rest) + &mark).collect();
+    // The common prefix of `a\ b` and `a\;b` ends inside an escape. One more text cuts it before that.
+    let prefix = opened(common_prefix(rests));
+    if texts.len() > 1
+        && INSERTS_PREFIX.contains(&kind)
+        && common_prefix(texts.iter().map(String::as_str)) != prefix
+    {
+        texts.push(prefix);
+    }
+    texts
+}
+
+/// Escapes text that follows an open `quote`, or stands outside of quotes.
+pub(crate) fn escape(text: &str, quote: Option<char>) -> String {
+    let escaped = text.chars().map(|character| match (quote, character) {
+        (Some('\''), '\'') => r"'\''".to_owned(),
+        // Inside double quotes, `\!` stops history expansion but keeps its backslash.
+        (Some('"'), '!') => r#""\!""#.to_owned(),
+        (Some('"'), '"' | '\\' | '$' | '`') => format!("\\{character}"),
+        (None, _)
+            if character.is_ascii() && character != '=' && !is_literal_in_shells(character) =>
+        {
+            format!("\\{character}")
+        }
+        _ => character.to_string(),
+    });
+    escaped.collect()
+}
+
+fn common_prefix<'t>(texts: impl Iterator<Item = &'t str>) -> &'t str {
+    let prefix = texts.reduce(|prefix, text| {
+        let equal = prefix.chars().zip(text.chars()).take_while(|(a, b)| a == b);
+        &prefix[..equal.map(|(a, _)| a.len_utf8()).sum()]
+    });
+    prefix.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_end_of_the_word_is_replaced() {
+        assert_eq!(replacements("get a:b", "b", "9", &["a:b c"]), [r"b\ c"]);
+        assert_eq!(replacements("get a'b", "b", "9", &["ab'c"]), [r"'b'\''c'"]);
+        assert_eq!(replacements("get ", "", "9", &["~/a"]), [r"\~/a"]);
+        assert_eq!(
+            replacements("import ~/", "~/", "9", &["~/a b"]),
+            [r"~/a\ b"]
+        );
+    }
+
+    #[test]
+    fn a_common_prefix_does_not_end_inside_an_escape() {
+        let values = ["a b", "a;b"];
+        assert_eq!(
+            replacements("get ", "", "9", &values),
+            [r"a\ b", r"a\;b", "a"]
+        );
+        assert_eq!(replacements("get ", "", "63", &values), [r"a\ b", r"a\;b"]);
+    }
+}

@@ -1,0 +1,163 @@
+//! The script of each shell, its question, and the answer in its format.
+
+use std::env;
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+
+use clap::Command;
+use clap_complete::engine::{self, CompletionCandidate};
+use clap_complete::env::Shells;
+use kvd_api::escape::{self, is_literal_in_shells, is_special};
+
+use crate::words::{Syntax, split, unquote};
+use crate::{bash, zsh};
+
+/// Returns the variable by which scripts ask `program` for suggestions: `KVCTL_COMPLETE`.
+fn variable(program: &str) -> String {
+    format!("{}_COMPLETE", program.to_uppercase())
+}
+
+/// Returns the script that makes `shell` ask `program` for suggestions, or `None` for an unknown shell.
+pub fn script(shell: &str, program: &str) -> Option<Vec<u8>> {
+    let variable = variable(program);
+    let own = match shell {
+        "bash" => Some(bash::SCRIPT),
+        "zsh" => Some(zsh::SCRIPT),
+        _ => None,
+    };
+    if let Some(script) = own {
+        let script = script.replace("PROGRAM", program);
+        return Some(script.replace("VARIABLE", &variable).into_bytes());
+    }
+    let mut script = Vec::new();
+    Shells::builtins()
+        .completer(shell)?
+        .write_registration(&variable, program, program, program, &mut script)
+        .expect("writing to memory cannot fail");
+    Some(script)
+}
+
+/// Prints suggestions if a script has started this process, and returns its exit code. Else returns `None`.
+///
+/// `command` gets the words up to the cursor, without quotes and without the name of the program.
+pub fn answer_if_asked(
+    program: &str,
+    command: impl FnOnce(&[OsString]) -> Command,
+) -> Option<ExitCode> {
+    let variable = variable(program);
+    let shell = env::var(&variable).ok();
+    let shell = shell.filter(|shell| !matches!(&shell[..], "" | "0"))?;
+    let arguments = env::args_os().skip_while(|word| word != "--").skip(1);
+    let arguments: Vec<String> = arguments
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect();
+    let answer = match (&arguments[..], env::var(format!("{variable}_TYPE"))) {
+        ([], _) => script(&shell, program),
+        ([line, replaced], Ok(kind)) => {
+            let mut words = split(line, Syntax::Posix);
+            words.finished.push(words.last);
+            let suggestions = suggest(words.finished, command);
+            let values: Vec<&str> = suggestions.iter().map(|one| &one.value[..]).collect();
+            let texts = bash::replacements(line, replaced, &kind, &values);
+            Some(
+                texts
+                    .into_iter()
+                    .flat_map(|text| (text + "\n").into_bytes())
+                    .collect(),
+            )
+        }
+        _ => {
+            let words = words_up_to_cursor(&shell, arguments);
+            // fish does not quote a leading tilde that it inserts.
+            let expands_tilde = shell == "fish" && words.last().is_some_and(String::is_empty);
+            let mut suggestions = suggest(words, command);
+            suggestions.retain(|one| !(expands_tilde && one.value.starts_with('~')));
+            let lines: Vec<String> = suggestions
+                .iter()
+                .filter_map(|one| one.line(&shell))
+                .collect();
+            let separator = env::var("_CLAP_IFS").unwrap_or_else(|_| "\n".to_owned());
+            Some(lines.join(&separator).into_bytes())
+        }
+    };
+    let mut out = io::stdout();
+    // A shell has no place for an error.
+    match answer.map(|answer| out.write_all(&answer).and_then(|()| out.flush())) {
+        Some(Ok(())) => Some(ExitCode::SUCCESS),
+        _ => Some(ExitCode::FAILURE),
+    }
+}
+
+/// Reads the arguments that `clap_complete`'s scripts pass.
+fn words_up_to_cursor(shell: &str, mut words: Vec<String>) -> Vec<String> {
+    let index = env::var("_CLAP_COMPLETE_INDEX").ok();
+    if let Some(index) = index.and_then(|index| index.parse::<usize>().ok()) {
+        words.resize(index.min(words.len()) + 1, String::new());
+    }
+    let (first_quoted, syntax) = match shell {
+        "bash" | "zsh" => (0, Syntax::Posix),
+        "fish" => (words.len() - 1, Syntax::Fish),
+        _ => return words,
+    };
+    for word in &mut words[first_quoted..] {
+        *word = unquote(word, syntax);
+    }
+    words
+}
+
+/// A word that may stand at the cursor.
+struct Suggestion {
+    value: String,
+    /// A description in one line. It may be empty.
+    help: String,
+}
+
+/// Returns the suggestions for the last of `words`.
+fn suggest(words: Vec<String>, command: impl FnOnce(&[OsString]) -> Command) -> Vec<Suggestion> {
+    let words: Vec<OsString> = words.into_iter().map(OsString::from).collect();
+    let mut command = command(&words[1..]);
+    let (index, directory) = (words.len() - 1, env::current_dir().ok());
+    // The engine fails if it has no suggestion.
+    let candidates = engine::complete(&mut command, words, index, directory.as_deref());
+    candidates
+        .iter()
+        .flatten()
+        .filter_map(Suggestion::new)
+        .collect()
+}
+
+impl Suggestion {
+    /// Returns `None` for a value that cannot be shown as it is.
+    fn new(candidate: &CompletionCandidate) -> Option<Suggestion> {
+        let value = candidate.get_value().to_str()?;
+        let help = candidate
+            .get_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        (!value.contains(is_special)).then(|| Suggestion {
+            value: value.to_owned(),
+            help: escape::line(help.lines().next().unwrap_or_default()).into_owned(),
+        })
+    }
+
+    /// Returns the line for `clap_complete`'s script, or `None` if the shell cannot insert the value.
+    fn line(&self, shell: &str) -> Option<String> {
+        let Suggestion { value, help } = self;
+        let described = |value: &str, separator: char, help: &str| match help {
+            "" => value.to_owned(),
+            _ => format!("{value}{separator}{help}"),
+        };
+        match shell {
+            // Users may have saved the script of an earlier release.
+            "bash" => Some(bash::escape(value, None)),
+            "zsh" => {
+                let value = value.replace('\\', r"\\").replace(':', r"\:");
+                Some(described(&value, ':', &help.replace('\\', r"\\")))
+            }
+            "fish" => Some(described(value, '\t', help)),
+            "elvish" => Some(value.clone()),
+            _ => (value.chars().all(is_literal_in_shells)).then(|| described(value, '\t', help)),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Removes the quotes from an unfinished command line. Expands nothing.
+
+/// The words of a line, and the quote that is open at its end.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Words {
+    /// The words before the last one.
+    pub(crate) finished: Vec<String>,
+    /// The word at the cursor. It is empty after a space.
+    pub(crate) last: String,
+    pub(crate) open_quote: Option<char>,
+}
+
+/// The rules for a backslash inside single quotes.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Syntax {
+    /// It is an ordinary character.
+    Posix,
+    /// It escapes a quote or a backslash.
+    Fish,
+}
+
+pub(crate) fn split(line: &str, syntax: Syntax) -> Words {
+    let mut words = Words::default();
+    let mut is_in_word = false;
+    let mut characters = line.chars().peekable();
+    while let Some(character) = characters.next() {
+        match (words.open_quote, character) {
+            (None, ' ' | '\t' | '\n') => {
+                if std::mem::take(&mut is_in_word) {
+                    words.finished.push(std::mem::take(&mut words.last));
+                }
+                continue;
+            }
+            (None, '\'' | '"') => words.open_quote = Some(character),
+            (None, '\\') => match characters.next() {
+                Some('\n') => continue,
+                escaped => words.last.extend(escaped),
+            },
+            (Some(quote), _) if character == quote => words.open_quote = None,
+            (Some(quote), '\\') => {
+                let escapable = match (quote, syntax) {
+                    ('"', _) => "\"\\$`",
+                    (_, Syntax::Fish) => "'\\",
+                    (_, Syntax::Posix) => "",
+                };
+                let escaped = characters.next_if(|next| escapable.contains(*next));
+                words.last.push(escaped.unwrap_or('\\'));
+            }
+            _ => words.last.push(character),
+        }
+        is_in_word = true;
+    }
+    words
+}
+
+/// Removes the quotes from one word.
+pub(crate) fn unquote(word: &str, syntax: Syntax) -> String {
+    let mut words = split(word, syntax);
+    words.finished.push(words.last);
+    words.finished.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_are_removed_and_the_open_one_is_reported() {
+        let words = split(r#"get  '' a\ b"\$\c" 'd\'e'f g"#, Syntax::Posix);
+        assert_eq!(words.finished, ["get", "", r"a b$\c"]);
+        assert_eq!((&*words.last, words.open_quote), (r"d\ef g", Some('\'')));
+        assert_eq!(split("get ", Syntax::Posix).last, "");
+        assert_eq!(unquote(r"'d\'e", Syntax::Fish), "d'e");
+    }
+}

@@ -1,0 +1,18 @@
+//! The script for zsh, which quotes suggestions itself.
+//!
+//! `clap_complete`'s script puts a space after a folder whose name has a colon, which ends the word.
+
+/// The script. It can be sourced, or loaded from a file in `fpath`.
+pub(crate) const SCRIPT: &str = r#"#compdef PROGRAM
+_clap_complete_PROGRAM() {
+    local -a lines folders others
+    lines=(${(f)"$(_CLAP_COMPLETE_INDEX=$((CURRENT - 1)) VARIABLE=zsh PROGRAM -- "${words[@]}" 2>/dev/null)"})
+    folders=(${(M)lines:#*/})
+    others=(${lines:#*/})
+    (( $#folders )) && _describe -V values folders -S ''
+    (( $#others )) && _describe -V values others
+    (( $#lines ))
+}
+compdef _clap_complete_PROGRAM PROGRAM
+if [[ $funcstack[1] == _PROGRAM ]]; then _clap_complete_PROGRAM; fi
+"#;
