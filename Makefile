@@ -30,14 +30,15 @@ dist: programs
 chart:
 	deploy/helm/build --out dist
 
+# With the tests that need more than Rust, if this machine has it.
 test:
-	$(CARGO) test --workspace $(TEST_ARGS)
+	$(CARGO) test --workspace --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"' $(TEST_ARGS)
 
 # What `.ci/run` checks but the foreign clients.
 verify: tidy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(CARGO) test --workspace
+	$(MAKE) test
 	$(MAKE) doc
 
 # Rules of CONTRIBUTING.md that no other tool knows, licences, unused dependencies, spelling.
@@ -102,8 +103,9 @@ robustness: programs
 # STEPS=20 SEED=42 makes that many random steps. KVD_RELEASED=FOLDER updates the pods from older programs.
 kubernetes:
 	$(CARGO) test --workspace --no-run
-	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) $(if $(SEED),KVD_SEED=$(SEED)) KVD_KUBERNETES_REQUIRED=1 \
-		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1
+	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) $(if $(SEED),KVD_SEED=$(SEED)) \
+		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
+		$(if $(KVD_RELEASED),,--skip released)
 
 # Decoders with inputs that look for new ways through them; wants cargo-fuzz and a nightly compiler.
 fuzz:

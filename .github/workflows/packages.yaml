@@ -11,11 +11,7 @@ permissions:
 
 jobs:
   test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v4
-      - run: .ci/run
+    uses: ./.github/workflows/ci.yaml
 
   build:
     needs: test

@@ -214,10 +214,10 @@ async fn the_commands_of_api_2() -> Result<()> {
     let mut cluster = Cluster::start(3, &[]).await?;
     let etcdctl = Etcdctl::new(&cluster);
     let version = String::from_utf8(etcdctl.of_api("2", &["--version"])?.stdout)?;
-    if !version.contains("API version: 2") {
-        eprintln!("skipped: this etcdctl has no API 2");
-        return Ok(());
-    }
+    ensure!(
+        version.contains("API version: 2"),
+        "this etcdctl has no API 2: {version}"
+    );
     let run = |arguments: &[&str], code: i32, stdout: &str| -> Result<()> {
         let output = etcdctl.of_api("2", arguments)?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();

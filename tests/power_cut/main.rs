@@ -205,9 +205,6 @@ async fn redb_loses_nothing_that_was_acknowledged() -> Result<()> {
 /// and the member refuses to start without it.
 #[tokio::test]
 async fn a_disk_that_lies_is_caught() -> Result<()> {
-    if std::env::var_os("KVD_POWER_CUT_TRACE").is_some() {
-        return Ok(());
-    }
     let recorded = Recorded::make("redb", Volume::Small, first_seed()?).await?;
     let ports = Ports::reserve()?;
     let work = recorded.folder.path().join("lies");

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::http;
 use crate::process::Process;
-use crate::skip::skip;
+use crate::programs::installed;
 use crate::wait;
 
 /// Longest time that the browser may take for anything, even on a busy machine.
@@ -48,30 +48,18 @@ pub struct Browser {
     _folder: TempDir,
 }
 
-fn program(names: &[&str]) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    let folders: Vec<PathBuf> = std::env::split_paths(&path).collect();
-    let mut all = names
-        .iter()
-        .flat_map(|name| folders.iter().map(move |folder| folder.join(name)));
-    all.find(|candidate| candidate.is_file())
-}
-
 /// Finds the browser and its driver.
 fn programs() -> Option<(PathBuf, PathBuf)> {
-    let browser = program(&["chromium", "chromium-browser", "google-chrome"])?;
-    Some((browser, program(&["chromedriver"])?))
+    let browser = installed(&["chromium", "chromium-browser", "google-chrome"])?;
+    Some((browser, installed(&["chromedriver"])?))
 }
 
 impl Browser {
-    /// Starts a browser. If there is no Chromium, prints the reason and returns `None`.
+    /// Starts a browser.
     ///
-    /// Errors: when the browser does not start, and those of [`skip`].
-    pub async fn start() -> Result<Option<Browser>> {
-        let Some((browser, driver)) = programs() else {
-            skip("chromium or chromedriver is not installed")?;
-            return Ok(None);
-        };
+    /// Errors: when the browser is not installed, or does not start.
+    pub async fn start() -> Result<Browser> {
+        let (browser, driver) = programs().context("chromium or chromedriver is not installed")?;
         let folder = tempfile::Builder::new().prefix("kvd-browser-").tempdir()?;
         let mut command = Command::new(driver);
         // Both keep files there, and leave some behind when they are killed.
@@ -87,12 +75,12 @@ impl Browser {
             .context("chromedriver names its port")?;
         let address = format!("127.0.0.1:{port}");
         let session = open_session(&address, &browser, folder.path())?;
-        Ok(Some(Browser {
+        Ok(Browser {
             address,
             session,
             _driver: driver,
             _folder: folder,
-        }))
+        })
     }
 
     fn post(&self, command: &str, body: &Value) -> Result<Value> {

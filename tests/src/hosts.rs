@@ -13,8 +13,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Result, ensure};
 use tempfile::TempDir;
 
-use crate::skip::skip;
-
 /// Marks the inner process.
 const INSIDE: &str = "KVD_TEST_INSIDE";
 /// The address of the bridge, where the name server listens.
@@ -24,7 +22,7 @@ const TTL_SECONDS: u32 = 5;
 /// Runs the test `name`, with its modules, once more in namespaces of its own. Returns true in that inner
 /// run, and false in the outer one after it.
 ///
-/// Errors: when the inner run fails, and those of [`skip`] if namespaces cannot be made.
+/// Errors: when the inner run fails, or namespaces cannot be made.
 pub fn isolated(name: &str) -> Result<bool> {
     if std::env::var_os(INSIDE).is_some() {
         return Ok(true);
@@ -43,16 +41,12 @@ pub fn isolated(name: &str) -> Result<bool> {
         ]);
         command
     };
-    let tried = command("ip link set lo up").output();
-    if !tried.as_ref().is_ok_and(|tried| tried.status.success()) {
-        skip(format!("namespaces cannot be made: {tried:?}"))?;
-        return Ok(false);
-    }
-    let again = command("ip link set lo up && exec \"$0\" --exact \"$1\" --nocapture")
-        .arg(std::env::current_exe()?)
-        .arg(name)
-        .env(INSIDE, "1")
-        .output()?;
+    let again =
+        command("ip link set lo up && exec \"$0\" --exact \"$1\" --include-ignored --nocapture")
+            .arg(std::env::current_exe()?)
+            .arg(name)
+            .env(INSIDE, "1")
+            .output()?;
     let output = String::from_utf8_lossy(&again.stdout);
     println!("{output}");
     ensure!(

@@ -8,7 +8,7 @@
 //! - [`shim`]: C libraries that are preloaded into a program.
 //! - [`tmpfs`]: a small disk to fill.
 //! - [`hosts`]: hosts with names and addresses of their own on this machine.
-//! - [`skip`]: tests that this machine cannot run.
+//! - [`programs`]: etcd, and released versions.
 //! - [`cluster`]: several members, and the data that they must agree on.
 //! - [`browser`]: Chromium without a window, driven by WebDriver.
 //! - [`wait`]: conditions with a deadline, instead of sleeps.
@@ -33,7 +33,6 @@ pub mod programs;
 pub mod relay;
 pub mod secure;
 pub mod shim;
-pub mod skip;
 pub mod tmpfs;
 pub mod wait;
 pub mod workload;

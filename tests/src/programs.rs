@@ -1,44 +1,47 @@
-//! Other servers than the `kvd` of this build: etcd, and released versions.
+//! Other programs than those of this build: etcd, and released versions.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
-use crate::skip::skip;
-
-/// Returns the etcd in `PATH`, such as Debian's, or `None` if the test is skipped.
+/// Returns the folder in an environment variable, such as `KVD_ETCD_BIN`.
 ///
-/// Errors: those of [`skip`].
-pub fn installed_etcd() -> Result<Option<&'static Path>> {
-    let etcd = Path::new("etcd");
-    match Command::new(etcd).arg("--version").output() {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            skip("etcd is not installed (etcd-server)")?;
-            Ok(None)
-        }
-        version => {
-            println!("{}", String::from_utf8(version?.stdout)?);
-            Ok(Some(etcd))
-        }
-    }
+/// Errors: the variable is not set.
+pub fn folder(variable: &str) -> Result<PathBuf> {
+    let folder = std::env::var_os(variable).map(PathBuf::from);
+    folder.with_context(|| format!("{variable} names no folder: see tests/README.md"))
 }
 
-/// Returns the etcd in `KVD_ETCD_BIN`, or else the [installed one](installed_etcd).
+/// Returns the first of `names` that is in `PATH`.
+pub fn installed(names: &[&str]) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    let mut candidates = names
+        .iter()
+        .flat_map(|name| std::env::split_paths(&path).map(move |folder| folder.join(name)));
+    candidates.find(|candidate| candidate.is_file())
+}
+
+/// Returns the etcd in `KVD_ETCD_BIN`, or else the installed one, such as Debian's.
 ///
-/// Errors: those of [`skip`].
+/// Errors: there is none.
+pub fn etcd() -> Result<PathBuf> {
+    any_etcd()?.context("etcd is not installed (etcd-server)")
+}
+
+/// Returns the same as [`etcd`], or `None`. It is for tests that take kvd in its place if there is none.
+///
+/// Errors: `KVD_ETCD_BIN` names a folder without etcd.
 pub fn any_etcd() -> Result<Option<PathBuf>> {
-    match std::env::var_os("KVD_ETCD_BIN") {
-        Some(folder) => Ok(Some(Path::new(&folder).join("etcd"))),
-        None => Ok(installed_etcd()?.map(Path::to_owned)),
-    }
+    let Ok(folder) = folder("KVD_ETCD_BIN") else {
+        return Ok(installed(&["etcd"]));
+    };
+    let etcd = folder.join("etcd").canonicalize();
+    etcd.map(Some).context("etcd in KVD_ETCD_BIN")
 }
 
-/// Returns the folder with programs and chart of an earlier version, or `None` if the test is skipped.
-pub fn released() -> Option<PathBuf> {
-    let folder = std::env::var_os("KVD_RELEASED").map(PathBuf::from);
-    if folder.is_none() {
-        println!("skipped: KVD_RELEASED names no folder with an earlier version");
-    }
-    folder
+/// Returns the folder with the programs and the chart of an earlier version. `.ci/released` makes one.
+///
+/// Errors: `KVD_RELEASED` is not set.
+pub fn released() -> Result<PathBuf> {
+    folder("KVD_RELEASED")
 }

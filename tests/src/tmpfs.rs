@@ -6,8 +6,6 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::skip::skip;
-
 /// A tmpfs that stays mounted until this is dropped.
 #[derive(Debug)]
 pub struct Tmpfs {
@@ -15,27 +13,22 @@ pub struct Tmpfs {
 }
 
 impl Tmpfs {
-    /// Mounts a tmpfs of `mebibytes` at `path`. If that is not permitted, prints the reason and
-    /// returns `None`.
+    /// Mounts a tmpfs of `mebibytes` at `path`.
     ///
-    /// Errors: when the mount point cannot be made, and those of [`skip`].
-    pub fn mount(path: &Path, mebibytes: u32) -> Result<Option<Tmpfs>> {
+    /// Errors: when the mount point cannot be made, or mounting is not permitted.
+    pub fn mount(path: &Path, mebibytes: u32) -> Result<Tmpfs> {
         fs::create_dir_all(path)?;
         let size = format!("size={mebibytes}m");
         let mount = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "kvd-test"])
             .arg(path)
-            .output();
-        let reason = match mount {
-            Ok(output) if output.status.success() => {
-                let path = path.to_owned();
-                return Ok(Some(Tmpfs { path }));
-            }
-            Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
-            Err(error) => error.to_string(),
-        };
-        skip(format!("no small disk can be mounted: {reason}"))?;
-        Ok(None)
+            .output()?;
+        ensure!(
+            mount.status.success(),
+            "no small disk can be mounted: {mount:?}"
+        );
+        let path = path.to_owned();
+        Ok(Tmpfs { path })
     }
 
     /// Changes the size to `mebibytes`.

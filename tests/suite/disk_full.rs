@@ -123,9 +123,7 @@ async fn make_room(cluster: &Cluster) -> Result<()> {
 async fn fill(mounted: Option<&str>, mebibytes: u32, arguments: &[&str]) -> Result<()> {
     let mut cluster = Cluster::prepare(1, arguments)?;
     let disk = cluster.folder().join("m0").join(mounted.unwrap_or("data"));
-    let Some(disk) = Tmpfs::mount(&disk, mebibytes)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&disk, mebibytes)?;
     if mounted.is_some() {
         let wal = cluster.folder().join("m0/wal/log").display().to_string();
         cluster.members[0].add_arguments(&["--wal-dir", &wal]);
@@ -144,16 +142,19 @@ async fn fill(mounted: Option<&str>, mebibytes: u32, arguments: &[&str]) -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_disk_that_gets_full_stops_puts_and_comes_out_of_it_with_sled() -> Result<()> {
     fill(Some("data"), TINY, &["--storage-engine", "sled"]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_disk_that_gets_full_stops_puts_and_comes_out_of_it_with_redb() -> Result<()> {
     fill(Some("data"), TINY, &["--storage-engine", "redb"]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_disk_with_log_and_store_gets_full_and_comes_out_of_it() -> Result<()> {
     fill(None, BOTH, &[]).await
 }
@@ -161,11 +162,10 @@ async fn a_disk_with_log_and_store_gets_full_and_comes_out_of_it() -> Result<()>
 /// Another file takes all the remaining space while the member is down. The store had flushed
 /// nothing, and the log has no spare files that could be removed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_member_on_a_full_disk_starts_says_so_and_comes_out_of_it() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
-    let Some(disk) = Tmpfs::mount(&cluster.members[0].data_dir(), BOTH)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&cluster.members[0].data_dir(), BOTH)?;
     cluster.start_all().await?;
     for number in 0..20 {
         put(&cluster, 0, number).await?;
@@ -212,11 +212,10 @@ async fn a_member_on_a_full_disk_starts_says_so_and_comes_out_of_it() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn the_cluster_goes_on_when_the_disk_of_a_follower_is_full() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[])?;
-    let Some(disk) = Tmpfs::mount(&cluster.members[0].data_dir(), SMALL)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&cluster.members[0].data_dir(), SMALL)?;
     cluster.start_all().await?;
     if cluster.leader().await? == 0 {
         let header = cluster.members[1].status().await?.header;

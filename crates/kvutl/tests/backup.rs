@@ -256,16 +256,21 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
     assert_eq!(restored.leased_keys(), source.store.leased_keys());
     let place = kvd_raft::read_position(restored.applied().unwrap().bytes).unwrap();
     assert_eq!((place.index, place.members.len()), (2, 2));
-    etcdutl_agrees(&file, &expected);
 }
 
-/// Compares a file with etcd's own tool, if there is one. `hashkv` comes last, because it changes
-/// the file.
-fn etcdutl_agrees(file: &Path, hash: &str) {
-    let Some(folder) = std::env::var_os("KVD_ETCD_BIN") else {
-        println!("skipped: not compared with etcdutl, since KVD_ETCD_BIN names no folder");
-        return;
-    };
+/// `hashkv` comes last, because etcdutl changes the file.
+#[test]
+#[ignore = "needs KVD_ETCD_BIN"]
+fn etcdutl_reads_a_snapshot_as_kvutl_does() {
+    let folder = std::env::var_os("KVD_ETCD_BIN").expect("KVD_ETCD_BIN names etcdutl's folder");
+    let dir = tempfile::tempdir().unwrap();
+    let mut source = Source::open(dir.path());
+    source.run(seed());
+    source
+        .store
+        .wait_compacted(source.store.compacted_revision());
+    let file = dir.path().join("snapshot.db");
+    source.save(&file);
     let etcdutl = Path::new(&folder).join("etcdutl");
     let path = file.to_str().unwrap();
     let run = |arguments: &[&str]| {
@@ -279,6 +284,7 @@ fn etcdutl_agrees(file: &Path, hash: &str) {
         let arguments = ["snapshot", "status", path, "-w", format];
         assert_eq!(run(&arguments), succeed(&kvutl(&arguments)), "{format}");
     }
+    let hash = succeed(&kvutl(&["hashkv", path]));
     assert_eq!(run(&["hashkv", path]), hash);
 }
 

@@ -1,37 +1,25 @@
 //! Starts a test inside of the cluster.
 
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::member::binary;
-use kvd_tests::skip::skip_unless;
 
 use crate::kube::run;
 
 /// Marks the inner process.
 const INSIDE: &str = "KVD_KUBERNETES_INSIDE";
-/// Exit code of `cluster/run` if this machine lacks something.
-const LACKS: i32 = 75;
 
 /// The folder of this repository.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// Prints that a test is skipped, with the reason. Few machines have all that these tests want, so only
-/// `KVD_KUBERNETES_REQUIRED` makes that a failure.
-///
-/// Errors: it is set.
-pub fn skip(reason: &str) -> Result<()> {
-    skip_unless("KVD_KUBERNETES_REQUIRED", reason)
-}
-
 /// Runs `test` inside of a cluster. `name` is the name of the `#[test]` function that calls, and `settings`
 /// are environment variables of `cluster/run`.
 ///
-/// Errors: those of `test`, and of [`skip`] if the machine lacks something.
+/// Errors: those of `test`, and if the machine lacks something.
 pub fn in_cluster(
     name: &str,
     settings: &[(&str, &str)],
@@ -42,28 +30,14 @@ pub fn in_cluster(
     }
     let kvd = binary("kvd")?;
     let programs = kvd.parent().context("the folder of kvd")?;
-    let mut cluster = Command::new(repository().join("tests/kubernetes/cluster/run"))
+    let status = Command::new(repository().join("tests/kubernetes/cluster/run"))
         .args(["nsenter", "--net=/run/netns/node-1"])
         .arg(std::env::current_exe()?)
         .args(["--exact", name, "--nocapture", "--ignored"])
         .envs(settings.iter().copied())
         .env("KVD_PROGRAMS", programs)
         .env(INSIDE, "yes")
-        .stdout(Stdio::piped())
-        .spawn()?;
-    // The test takes minutes, so its lines are shown as they come.
-    let mut reason = String::new();
-    for line in BufReader::new(cluster.stdout.take().context("its output")?).lines() {
-        let line = line?;
-        match line.strip_prefix("skipped: ") {
-            Some(lacks) => lacks.clone_into(&mut reason),
-            None => println!("{line}"),
-        }
-    }
-    let status = cluster.wait()?;
-    if status.code() == Some(LACKS) {
-        return skip(&reason);
-    }
+        .status()?;
     ensure!(status.success(), "{name} failed in its cluster: {status}");
     Ok(())
 }

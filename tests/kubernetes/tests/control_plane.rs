@@ -1,16 +1,15 @@
 //! Real API servers keep their pods in three members, which are killed and restarted, or take over from etcd.
 //!
-//! It needs `kube-apiserver` and `kubectl`. Without them it prints `skipped`.
+//! It needs `kube-apiserver` and `kubectl`.
 #![allow(missing_docs)]
 
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
-use kvd_tests::programs::any_etcd;
+use kvd_tests::programs::etcd;
 use kvd_tests::{http, wait};
 
 /// Time between two faults.
@@ -73,17 +72,6 @@ async fn faults(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns false if the test is skipped.
-fn has_programs() -> Result<bool> {
-    for program in ["kube-apiserver", "kubectl"] {
-        if Command::new(program).arg("--help").output().is_err() {
-            kvd_kubernetes::host::skip(&format!("{program} is missing"))?;
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
 /// Creates pods through the first of `apis` while `events` happen. A watch of the last one must see each pod
 /// once, and none of them may list again. Returns the result of `events`, and the failed requests.
 fn under_load<T>(
@@ -141,21 +129,17 @@ fn under_load<T>(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kube-apiserver, kubectl"]
 async fn an_api_server_lists_nothing_again_while_members_are_killed() -> Result<()> {
-    if !has_programs()? {
-        return Ok(());
-    }
     let mut cluster = Cluster::start(3, FLAGS).await?;
     let api = ApiServer::start(&cluster.client_urls()).await?;
     under_load(&[&api], "faults", faults(&mut cluster)).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs kube-apiserver, kubectl, etcd"]
 async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Result<()> {
-    if !has_programs()? {
-        return Ok(());
-    }
-    let old = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+    let old = Cluster::start_program(Some(&etcd()?), 1, &[]).await?;
     let unmoved = ApiServer::start(&old.client_urls()).await?;
     let ((new, first), while_copying) = under_load(&[&unmoved], "copy", async {
         let follow = format!("--follow={}", old.client_urls().join(","));

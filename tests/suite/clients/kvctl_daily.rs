@@ -447,6 +447,7 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn the_doctor_finds_old_certificates_corruption_and_a_lost_majority() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let files = Authority::new("authority")?.member_files(folder.path())?;
@@ -579,6 +580,7 @@ async fn folders_are_counted_by_those_who_may_read_them() -> Result<()> {
 
 /// The file of `/v1/snapshot` is that of `snapshot save`.
 #[tokio::test]
+#[ignore = "needs curl"]
 async fn a_snapshot_is_fetched_over_http() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];

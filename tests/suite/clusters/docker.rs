@@ -14,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::hosts::{BRIDGE, Hosts, Record, isolated};
 use kvd_tests::member::{READY, binary};
 use kvd_tests::process::{Process, kvctl};
-use kvd_tests::{http, skip, wait};
+use kvd_tests::{http, wait};
 use rustix::process::Signal;
 use serde_yaml_ng::Value;
 
@@ -60,6 +60,7 @@ fn ctl(ip: Ipv4Addr, arguments: &[&str]) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn members_of_a_compose_file_and_of_a_swarm_find_one_another() -> Result<()> {
     if !isolated("docker::members_of_a_compose_file_and_of_a_swarm_find_one_another")? {
         return Ok(());
@@ -273,10 +274,8 @@ impl Swarm {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces, nginx"]
 async fn a_service_of_a_swarm_is_scaled_with_no_command() -> Result<()> {
-    if Command::new("nginx").arg("-v").output().is_err() {
-        return skip::skip("nginx is missing (nginx-light)");
-    }
     if !isolated("docker::a_service_of_a_swarm_is_scaled_with_no_command")? {
         return Ok(());
     }

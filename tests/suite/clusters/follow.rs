@@ -13,7 +13,7 @@ use kvd_client::{
     Client, DeleteOptions, EventType, GetOptions, Op, PutOptions, Txn, WatchOptions, WireError,
 };
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs::any_etcd;
+use kvd_tests::programs::{any_etcd, etcd};
 use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use serde_json::Value;
@@ -219,10 +219,9 @@ async fn three_members_take_over_from_kvd() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
 async fn three_members_take_over_from_etcd() -> Result<()> {
-    let Some(etcd) = any_etcd()? else {
-        return Ok(());
-    };
+    let etcd = etcd()?;
     let folder = tempfile::tempdir()?;
     take_over(Server::of_etcd(&etcd, folder.path(), "old").await?).await
 }

@@ -132,6 +132,7 @@ impl Members {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> Result<()> {
     let name = "hosts::members_are_found_by_srv_records_and_followed_to_other_addresses";
     if !isolated(name)? {

@@ -38,6 +38,7 @@ fn start(folder: &Path, number: u16, arguments: &[&str]) -> Result<Process> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn autopilot_probes_and_following_work_with_ipv6_alone() -> Result<()> {
     if !isolated("ipv6::autopilot_probes_and_following_work_with_ipv6_alone")? {
         return Ok(());
@@ -71,6 +72,7 @@ async fn autopilot_probes_and_following_work_with_ipv6_alone() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn a_wildcard_takes_one_family_if_the_other_is_listed_or_missing() -> Result<()> {
     if !isolated("ipv6::a_wildcard_takes_one_family_if_the_other_is_listed_or_missing")? {
         return Ok(());

@@ -320,13 +320,12 @@ async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_full_disk_ends_a_snapshot_and_nothing_else() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
     let data = cluster.members[0].data_dir();
     fs::create_dir_all(&data)?;
-    let Some(disk) = Tmpfs::mount(&data, 400)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&data, 400)?;
     let wal = cluster.folder().join("m0/wal/log").display().to_string();
     cluster.members[0].add_arguments(&["--wal-dir", &wal]);
     cluster.start_all().await?;

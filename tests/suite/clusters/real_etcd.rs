@@ -2,11 +2,9 @@
 //! killed. Every key, revision, lease, user and role must arrive, and HashKV must be the same at
 //! every remaining revision.
 //!
-//! `KVD_ETCD_BIN` names a folder with `etcd`, `etcdctl` and `etcdutl` 3.7. The migration from etcd
-//! is also tested with the installed etcd, such as Debian's. Tests without their programs print
-//! `skipped`.
+//! The etcd is the one in `KVD_ETCD_BIN`, or else the installed one, such as Debian's.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
@@ -21,7 +19,7 @@ use kvd_tests::http;
 use kvd_tests::member::{binary, copy_dir};
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::programs::installed_etcd;
+use kvd_tests::programs::{self, etcd};
 use kvd_tests::wait;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -42,13 +40,13 @@ const ONE: [&str; 6] = [
     "http://127.0.0.1:2",
 ];
 
-/// Returns the folder with etcd's programs. If none is named, prints the reason and returns `None`.
-pub(super) fn etcd_folder() -> Option<PathBuf> {
-    let folder = std::env::var_os("KVD_ETCD_BIN").map(PathBuf::from);
-    if folder.is_none() {
-        println!("skipped: KVD_ETCD_BIN names no folder with etcd's programs");
-    }
-    folder
+/// Returns the tool beside `etcd` that works on snapshots: etcdutl, or before etcd 3.5 etcdctl.
+fn snapshot_tool(etcd: &Path) -> Command {
+    let etcdutl = etcd.with_file_name("etcdutl");
+    Command::new(match etcdutl.exists() {
+        true => etcdutl,
+        false => etcd.with_file_name("etcdctl"),
+    })
 }
 
 /// A kvd or etcd server that is the only member of its cluster.
@@ -316,7 +314,10 @@ fn seed() -> Result<u64> {
     Ok(seed)
 }
 
-async fn from_etcd(etcd: &Path) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn a_snapshot_of_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
+    let etcd = &etcd()?;
     let folder = tempfile::tempdir()?;
     let theirs = Server::of_etcd(etcd, folder.path(), "theirs").await?;
     fill(&theirs, seed()?).await?;
@@ -330,22 +331,6 @@ async fn from_etcd(etcd: &Path) -> Result<()> {
     let ours = Server::of_kvd(folder.path(), "ours").await?;
     same(&content(&ours).await?, &expected)?;
     ours.stop().await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_of_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
-    let Some(etcd) = etcd_folder() else {
-        return Ok(());
-    };
-    from_etcd(&etcd.join("etcd")).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_of_the_installed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
-    match installed_etcd()? {
-        Some(etcd) => from_etcd(etcd).await,
-        None => Ok(()),
-    }
 }
 
 /// Makes writes of every kind that etcd acknowledges but does not yet write to its database.
@@ -379,7 +364,10 @@ async fn write_last(server: &Server) -> Result<()> {
 
 /// Kills an etcd whose newest writes are only in its log. Then compares the result of `kvutl
 /// migrate` with the data that etcd itself recovers from a copy.
-async fn from_killed_etcd(etcd: &Path) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
+    let etcd = &etcd()?;
     let folder = tempfile::tempdir()?;
     let mut command = Command::new(etcd);
     command.arg("--backend-batch-interval=10m");
@@ -421,26 +409,9 @@ async fn from_killed_etcd(etcd: &Path) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
-    match etcd_folder() {
-        Some(folder) => from_killed_etcd(&folder.join("etcd")).await,
-        None => Ok(()),
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_data_of_the_installed_etcd_killed_becomes_a_cluster_of_kvd() -> Result<()> {
-    match installed_etcd()? {
-        Some(etcd) => from_killed_etcd(etcd).await,
-        None => Ok(()),
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd, etcdctl"]
 async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
-    let Some(etcd) = etcd_folder() else {
-        return Ok(());
-    };
+    let etcd = etcd()?;
     let folder = tempfile::tempdir()?;
     let ours = Server::of_kvd(folder.path(), "ours").await?;
     fill(&ours, seed()?).await?;
@@ -449,13 +420,13 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same
     // status.
     let (theirs, kvd_file) = (folder.path().join("a.db"), folder.path().join("b.db"));
-    let mut command = Command::new(etcd.join("etcdctl"));
+    let mut command = Command::new(etcd.with_file_name("etcdctl"));
     command.args(["--endpoints", &ours.url(), "--user", "root:secret"]);
     succeed(command.args(["snapshot", "save"]).arg(&theirs).output())?;
     save(&ours, &kvd_file)?;
     ours.stop().await?;
     let status = |file: &Path| -> Result<serde_json::Value> {
-        let mut command = Command::new(etcd.join("etcdutl"));
+        let mut command = snapshot_tool(&etcd);
         let arguments = ["snapshot", "status", "-w", "json"];
         let text = succeed(command.args(arguments).arg(file).output())?;
         let mut status: serde_json::Value = serde_json::from_str(&text)?;
@@ -466,8 +437,8 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     let (first, second) = (status(&theirs)?, status(&kvd_file)?);
     ensure!(first == second, "{first} {second}");
     let data = folder.path().join("theirs");
-    restore(Command::new(etcd.join("etcdutl")), &kvd_file, &data)?;
-    let restored = Server::of_etcd(&etcd.join("etcd"), folder.path(), "theirs").await?;
+    restore(snapshot_tool(&etcd), &kvd_file, &data)?;
+    let restored = Server::of_etcd(&etcd, folder.path(), "theirs").await?;
     same(&content(&restored).await?, &expected)?;
     restored.stop().await
 }
@@ -475,10 +446,9 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
 /// Tests databases in the format of etcd 3.6 and 3.5, from which etcd's own tool has removed
 /// everything newer. Such a file has no hash at its end, because no server wrote it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_ETCD_BIN"]
 async fn databases_of_older_storage_versions_become_clusters_of_kvd() -> Result<()> {
-    let Some(etcd) = etcd_folder() else {
-        return Ok(());
-    };
+    let etcd = programs::folder("KVD_ETCD_BIN")?;
     let folder = tempfile::tempdir()?;
     let theirs = Server::of_etcd(&etcd.join("etcd"), folder.path(), "theirs").await?;
     fill(&theirs, seed()?).await?;

@@ -120,13 +120,12 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &SHORT_LOG)?;
     // The log is on another disk, because one of its segments would fill the small one.
     let wal = cluster.folder().join("m0").join("wal");
-    let Some(disk) = Tmpfs::mount(&cluster.members[0].data_dir(), 24)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&cluster.members[0].data_dir(), 24)?;
     let wal = wal.display().to_string();
     cluster.members[0].add_arguments(&["--wal-dir", &wal]);
     cluster.start_all().await?;

@@ -117,6 +117,7 @@ async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
 async fn members_find_each_other_behind_a_silent_name_server() -> Result<()> {
     if !isolated("surroundings::members_find_each_other_behind_a_silent_name_server")? {
         return Ok(());

@@ -78,12 +78,11 @@ async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_snapshot_stays_out_of_the_reserve() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
     let data = cluster.members[0].data_dir();
-    let Some(_disk) = Tmpfs::mount(&data, 400)? else {
-        return Ok(());
-    };
+    let _disk = Tmpfs::mount(&data, 400)?;
     let wal = cluster.folder().join("m0/wal/log").display().to_string();
     cluster.members[0].add_arguments(&["--wal-dir", &wal]);
     cluster.start_all().await?;

@@ -12,7 +12,6 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret, Shift};
 use kvd_tests::secure::Identity;
-use kvd_tests::skip::skip;
 use kvd_tests::wait;
 use rcgen::ExtendedKeyUsagePurpose;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -557,30 +556,19 @@ async fn generated_certificates_serve_a_cluster_and_outlive_restarts() -> Result
     range(&identity, &cluster.members[0].client_address()).await
 }
 
-/// Runs a program. Returns `None` if it is not installed.
-fn run(program: &str, arguments: &[&str]) -> Result<Option<String>> {
+/// Runs a program, and returns both of its outputs.
+fn run(program: &str, arguments: &[&str]) -> Result<String> {
     let made = Command::new(program)
         .args(arguments)
         .env("ETCDCTL_API", "3")
         .stdin(Stdio::null())
-        .output();
-    match made {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            skip(format!("{program} is not installed"))?;
-            Ok(None)
-        }
-        made => {
-            let made = made?;
-            let (out, err) = (
-                String::from_utf8_lossy(&made.stdout),
-                String::from_utf8_lossy(&made.stderr),
-            );
-            Ok(Some(format!("{out}{err}")))
-        }
-    }
+        .output()
+        .with_context(|| program.to_owned())?;
+    Ok(String::from_utf8_lossy(&[made.stdout, made.stderr].concat()).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcdctl, curl, openssl"]
 async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
     let setup = Setup::new()?;
     let cluster = setup.start(&["--client-cert-auth"]).await?;
@@ -605,41 +593,38 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
         "--key",
         &key,
     ];
-    if let Some(output) = run(&etcdctl, &[&tls[..], &["put", "foo", "bar"]].concat())? {
-        ensure!(output == "OK\n", "{output}");
-        let output = run(&etcdctl, &[&tls[..], &["get", "foo"]].concat())?;
-        ensure!(output.as_deref() == Some("foo\nbar\n"), "{output:?}");
-        let bare = [
-            "--endpoints",
-            &url,
-            "--cacert",
-            &ca,
-            "--dial-timeout=1s",
-            "--command-timeout=2s",
-            "get",
-            "foo",
-        ];
-        let output = run(&etcdctl, &bare)?.unwrap_or_default();
-        ensure!(
-            !output.contains("bar"),
-            "served without a certificate: {output}"
-        );
-    }
+    let output = run(&etcdctl, &[&tls[..], &["put", "foo", "bar"]].concat())?;
+    ensure!(output == "OK\n", "{output}");
+    let output = run(&etcdctl, &[&tls[..], &["get", "foo"]].concat())?;
+    ensure!(output == "foo\nbar\n", "{output:?}");
+    let bare = [
+        "--endpoints",
+        &url,
+        "--cacert",
+        &ca,
+        "--dial-timeout=1s",
+        "--command-timeout=2s",
+        "get",
+        "foo",
+    ];
+    let output = run(&etcdctl, &bare)?;
+    ensure!(
+        !output.contains("bar"),
+        "served without a certificate: {output}"
+    );
     let curl = ["-sS", "--cacert", &ca, "--cert", &cert, "--key", &key];
     let route = format!("{url}/v3/kv/range");
     for protocol in ["--http1.1", "--http2"] {
         let body = ["-d", "{\"key\":\"Zm9v\"}"];
         let line = [&curl[..], &[protocol], &body, &[route.as_str()]].concat();
-        if let Some(output) = run("curl", &line)? {
-            ensure!(output.contains("\"header\""), "{protocol}: {output}");
-        }
+        let output = run("curl", &line)?;
+        ensure!(output.contains("\"header\""), "{protocol}: {output}");
     }
-    if let Some(output) = run("curl", &["-sS", "--cacert", &ca, &format!("{url}/health")])? {
-        ensure!(
-            output.starts_with("curl: ("),
-            "served without a certificate: {output}"
-        );
-    }
+    let output = run("curl", &["-sS", "--cacert", &ca, &format!("{url}/health")])?;
+    ensure!(
+        output.starts_with("curl: ("),
+        "served without a certificate: {output}"
+    );
     for (version, wanted) in [("-tls1_2", "TLSv1.2"), ("-tls1_3", "TLSv1.3")] {
         let line = [
             "s_client",
@@ -657,16 +642,14 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
             "localhost",
             version,
         ];
-        if let Some(output) = run("openssl", &line)? {
-            ensure!(output.contains("Verify return code: 0 (ok)"), "{output}");
-            ensure!(
-                output.contains("ALPN protocol: h2") && output.contains(wanted),
-                "{output}"
-            );
-        }
+        let output = run("openssl", &line)?;
+        ensure!(output.contains("Verify return code: 0 (ok)"), "{output}");
+        ensure!(
+            output.contains("ALPN protocol: h2") && output.contains(wanted),
+            "{output}"
+        );
     }
-    if let Some(output) = run("openssl", &["s_client", "-connect", &address, "-tls1_1"])? {
-        ensure!(output.contains("alert"), "TLS 1.1 is spoken: {output}");
-    }
+    let output = run("openssl", &["s_client", "-connect", &address, "-tls1_1"])?;
+    ensure!(output.contains("alert"), "TLS 1.1 is spoken: {output}");
     Ok(())
 }

@@ -14,7 +14,6 @@ use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Issued, Leaf};
 use kvd_tests::ports::Port;
 use kvd_tests::secure::Identity;
-use kvd_tests::skip::skip;
 use kvd_tests::wait;
 use kvd_tls::provider::{self, suites};
 use rustls::pki_types::pem::PemObject;
@@ -129,8 +128,8 @@ async fn handshake(
     Ok(Some((version, suite.suite())))
 }
 
-/// Returns the output of `openssl s_client` for a connection, or `None` if it is not installed.
-fn openssl(files: &Files, address: &str, extra: &[&str]) -> Result<Option<String>> {
+/// Returns the output of `openssl s_client` for a connection.
+fn openssl(files: &Files, address: &str, extra: &[&str]) -> Result<String> {
     let (ca, cert, key) = (
         files.path("ca.crt"),
         files.path("50.crt"),
@@ -143,21 +142,13 @@ fn openssl(files: &Files, address: &str, extra: &[&str]) -> Result<Option<String
         .args(line)
         .args(extra)
         .stdin(Stdio::null())
-        .output();
-    match made {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            skip("openssl is not installed")?;
-            Ok(None)
-        }
-        made => {
-            let made = made?;
-            let text = [made.stdout, made.stderr].concat();
-            Ok(Some(String::from_utf8_lossy(&text).into_owned()))
-        }
-    }
+        .output()
+        .context("openssl")?;
+    Ok(String::from_utf8_lossy(&[made.stdout, made.stderr].concat()).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn versions_and_suites_are_those_of_the_flags_on_both_ports() -> Result<()> {
     let files = Files::new()?;
     let alice = files.issue(&Leaf::new("alice", 50))?;
@@ -219,9 +210,7 @@ async fn versions_and_suites_are_those_of_the_flags_on_both_ports() -> Result<()
         (&new[0], &["-tls1_3"], Some("TLSv1.3")),
         (&new[0], &["-tls1_2"], None),
     ] {
-        let Some(output) = openssl(&files, address, extra)? else {
-            break;
-        };
+        let output = openssl(&files, address, extra)?;
         match wanted {
             Some(wanted) => ensure!(
                 output.contains(wanted) && output.contains("Verify return code: 0 (ok)"),

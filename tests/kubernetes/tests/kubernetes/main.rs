@@ -1,7 +1,6 @@
 //! The commands of `docs/kubernetes.md` while clients write through the Service.
 //!
-//! It needs root and the programs that `cluster/run` names. Without them it prints `skipped` and the
-//! reason.
+//! It needs root and the programs that `cluster/run` names.
 #![allow(missing_docs)]
 
 mod random;
@@ -36,9 +35,7 @@ fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
 #[test]
 #[ignore = "wants the machine for itself: make kubernetes"]
 fn a_released_cluster_is_updated() -> Result<()> {
-    let Some(folder) = kvd_tests::programs::released() else {
-        return Ok(());
-    };
+    let folder = kvd_tests::programs::released()?;
     in_cluster("a_released_cluster_is_updated", &[], || {
         let release = Release::build()?;
         release.install_released(&folder)?;

@@ -26,10 +26,9 @@ fn tab_to(browser: &Browser, control: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn keys_are_made_changed_and_deleted_by_keyboard_alone() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let browser = &turn.browser;
     let cluster = Cluster::start(1, &[]).await?;
     let address = cluster.members[0].client_address();

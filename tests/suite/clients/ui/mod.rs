@@ -1,8 +1,7 @@
 //! The web page in a real browser: every view, with and without TLS and users, by mouse and by
 //! keyboard alone.
 //!
-//! `KVD_UI_SCREENSHOTS=FOLDER` keeps screenshots: light and dark, wide and narrow. Without Chromium
-//! the tests print `skipped`, unless `KVD_TESTS_REQUIRED` is set.
+//! `KVD_UI_SCREENSHOTS=FOLDER` keeps screenshots: light and dark, wide and narrow.
 
 mod keyboard;
 mod modules;
@@ -27,14 +26,14 @@ pub struct Turn {
     _guard: MutexGuard<'static, ()>,
 }
 
-/// Waits for the lock and starts a browser. Returns `None` if there is no Chromium.
-pub async fn turn() -> Result<Option<Turn>> {
+/// Waits for the lock and starts a browser.
+pub async fn turn() -> Result<Turn> {
     let guard = TURN.lock().await;
     let browser = Browser::start().await?;
-    Ok(browser.map(|browser| Turn {
+    Ok(Turn {
         browser,
         _guard: guard,
-    }))
+    })
 }
 
 pub fn encode(bytes: impl AsRef<[u8]>) -> String {

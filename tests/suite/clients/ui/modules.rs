@@ -100,10 +100,9 @@ return 'good';
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn the_modules_keep_bytes_and_numbers_as_they_are() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let cluster = Cluster::start(1, &[]).await?;
     let address = cluster.members[0].client_address();
     turn.browser.open(&format!("http://{address}/ui/"))?;

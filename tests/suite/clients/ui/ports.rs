@@ -9,10 +9,9 @@ use serde_json::json;
 use super::{look, no_complaints, turn};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let browser = &turn.browser;
     let port = Port::reserve()?;
     let url = format!("http://127.0.0.1:{}", port.number());
@@ -41,10 +40,9 @@ async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn members_are_shown_at_once_without_a_majority() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let browser = &turn.browser;
     let mut cluster = Cluster::start(3, &[]).await?;
     for member in &mut cluster.members[1..] {

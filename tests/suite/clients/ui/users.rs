@@ -49,10 +49,9 @@ async fn sign_in(browser: &Browser, user: &str, password: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn users_sign_in_over_tls_and_do_what_they_may() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let browser = &turn.browser;
     let folder = tempfile::tempdir()?;
     let files = Authority::new("authority")?.member_files(folder.path())?;

@@ -46,10 +46,9 @@ fn fill(address: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn every_view_shows_what_the_cluster_has() -> Result<()> {
-    let Some(turn) = turn().await? else {
-        return Ok(());
-    };
+    let turn = turn().await?;
     let browser = &turn.browser;
     let mut cluster = Cluster::start(3, &["--max-txn-ops", "200"]).await?;
     let address = cluster.members[0].client_address();

@@ -2,8 +2,7 @@
 //! and must heal the cluster as usual.
 //!
 //! A preloaded library (`clock.c`) shifts the wall clock while the process runs. A time namespace
-//! shifts the monotonic clock between two starts of a process. This needs root; without it the test
-//! prints `skipped`.
+//! shifts the monotonic clock between two starts of a process. This needs root.
 
 use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Stdio};
@@ -11,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::shim;
-use kvd_tests::skip::skip;
 use rustix::process::Signal;
 
 use super::set::{SOON, Set, has, id_of, put};
@@ -105,20 +103,15 @@ struct Ahead {
 }
 
 impl Ahead {
-    /// Makes a namespace that is `seconds` ahead. If the machine refuses, prints the reason and
-    /// returns `None`.
-    fn new(seconds: u32) -> Result<Option<Ahead>> {
+    /// Makes a namespace that is `seconds` ahead.
+    fn new(seconds: u32) -> Result<Ahead> {
         let seconds = seconds.to_string();
         let holder = Command::new("unshare")
             .args(["--time", "--monotonic", &seconds, "--boottime", &seconds])
             .args(["--fork", "--kill-child", "sleep", "infinity"])
             .stdin(Stdio::null())
             .stderr(Stdio::null())
-            .spawn();
-        let Ok(holder) = holder else {
-            skip("there is no unshare (util-linux)")?;
-            return Ok(None);
-        };
+            .spawn()?;
         let ahead = Ahead { holder };
         let lead = Duration::from_secs(seconds.parse()?);
         for _ in 0..1_000 {
@@ -133,14 +126,12 @@ impl Ahead {
                     .parse()
                     .is_ok_and(|uptime: f64| uptime >= lead.as_secs_f64())
                 {
-                    return Ok(Some(ahead));
+                    return Ok(ahead);
                 }
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        // Not every kernel has them, so this is no failure anywhere.
-        println!("skipped: this machine gives no time namespaces");
-        Ok(None)
+        anyhow::bail!("this machine gives no time namespaces")
     }
 
     /// Returns the `nsenter` command that enters the namespace.
@@ -159,13 +150,12 @@ impl Drop for Ahead {
 }
 
 #[tokio::test]
+#[ignore = "needs time namespaces"]
 async fn monotonic_clocks_that_differ_after_each_start_change_nothing() -> Result<()> {
     let mut set = Set::new(3, &POLICY)?;
     let mut clocks = Vec::new();
     for days in [100, 0, 3_000] {
-        let Some(clock) = Ahead::new(days * 24 * 3600)? else {
-            return Ok(());
-        };
+        let clock = Ahead::new(days * 24 * 3600)?;
         clocks.push(clock);
     }
     let under = |set: &mut Set, member: usize, clock: &Ahead| {

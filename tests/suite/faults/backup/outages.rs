@@ -70,11 +70,10 @@ async fn put_random(member: &Member, bytes: usize) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn a_full_folder_is_told_and_goes_on_when_there_is_room() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let Some(disk) = Tmpfs::mount(&folder.path().join("small"), 1)? else {
-        return Ok(());
-    };
+    let disk = Tmpfs::mount(&folder.path().join("small"), 1)?;
     let url = format!("file://{}", folder.path().join("small").display());
     let mut cluster =
         Cluster::start(1, &["--backup-to", &url, "--backup-interval", "200ms"]).await?;

@@ -10,21 +10,14 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
 use kvd_tests::process::Process;
-use kvd_tests::{http, skip, wait};
+use kvd_tests::{http, programs, wait};
 
 use super::bucket::SECRET;
 use super::{SOON, open, put, restore, wait_fresh};
 
-/// The folder with `weed` and `rclone`.
-const BINARIES: &str = "KVD_S3_BIN";
-
-/// Returns the path of a server's program, or `None` if the test is skipped.
-fn program(name: &str) -> Result<Option<PathBuf>> {
-    let Some(folder) = std::env::var_os(BINARIES) else {
-        skip::skip_unless(BINARIES, format!("it names no folder with {name}"))?;
-        return Ok(None);
-    };
-    Ok(Some(PathBuf::from(folder).join(name)))
+/// Returns the path of a server's program.
+fn program(name: &str) -> Result<PathBuf> {
+    Ok(programs::folder("KVD_S3_BIN")?.join(name))
 }
 
 async fn works_as_s3(port: &Port) -> Result<()> {
@@ -105,10 +98,9 @@ async fn start_rclone(program: &Path, folder: &Path, flags: &[&str]) -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_S3_BIN"]
 async fn rclone_holds_a_backup() -> Result<()> {
-    let Some(program) = program("rclone")? else {
-        return Ok(());
-    };
+    let program = program("rclone")?;
     let (folder, key) = (tempfile::tempdir()?, format!("--auth-key=test,{SECRET}"));
     let (_rclone, port) = start_rclone(&program, folder.path(), &[&key]).await?;
     works_as_s3(&port).await
@@ -116,10 +108,9 @@ async fn rclone_holds_a_backup() -> Result<()> {
 
 /// The member signs its tokens with the key of a service account. rclone does not check them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_S3_BIN"]
 async fn rclone_holds_a_backup_for_google_cloud() -> Result<()> {
-    let Some(program) = program("rclone")? else {
-        return Ok(());
-    };
+    let program = program("rclone")?;
     let folder = tempfile::tempdir()?;
     let (_rclone, port) = start_rclone(&program, folder.path(), &[]).await?;
     let account = serde_json::json!({
@@ -144,10 +135,9 @@ async fn rclone_holds_a_backup_for_google_cloud() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_S3_BIN"]
 async fn seaweedfs_holds_a_backup() -> Result<()> {
-    let Some(program) = program("weed")? else {
-        return Ok(());
-    };
+    let program = program("weed")?;
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("data");
     fs::create_dir_all(&data)?;

@@ -10,10 +10,9 @@ use kvd_tests::workload::{self, Histories, Options, Workload};
 use super::{SOON, open, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
 async fn old_and_new_members_serve_together_and_the_new_ones_back_up() -> Result<()> {
-    let Some(released) = programs::released() else {
-        return Ok(());
-    };
+    let released = programs::released()?;
     let mut cluster = Cluster::start_program(Some(&released.join("kvd")), 3, &[]).await?;
     let destination = tempfile::tempdir()?;
     let url = format!("file://{}", destination.path().display());

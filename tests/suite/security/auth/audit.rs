@@ -213,12 +213,11 @@ async fn failed_logins_with_long_names_write_little() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
 async fn the_audit_log_leaves_the_reserve_alone_and_counts_its_lost_lines() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &AUDITED)?;
     let data = cluster.members[0].data_dir();
-    let Some(_disk) = Tmpfs::mount(&data, 400)? else {
-        return Ok(());
-    };
+    let _disk = Tmpfs::mount(&data, 400)?;
     let wal = cluster.folder().join("m0/wal/log").display().to_string();
     cluster.members[0].add_arguments(&["--wal-dir", &wal]);
     cluster.start_all().await?;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::authpb::permission::Type;
 use kvd_tests::member::binary;
-use kvd_tests::skip::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -16,22 +15,16 @@ use super::session::one_member;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Runs kvctl on its own terminal, by util-linux's `script`, and answers its prompts at once.
-/// Returns the text on the terminal, or `None` if there is no `script`.
-async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<Option<String>> {
+/// Returns the text on the terminal.
+async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<String> {
     let kvctl = binary("kvctl")?;
-    let started = Command::new("script")
+    let mut running = Command::new("script")
         .args(["-qefc", &format!("{} {line}", kvctl.display()), "/dev/null"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true)
-        .spawn();
-    let mut running = match started {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            skip("script is not installed (util-linux)")?;
-            return Ok(None);
-        }
-        started => started?,
-    };
+        .spawn()
+        .context("script (util-linux)")?;
     let mut input = running.stdin.take().context("its input")?;
     let mut output = running.stdout.take().context("its output")?;
     let (mut screen, mut piece) = (Vec::new(), [0; 1024]);
@@ -54,10 +47,11 @@ async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<Option<Stri
     }
     timeout(PATIENCE, running.wait()).await??;
     ensure!(next.is_none(), "not asked: {}", screen.escape_ascii());
-    Ok(Some(String::from_utf8(screen)?))
+    Ok(String::from_utf8(screen)?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs script"]
 async fn a_password_is_asked_for_and_not_shown_however_fast_the_answer() -> Result<()> {
     let (cluster, root, _alice) = one_member().await?;
     root.permit("staff", Type::Readwrite, "k", "").await?;
@@ -65,17 +59,13 @@ async fn a_password_is_asked_for_and_not_shown_however_fast_the_answer() -> Resu
     let line = format!("--endpoints {url} --user root:pw user add bob");
     let first = "Password of bob: ";
     let second = "Type password of bob again for confirmation: ";
-    let Some(screen) = on_terminal(&line, &[(first, "s3cret"), (second, "s3cret")]).await? else {
-        return Ok(());
-    };
+    let screen = on_terminal(&line, &[(first, "s3cret"), (second, "s3cret")]).await?;
     ensure!(screen.contains("User bob created"), "{screen}");
     ensure!(!screen.contains("s3cret"), "{screen}");
     // This runs several times, because it is a race between the answer and the hiding of the input.
     let line = format!("--endpoints {url} --user alice put k v");
     for _ in 0..10 {
-        let screen = on_terminal(&line, &[("Password: ", "pw")])
-            .await?
-            .context("there was a terminal")?;
+        let screen = on_terminal(&line, &[("Password: ", "pw")]).await?;
         ensure!(screen.contains("OK"), "{screen}");
         ensure!(!screen.contains("pw"), "{screen}");
     }
