@@ -7,7 +7,7 @@
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
 //! [`directory`] syncs directories. [`health`] judges a member by its figures.
 //! [`escape`] makes text safe for terminals, logs and shells.
-//! [`go`] parses texts as Go does. [`near`] helps to find the meaning of a mistyped word.
+//! [`go`] parses texts as Go does.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
 //!
@@ -22,7 +22,6 @@ pub mod escape;
 pub mod folders;
 pub mod go;
 pub mod health;
-pub mod near;
 pub mod pb;
 pub mod secret;
 pub mod standing;

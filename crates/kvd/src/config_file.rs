@@ -19,9 +19,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use kvd_api::near::distance;
 use kvd_api::secret::HIDDEN;
 use serde_yaml_ng::{Mapping, Value};
+use strsim::levenshtein;
 use tracing::{info, warn};
 
 use crate::error::{Error, Result, excerpt, unusable};
@@ -239,7 +239,7 @@ fn check_harmless(key: &str) -> Result<()> {
     let plain = |name: &str| name.replace(['-', '_', ' '], "");
     let near = |name: &str| {
         let name = plain(name);
-        distance(&name, &plain(inner)) <= (name.len() / 5).min(2)
+        levenshtein(&name, &plain(inner)) <= (name.len() / 5).min(2)
     };
     let meant = guarded.into_iter().find(|name| near(name));
     if meant.is_none() && !TRANSPORT.contains(&map) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvd_api::go::parse_bool;
-use kvd_api::near::distance;
+use strsim::levenshtein;
 
 /// Name, default and stage of each gate.
 const KNOWN: &[(&str, bool, &str)] = &[
@@ -114,7 +114,7 @@ fn is_gate(name: &str) -> bool {
     capitals > 1
         && name.starts_with(|first: char| first.is_ascii_uppercase())
         && name.chars().all(|letter| letter.is_ascii_alphanumeric())
-        && KNOWN.iter().all(|gate| distance(gate.0, name) > 3)
+        && KNOWN.iter().all(|gate| levenshtein(gate.0, name) > 3)
 }
 
 /// Returns the lines of the help that list the gates.

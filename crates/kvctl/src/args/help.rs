@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
-use kvd_api::near::distance;
+use strsim::levenshtein;
 
 use crate::go_text::quote::quote;
 
@@ -229,7 +229,7 @@ pub(crate) fn usage_of(name: &str) -> String {
 /// Suggests commands for a mistyped one.
 pub(super) fn similar(command: &Command, word: &str) -> String {
     let near = |name: &str| {
-        let distance = distance(name, word);
+        let distance = levenshtein(name, word);
         name.starts_with(word) || distance <= 2 && distance < name.len()
     };
     let names: Vec<String> = command
@@ -249,7 +249,7 @@ pub(super) fn similar_flag(path: &[&Command], flag: &str) -> Option<String> {
     let arguments = path.iter().flat_map(|command| command.get_arguments());
     let names = arguments.filter_map(|arg| arg.get_long());
     let (name, _) = names
-        .map(|name| (name, distance(name, word)))
+        .map(|name| (name, levenshtein(name, word)))
         .filter(|(name, distance)| *distance <= 2 && *distance < name.len() / 2)
         .min_by_key(|(_, distance)| *distance)?;
     Some(format!("Did you mean --{name}?\n\n"))
