@@ -1,7 +1,7 @@
 //! The interface between the write-ahead log and the disk.
 //!
-//! [`RealDisk`] is the operating system's. [`SimDisk`] is in memory. It records every write,
-//! resize, rename and sync, and can rebuild a state that a power cut at any of these events might
+//! [`RealDisk`] is the operating system's. `SimDisk`, of the feature `sim`, is in memory. It records every
+//! write, resize, rename and sync, and can rebuild a state that a power cut at any of these events might
 //! have left: un-synced 4 KiB blocks and un-synced directory changes are kept or lost at random.
 //! After a failed sync, some blocks are only in its page cache.
 //!
@@ -10,7 +10,9 @@
 //! is written again can become durable.
 
 mod real;
+#[cfg(feature = "sim")]
 mod replay;
+#[cfg(feature = "sim")]
 mod sim;
 
 use std::fmt::Debug;
@@ -20,6 +22,7 @@ use std::sync::Arc;
 
 pub use real::RealDisk;
 pub(crate) use real::read_up_to;
+#[cfg(feature = "sim")]
 pub use sim::{Fault, FaultPoint, SimDisk};
 
 /// Directories and their files.
