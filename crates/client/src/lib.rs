@@ -53,6 +53,8 @@ mod discovery;
 mod duplex;
 mod endpoint;
 mod error;
+#[doc(hidden)]
+pub mod http1;
 mod kv;
 mod lease;
 mod login;

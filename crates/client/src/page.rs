@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, StatusCode};
@@ -14,12 +14,13 @@ use crate::client::Client;
 use crate::dial::Route;
 use crate::duplex::HTTP1;
 use crate::error::{Error, Result, root_cause};
+use crate::http1;
 use crate::login::Token;
 
 /// Limit of an answer in bytes.
 const BYTES_MAX: usize = 16 << 20;
 /// Limit of an answer to a plain HTTP request.
-const FETCHED_BYTES_MAX: u64 = 64 << 20;
+const FETCHED_BYTES_MAX: usize = 64 << 20;
 
 impl Client {
     /// Fetches `path`, such as `/v1/autopilot`, from the member behind `endpoint`. Returns the
@@ -101,38 +102,21 @@ impl Client {
             reason,
         };
         let asking = ask(route, path, self.dial_timeout());
-        let answer = timeout(self.request_timeout(), asking)
+        timeout(self.request_timeout(), asking)
             .await
             .map_err(|_| Error::DeadlineExceeded)?
-            .map_err(|err| lost(err.to_string()))?;
-        let (head, body) = answer
-            .split_once("\r\n\r\n")
-            .ok_or_else(|| lost("no HTTP answer".to_owned()))?;
-        let status = head.lines().next().unwrap_or_default();
-        if status.split(' ').nth(1) != Some("200") {
-            return Err(lost(format!("{path}: {status}")));
-        }
-        Ok(body.to_owned())
+            .map_err(|err| lost(err.to_string()))
     }
 }
 
 async fn ask(route: &Route, path: &str, dial_timeout: Duration) -> io::Result<String> {
     let opened = timeout(dial_timeout, route.open(HTTP1)).await;
-    let mut stream = opened.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    let host = route.endpoint.authority();
-    // An answer in HTTP/1.0 is not chunked and ends with the connection.
-    let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    let read = stream
-        .take(FETCHED_BYTES_MAX)
-        .read_to_end(&mut answer)
-        .await;
-    match read {
-        // Some servers close the connection without ending TLS; the answer is complete.
-        Err(err) if err.kind() == io::ErrorKind::UnexpectedEof && !answer.is_empty() => {}
-        Err(err) => return Err(err),
-        Ok(_) => {}
+    let stream = opened.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+    let request = Request::get(path).header("host", route.endpoint.authority().to_string());
+    let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+    let (head, body) = http1::send(stream, request).await?.into_parts();
+    if head.status != StatusCode::OK {
+        return Err(io::Error::other(format!("{path}: {}", head.status)));
     }
-    String::from_utf8(answer).map_err(io::Error::other)
+    String::from_utf8(body.read(FETCHED_BYTES_MAX).await?.into()).map_err(io::Error::other)
 }

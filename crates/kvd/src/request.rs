@@ -1,13 +1,13 @@
 //! Sends one HTTP request to another member, or to a service that members depend on, and reads the
 //! whole answer.
 
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderName, Method, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use kvd_client::http1;
 use kvd_raft::Dialing;
 use tokio::time::timeout;
 
@@ -64,43 +64,22 @@ impl<'a> Request<'a> {
     /// Errors: the connection failed, or the answer was not complete within `limit`.
     pub async fn send(self, dialing: Dialing, limit: Duration) -> Result<HttpResponse, String> {
         match timeout(limit, self.exchange(dialing)).await {
-            Ok(answer) => answer,
+            Ok(answer) => answer.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no answer within {limit:?}")),
         }
     }
 
-    async fn exchange(self, dialing: Dialing) -> Result<HttpResponse, String> {
-        let connection = dialing.await.map_err(|error| error.to_string())?;
-        let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(connection))
-            .await
-            .map_err(|error| error.to_string())?;
-        let request = self.build().map_err(|error| error.to_string())?;
-        let exchange = async {
-            let response = sender.send_request(request).await?;
-            let (head, body) = response.into_parts();
-            let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-            Ok::<_, hyper::Error>((head, body.map(|body| body.to_bytes())))
-        };
-        let mut answer = std::pin::pin!(exchange);
-        let answered = tokio::select! {
-            biased;
-            answered = &mut answer => answered,
-            // If the server closes right after its answer, the driver ends before the answer is
-            // read. The answer still counts.
-            driven = driver => match (answer.await, driven) {
-                (Err(_), Err(error)) => return Err(error.to_string()),
-                (answered, _) => answered,
-            },
-        };
-        let (head, body) = answered.map_err(|error| error.to_string())?;
+    async fn exchange(self, dialing: Dialing) -> io::Result<HttpResponse> {
+        let request = self.build().map_err(io::Error::other)?;
+        let (head, body) = http1::send(dialing.await?, request).await?.into_parts();
         Ok(HttpResponse {
             status: head.status,
             headers: head.headers,
-            body: body.map_err(|error| error.to_string())?,
+            body: body.read(BODY_BYTES_MAX).await?,
         })
     }
 
-    fn build(self) -> http::Result<http::Request<Full<Bytes>>> {
+    fn build(self) -> http::Result<http::Request<Bytes>> {
         let method = match self.json {
             Some(_) => Method::POST,
             None => Method::GET,
@@ -114,6 +93,6 @@ impl<'a> Request<'a> {
         for (name, value) in self.headers {
             request = request.header(name, value);
         }
-        request.body(Full::new(Bytes::from(self.json.unwrap_or_default())))
+        request.body(Bytes::from(self.json.unwrap_or_default()))
     }
 }

@@ -4,10 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full};
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
-use kvd_client::{Endpoint, TlsOptions, connect_http1};
+use kvd_client::{Endpoint, TlsOptions, connect_http1, http1};
 use tokio::time::timeout;
 
 /// The reason why there is no answer.
@@ -103,13 +100,13 @@ pub(super) async fn send(
         .and_then(|value| value.to_str().ok()?.parse().ok());
     let body = response
         .into_body()
-        .collect()
+        .read(usize::MAX)
         .await
         .map_err(|error| NoAnswer::connection(error.to_string()))?;
     Ok(HttpResponse {
         status,
         index: index.unwrap_or(0),
-        body: body.to_bytes(),
+        body,
     })
 }
 
@@ -117,7 +114,7 @@ async fn exchange(
     endpoint: &str,
     action: &Action,
     access: &Access,
-) -> Result<http::Response<hyper::body::Incoming>, NoAnswer> {
+) -> Result<http::Response<http1::Body>, NoAnswer> {
     let uri: Uri = endpoint
         .parse()
         .map_err(|error| NoAnswer::other(format!("parse {endpoint:?}: {error}")))?;
@@ -142,10 +139,6 @@ async fn exchange(
             false => format!("dial tcp {address}: connect: {}", go_words(&error)),
         })
     })?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| NoAnswer::connection(whole(&error)))?;
-    tokio::spawn(connection);
     let mut request = http::Request::builder()
         .method(action.method.clone())
         .uri(&action.target)
@@ -160,21 +153,10 @@ async fn exchange(
         body = Bytes::from(content.clone());
     }
     let request = request
-        .body(Full::new(body))
+        .body(body)
         .map_err(|error| NoAnswer::other(error.to_string()))?;
-    let response = sender.send_request(request).await;
-    response.map_err(|error| NoAnswer::connection(whole(&error)))
-}
-
-/// Joins an error and its causes, because hyper's own text says little.
-fn whole(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text.push_str(&format!(": {error}"));
-        source = error.source();
-    }
-    text
+    let response = http1::send(stream, request).await;
+    response.map_err(|error| NoAnswer::connection(error.to_string()))
 }
 
 /// Reports whether the host's name is unknown. The system's resolver tells that by its text alone.
