@@ -13,8 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ::redb::{
-    AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, StorageBackend,
-    TableDefinition,
+    AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
+    StorageBackend, TableDefinition,
 };
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -141,7 +141,8 @@ impl Backend for Redb {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.with("read", |database| {
             let read = database.begin_read()?;
-            let value = read.open_table(PAIRS)?.get(key)?;
+            let pairs = read.open_table(PAIRS)?;
+            let value = pairs.get(key)?;
             value
                 .map(|value| whole(&read, key, value.value()))
                 .transpose()
@@ -155,7 +156,7 @@ impl Backend for Redb {
             let Some(first) = keys.first() else {
                 return Ok(());
             };
-            let mut range = pairs.range::<&[u8]>(&first[..]..)?;
+            let mut range = pairs.range(&first[..]..)?;
             let mut next = range.next().transpose()?;
             let mut whole = Vec::new();
             // Stepping to a pair is faster than looking it up if it is near, and slower if the steps
@@ -170,7 +171,7 @@ impl Backend for Redb {
                     next = range.next().transpose()?;
                 }
                 if is_before(&next, key) {
-                    range = pairs.range::<&[u8]>(&key[..]..)?;
+                    range = pairs.range(&key[..]..)?;
                     next = range.next().transpose()?;
                     if lookups > 0 {
                         lookups -= 1;
@@ -207,7 +208,7 @@ impl Backend for Redb {
             let read = database.begin_read()?;
             let pairs = read.open_table(PAIRS)?;
             let (mut page_pairs, mut bytes) = (Vec::new(), 0);
-            let mut range = pairs.range::<&[u8]>(from..to)?;
+            let mut range = pairs.range(from..to)?;
             while page.has_room(page_pairs.len(), bytes)
                 && let Some((key, value)) = range.next().transpose()?
             {

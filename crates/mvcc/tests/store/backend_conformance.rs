@@ -302,27 +302,27 @@ impl FailingStorage {
 }
 
 impl redb::StorageBackend for FailingStorage {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(self.bytes.lock().expect("no panic").len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         let bytes = self.bytes.lock().expect("no panic");
         let offset = offset as usize;
         out.copy_from_slice(&bytes[offset..offset + out.len()]);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         self.change()?.resize(len as usize, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.change().map(|_| ())
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
+        Ok(self.change().map(drop)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let offset = offset as usize;
         self.change()?[offset..offset + data.len()].copy_from_slice(data);
         Ok(())

@@ -22,6 +22,7 @@ use kvd_mvcc::backend::redb::Redb;
 use kvd_mvcc::backend::{Backend, Batch, Page};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use redb::BackendError;
 
 const BLOCK: usize = 4096;
 const CACHE: usize = 1 << 18;
@@ -67,31 +68,31 @@ impl Recorder {
 }
 
 impl redb::StorageBackend for Recorder {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.bytes.lock().expect("no panic").len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let bytes = self.bytes.lock().expect("no panic");
         let end = offset as usize + out.len();
         let content = bytes
             .get(offset as usize..end)
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(content);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.record(Event::Resize(len as usize));
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.record(Event::Sync);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.record(Event::Write(offset as usize, data.to_vec()));
         Ok(())
     }
@@ -182,39 +183,39 @@ impl Pages {
 }
 
 impl redb::StorageBackend for Cached {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().expect("no panic").cache.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let pages = self.0.lock().expect("no panic");
         let content = pages
             .cache
             .get(offset as usize..offset as usize + out.len())
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
+            .ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(content);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut pages = self.0.lock().expect("no panic");
         pages.cache.resize(len as usize, 0);
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut pages = self.0.lock().expect("no panic");
         let left = pages.good_syncs;
         pages.good_syncs = left.and_then(|left| left.checked_sub(1));
         if left == Some(0) {
             pages.write_back(0.5);
-            return Err(io::Error::from_raw_os_error(5));
+            return Err(io::Error::from_raw_os_error(5).into());
         }
         pages.write_back(1.0);
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut pages = self.0.lock().expect("no panic");
         let (start, end) = (offset as usize, offset as usize + data.len());
         if pages.cache.len() < end {
