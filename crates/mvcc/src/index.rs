@@ -277,6 +277,15 @@ impl Index {
 
     /// Makes the changes visible that were made under [`Self::lock`].
     pub(crate) fn unlock(&self, guard: RwLockWriteGuard<'_, IndexContent>) {
+        let (previous, current) = (self.current(), guard.current);
+        assert!(
+            current >= previous,
+            "the revision goes back from {previous} to {current}"
+        );
+        self.store_revisions(&guard);
+    }
+
+    fn store_revisions(&self, guard: &IndexContent) {
         self.current.store(guard.current, Ordering::Release);
         self.compacted.store(guard.compacted, Ordering::Release);
     }
@@ -288,7 +297,7 @@ impl Index {
         state: IndexContent,
     ) {
         *guard = state;
-        self.unlock(guard);
+        self.store_revisions(&guard);
     }
 
     /// Visits the keys that exist in `range` at revision `at`, in order. Calls `each` and counts
@@ -502,7 +511,11 @@ impl Index {
     /// Makes all changes up to `revision` visible.
     pub(crate) fn publish(&self, revision: i64) {
         let mut state = self.state.write();
-        debug_assert!(revision > state.current, "revisions only grow");
+        let current = state.current;
+        assert!(
+            revision > current,
+            "revision {revision} is published after {current}"
+        );
         state.current = revision;
         self.current.store(revision, Ordering::Release);
     }

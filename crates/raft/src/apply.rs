@@ -40,7 +40,12 @@ pub(crate) struct Progress {
 
 impl Progress {
     fn advance(&self, applied: &LogId) {
-        self.index.store(applied.index, Ordering::Release);
+        let (previous, index) = (self.index.load(Ordering::Relaxed), applied.index);
+        assert!(
+            index >= previous,
+            "the applied index goes back from {previous} to {index}"
+        );
+        self.index.store(index, Ordering::Release);
         self.term.store(applied.leader_id.term, Ordering::Release);
     }
 
@@ -59,6 +64,8 @@ pub(crate) struct Applier {
     encoder: PositionEncoder,
     status: Arc<watch::Sender<Status>>,
     progress: Arc<Progress>,
+    /// The index after the last committed entry, which the log keeps.
+    commit_end: Arc<AtomicU64>,
     events: Arc<dyn Events>,
     /// True once peers may ask for snapshots. During the start openraft only needs the position.
     serving: bool,
@@ -70,6 +77,7 @@ impl Applier {
         machine: Box<dyn StateMachine>,
         status: Arc<watch::Sender<Status>>,
         progress: Arc<Progress>,
+        commit_end: Arc<AtomicU64>,
         events: Arc<dyn Events>,
     ) -> Result<Applier> {
         let (applied, membership) = match machine.position() {
@@ -85,6 +93,7 @@ impl Applier {
             encoder,
             status,
             progress,
+            commit_end,
             events,
             serving: false,
         };
@@ -135,6 +144,12 @@ impl Applier {
     /// Applies several entries with one call.
     fn apply_run(&mut self, run: &mut Run) -> io::Result<()> {
         let Some(last) = run.last else { return Ok(()) };
+        let is_committed = last.index < self.commit_end.load(Ordering::Acquire);
+        assert!(
+            is_committed,
+            "entry {} is applied before it is committed",
+            last.index
+        );
         if let Some(membership) = run.membership.take() {
             self.membership = membership;
             self.encoder = PositionEncoder::new(&self.membership);
@@ -288,6 +303,13 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let (SnapshotData::Received(file), Some(last)) = (snapshot, meta.last_log_id) else {
             return Err(io::Error::other("a snapshot without content or position"));
         };
+        if let Some(applied) = self.applied.filter(|applied| last.index < applied.index) {
+            return Err(self.fault(&Fault::new(format!(
+                "the leader's snapshot ends at entry {}, but entry {} is applied: the leader has lost \
+                 committed entries",
+                last.index, applied.index
+            ))));
+        }
         let encoder = PositionEncoder::new(&meta.last_membership);
         let position = Position {
             index: last.index,
@@ -374,5 +396,13 @@ mod tests {
         assert_eq!(progress.in_term(3), Some(7));
         progress.advance(&log_id(4, 8));
         assert_eq!(progress.in_term(4), Some(8));
+    }
+
+    #[test]
+    #[should_panic(expected = "the applied index goes back from 7 to 6")]
+    fn the_applied_index_does_not_go_back() {
+        let progress = Progress::default();
+        progress.advance(&log_id(3, 7));
+        progress.advance(&log_id(4, 6));
     }
 }

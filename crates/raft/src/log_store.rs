@@ -8,7 +8,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,15 +39,25 @@ pub(crate) struct LogStore {
     wal: Wal,
     /// True if the cluster has no other member.
     is_alone: Arc<AtomicBool>,
+    /// The index after the last entry that is known to be committed.
+    commit_end: Arc<AtomicU64>,
 }
 
 impl LogStore {
     /// Opens the log and blocks while reading it; see [`Wal::open`].
     pub(crate) fn open(options: wal::Options) -> wal::Result<LogStore> {
+        let wal = Wal::open(options)?;
+        let commit_end = wal.committed().map_or(0, |id| id.index.saturating_add(1));
         Ok(LogStore {
-            wal: Wal::open(options)?,
+            wal,
             is_alone: Arc::default(),
+            commit_end: Arc::new(commit_end.into()),
         })
+    }
+
+    /// Returns a counter with the index after the last committed entry.
+    pub(crate) fn commit_end(&self) -> Arc<AtomicU64> {
+        self.commit_end.clone()
     }
 
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
@@ -367,6 +377,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        let (saved, term) = (self.wal.vote().map_or(0, |it| it.term), vote.leader_id.term);
+        assert!(term >= saved, "the term goes back from {saved} to {term}");
         let (done, durable) = tokio::sync::oneshot::channel();
         let done = Box::new(move |outcome| {
             let _ = done.send(outcome);
@@ -378,6 +390,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        // An error and no assertion, because a leader that has lost committed entries can cause it.
+        let end = committed.map_or(0, |id| id.index.saturating_add(1));
+        let previous = self.commit_end.fetch_max(end, Ordering::Release);
+        if end < previous {
+            return Err(io::Error::other(format!(
+                "the commit index would go back from {} to {}: the leader has lost committed entries",
+                previous - 1,
+                end.saturating_sub(1)
+            )));
+        }
         self.wal.save_committed(committed.map(id_out));
         Ok(())
     }

@@ -96,6 +96,7 @@ impl Node {
             state_machine,
             status.clone(),
             progress.clone(),
+            log.commit_end(),
             options.events.clone(),
         )?;
         log.reconcile(applier.applied())?;

@@ -62,6 +62,10 @@ pub(crate) fn refresh(context: &NodeContext) {
     context.log.set_alone(is_alone);
     let leader = context.status.borrow().leader;
     context.status.send_if_modified(|status| {
+        // Another task has read openraft's state later, and published it first.
+        if fresh.term < status.term {
+            return false;
+        }
         // The apply task may have published something newer since `fresh` was read.
         let fresh = Status {
             applied_index: status.applied_index.max(fresh.applied_index),

@@ -378,3 +378,24 @@ async fn appending_waits_while_too_much_is_queued() {
         "it did not wait"
     );
 }
+
+#[tokio::test]
+#[should_panic(expected = "the term goes back from 3 to 2")]
+async fn the_term_does_not_go_back() {
+    let mut store = log_of_term_3(&SimDisk::new()).await;
+    store.save_vote(&Vote::new(3, 1)).await.expect("durable");
+    drop(store.save_vote(&Vote::new(2, 1)).await);
+}
+
+#[tokio::test]
+async fn the_commit_index_does_not_go_back() {
+    let mut store = log_of_term_3(&SimDisk::new()).await;
+    let (newer, older) = (log_id(3, 2), log_id(4, 1));
+    store.save_committed(Some(newer)).await.expect("saved");
+    let error = store
+        .save_committed(Some(older))
+        .await
+        .expect_err("refused");
+    assert!(error.to_string().contains("from 2 to 1"), "{error}");
+    assert_eq!(store.read_committed().await.expect("read"), Some(newer));
+}
