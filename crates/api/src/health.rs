@@ -4,8 +4,8 @@
 //! that reports no conditions, such as an etcd, by the same rules. A figure that is missing makes its
 //! condition unknown, never good.
 
-use crate::escape::{self, shell_word};
 use crate::amounts::{counted, size};
+use crate::escape::{self, shell_word};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 pub use crate::pb::kvdpb::Condition;
 pub use crate::pb::kvdpb::condition::State;

@@ -32,7 +32,7 @@ use crate::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::options::{Options, ProposeFailure};
 use crate::status::Status;
-use crate::transport::line::{innermost, was_not_sent};
+use crate::transport::channel::{innermost, was_not_sent};
 use crate::type_config::{Callback, TypeConfig};
 
 /// Delay before a batch that a leader refused is tried again. A leader refuses if it has no lease
@@ -219,7 +219,7 @@ impl Batcher {
     async fn dispatch(&mut self, mut batch: Batch) {
         let not_before = batch.not_before.take();
         let deadline = batch.deadline;
-        let under_way = UnderWay::new(self.context.clone(), batch, self.refuse.clone());
+        let under_way = InFlight::new(self.context.clone(), batch, self.refuse.clone());
         if let Some(not_before) = not_before {
             tokio::time::sleep_until(not_before).await;
         }
@@ -246,7 +246,7 @@ impl Batcher {
         }
     }
 
-    async fn write(&self, under_way: UnderWay) {
+    async fn write(&self, under_way: InFlight) {
         if !self.context.log.has_room() {
             return under_way.refused(REFUSED_PAUSE);
         }
@@ -279,7 +279,7 @@ impl Batcher {
 }
 
 /// Sends a batch to the leader and handles the leader's answer.
-async fn forward(context: &NodeContext, under_way: UnderWay, leader: u64) {
+async fn forward(context: &NodeContext, under_way: InFlight, leader: u64) {
     let Some(peer) = context.peer(leader) else {
         return under_way.refused(UNREACHABLE_PAUSE);
     };
@@ -335,19 +335,19 @@ async fn deposed(context: &NodeContext, leader: u64) {
 
 /// A batch that is being proposed. Its slot becomes free however that ends. If it is dropped
 /// without an outcome, the node has stopped, and the batch is reported as failed.
-struct UnderWay {
+struct InFlight {
     context: Arc<NodeContext>,
     batch: Option<Batch>,
     refuse: mpsc::UnboundedSender<Batch>,
 }
 
-impl UnderWay {
+impl InFlight {
     fn new(
         context: Arc<NodeContext>,
         batch: Batch,
         refuse: mpsc::UnboundedSender<Batch>,
-    ) -> UnderWay {
-        UnderWay {
+    ) -> InFlight {
+        InFlight {
             context,
             batch: Some(batch),
             refuse,
@@ -403,7 +403,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlight {
     fn drop(&mut self) {
         if let Some(batch) = self.batch.take() {
             self.context

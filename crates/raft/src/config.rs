@@ -39,7 +39,7 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         quorum_loss_probe_interval: None,
         ..Config::default()
     };
-    ticks::suit(options.heartbeat);
+    ticks::adapt_to_heartbeat(options.heartbeat);
     config
         .validate()
         .map_err(|error| Error::Unusable(format!("option election: {error}")))

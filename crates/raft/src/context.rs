@@ -80,7 +80,7 @@ impl NodeContext {
     }
 
     /// Stops or starts the heartbeats. Returns true if they were stopped before.
-    pub(crate) fn keep_silent(&self, is_silent: bool) -> bool {
+    pub(crate) fn pause_heartbeats(&self, is_silent: bool) -> bool {
         let before = self.is_silent.swap(is_silent, Ordering::Relaxed);
         if before != is_silent {
             self.raft().runtime_config().heartbeat(!is_silent);

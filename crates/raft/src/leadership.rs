@@ -20,7 +20,7 @@ use crate::context::{Confirmation, Failure, NodeContext};
 use crate::type_config::{StoredMembership, Vote};
 
 /// This member as a leader, at one moment.
-struct Standing {
+struct LeaderState {
     vote: Vote,
     /// The last committed entry, or `None` if it is of an earlier term. That term's leader may have
     /// committed more.
@@ -45,7 +45,7 @@ pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>)
         let leads = state.server_state == ServerState::Leader && vote.leader_id.voted_for == me;
         let committed = state.local_committed();
         let in_term = committed.filter(|id| id.leader_id.term == vote.leader_id.term);
-        leads.then(|| Standing {
+        leads.then(|| LeaderState {
             vote,
             committed: in_term.map(|id| id.index),
             membership: state.membership_state.effective().clone(),

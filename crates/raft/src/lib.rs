@@ -26,7 +26,7 @@
 //! that is too far behind gets the application's snapshot ([`snapshot`]). The [`watcher`] publishes
 //! the [`Status`]. It also purges entries that are applied, durable in the application, and not
 //! needed for slow followers. The module [`change`] changes the members, and [`transfer`] the
-//! leader. The [`keeper`] gives votes to members that have caught up. The [`prober`] finds out
+//! leader. The [`promoter`] gives votes to members that have caught up. The [`prober`] finds out
 //! which peers are reachable.
 //!
 //! # Guarantees
@@ -71,7 +71,6 @@ mod force;
 mod forwarded;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod keeper;
 mod leadership;
 mod limits;
 mod log_store;
@@ -82,6 +81,7 @@ mod options;
 mod pace;
 mod peer_service;
 mod prober;
+mod promoter;
 mod quorum;
 mod read_index;
 mod rounds;

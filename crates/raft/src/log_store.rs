@@ -176,8 +176,8 @@ impl LogStore {
     }
 
     /// Waits until half of the write queue is free.
-    pub(crate) async fn half_room(&self) {
-        self.wal.half_room().await;
+    pub(crate) async fn wait_for_half_room(&self) {
+        self.wal.wait_for_half_room().await;
     }
 
     /// Returns the time that the disk has spent on the current write.

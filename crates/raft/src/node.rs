@@ -40,7 +40,7 @@ use crate::transport::client::Peers;
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
 use crate::type_config::PeerNode;
-use crate::{force, keeper, prober, stall, ticks, transfer, wal, watcher};
+use crate::{force, prober, promoter, stall, ticks, transfer, wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
 ///
@@ -321,7 +321,10 @@ impl NodeParts {
         let batcher = Batcher::run(context.clone(), queue, stop.clone());
         spawn("batcher", batcher.boxed());
         spawn("ticks", until_stop(ticks::lead().boxed()));
-        spawn("keeper", until_stop(keeper::run(context.clone()).boxed()));
+        spawn(
+            "promoter",
+            until_stop(promoter::run(context.clone()).boxed()),
+        );
         let stalls = stall::run(context.clone(), context.stalled.clone());
         spawn("stalls", until_stop(stalls.boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));

@@ -242,7 +242,7 @@ impl Peer for PeerService {
         let sender = request.extensions().get::<PeerInfo>();
         let address = sender.and_then(|sender| sender.address);
         let request = request.into_inner();
-        self.context.peers.met(from, request.process);
+        self.context.peers.note_process(from, request.process);
         if !request.lost.is_empty()
             && let Some(peer) = self.context.peer(from)
         {
@@ -258,7 +258,7 @@ impl Peer for PeerService {
 }
 
 /// A request in progress. A notice ends without a reply.
-type UnderWay = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
+type InFlight = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
 
 /// The replies to an append stream. openraft gets the requests in order as they come. Each is
 /// answered when its entries are on disk.
@@ -267,7 +267,7 @@ pub struct Replies {
     from: u64,
     /// `None` once the peer has ended the stream.
     requests: Option<Streaming<pb::AppendRequest>>,
-    under_way: FuturesOrdered<UnderWay>,
+    under_way: FuturesOrdered<InFlight>,
     /// True once the stream has carried entries. Heartbeats have their own stream and never wait
     /// for the disk.
     carries_entries: bool,
@@ -281,7 +281,7 @@ impl Replies {
         while self.under_way.len() < UNANSWERED_MAX {
             if self.carries_entries && self.room.is_none() && !self.context.log.has_room() {
                 let log = self.context.log.clone();
-                self.room = Some(Box::pin(async move { log.half_room().await }));
+                self.room = Some(Box::pin(async move { log.wait_for_half_room().await }));
             }
             if let Some(room) = &mut self.room {
                 if room.as_mut().poll(cx).is_pending() {
@@ -314,7 +314,7 @@ impl Replies {
 
 /// Answers a leader's question if this member has voted after the leader's term. openraft saves a
 /// vote before it grants one, so the log knows every vote that another leader may have.
-fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<UnderWay, Status> {
+fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
     use pb::append_reply::Result::{HigherVote, Success};
     let leader = codec::vote_in(request.vote).map_err(malformed)?;
     let later = context.log.vote_after(leader.leader_id.term);
@@ -327,7 +327,7 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<UnderWay
 
 /// Hands one request to openraft when it is first polled. The caller polls the requests in the
 /// order in which they came.
-fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<UnderWay, Status> {
+fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
     let (sequence, wants_reply) = (request.sequence, !request.notice);
     let request = codec::append_in(request).map_err(malformed)?;
     Ok(Box::pin(async move {

@@ -50,7 +50,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         tokio::select! {
             _ = ticks.tick() => {
                 let peers = peers(&context);
-                quorum.look(&context);
+                quorum.check(&context);
                 last_probes.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
                 for peer in peers {
                     let interval = if peer.is_connected() { INTERVAL } else { INTERVAL_LOST };
@@ -97,7 +97,7 @@ async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
     match timeout(context.limits.answer().max(PATIENCE), probing).await {
         Ok(Ok(reply)) => {
             let (reply, took) = (reply.into_inner(), started.elapsed());
-            context.peers.met(peer.id, reply.process);
+            context.peers.note_process(peer.id, reply.process);
             check_own_log(&context, &peer, reply.evidence).await;
             peer.answered();
             peer.measured(took);

@@ -21,26 +21,26 @@ use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::context::NodeContext;
 
-/// Number of looks in a row that must find no quorum. One is not enough: at the first look after
+/// Number of checks in a row that must find no quorum. One is not enough: at the first check after
 /// this process was paused, all answers are old.
-const LOOKS: u32 = 2;
+const FAILED_CHECKS_MIN: u32 = 2;
 
 /// Checks one member's quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Quorum {
-    /// Number of looks in a row that found no quorum.
+    /// Number of checks in a row that found no quorum.
     missing: u32,
 }
 
 impl Quorum {
     /// Checks if a quorum answers this member, and stops or starts its heartbeats.
-    pub(crate) fn look(&mut self, context: &NodeContext) {
+    pub(crate) fn check(&mut self, context: &NodeContext) {
         self.missing = match leads_alone(context) {
             true => self.missing.saturating_add(1),
             false => 0,
         };
-        let is_silent = self.missing >= LOOKS;
-        if context.keep_silent(is_silent) == is_silent {
+        let is_silent = self.missing >= FAILED_CHECKS_MIN;
+        if context.pause_heartbeats(is_silent) == is_silent {
             return;
         }
         if is_silent {

@@ -37,10 +37,10 @@ const NONE: u64 = u64::MAX;
 const SHORTEST_LIMIT: Duration = Duration::from_secs(1);
 
 thread_local! {
-    /// True if a time limit was set since the last look.
+    /// True if a time limit was set since the timer last fired.
     static HAS_LIMITS: Cell<bool> = const { Cell::new(false) };
-    /// True while a task looks.
-    static IS_LOOKING: Cell<bool> = const { Cell::new(false) };
+    /// True while a task keeps a timer armed.
+    static HAS_TIMER_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Half a tick of tokio's timers, which round up.
@@ -60,7 +60,7 @@ fn began() -> Instant {
 }
 
 /// Sets the time between two moments. The shortest heartbeat interval in the process counts.
-pub(crate) fn suit(heartbeat: Duration) {
+pub(crate) fn adapt_to_heartbeat(heartbeat: Duration) {
     GRAIN.fetch_min(grain(heartbeat), Ordering::Relaxed);
 }
 
@@ -105,29 +105,29 @@ pub(crate) async fn lead() {
 /// wake this thread once a second, not once for each.
 pub fn before_limit() {
     HAS_LIMITS.set(true);
-    if IS_LOOKING.get() {
+    if HAS_TIMER_TASK.get() {
         return;
     }
     // The threads of other runtimes share their timers, of which some always end soon.
     if let Ok(runtime) = Handle::try_current()
         && runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
     {
-        IS_LOOKING.set(true);
-        runtime.spawn(look());
+        HAS_TIMER_TASK.set(true);
+        runtime.spawn(keep_timer_armed());
     }
 }
 
 /// Notes the end of the task, also if the runtime ends first.
-struct Looking;
+struct TimerTask;
 
-impl Drop for Looking {
+impl Drop for TimerTask {
     fn drop(&mut self) {
-        IS_LOOKING.set(false);
+        HAS_TIMER_TASK.set(false);
     }
 }
 
-async fn look() {
-    let _looking = Looking;
+async fn keep_timer_armed() {
+    let _task = TimerTask;
     while HAS_LIMITS.replace(false) {
         sleep(SHORTEST_LIMIT).await;
     }

@@ -59,7 +59,7 @@ pub(crate) struct PeerNode {
     /// URLs for peers, as configured. Names are resolved at every connect.
     pub(crate) peer_urls: Vec<String>,
     /// True for a learner that must be promoted to vote. A member that is neither a learner nor
-    /// among the voters gets its vote as soon as it has caught up (`keeper.rs`).
+    /// among the voters gets its vote as soon as it has caught up (`promoter.rs`).
     pub(crate) learner: bool,
 }
 

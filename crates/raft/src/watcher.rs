@@ -20,7 +20,7 @@ use crate::status::{Role, Status};
 use crate::ticks::ticks;
 use crate::type_config::TypeConfig;
 
-/// Longest interval between two looks.
+/// Longest interval between two checks.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The log is purged when more entries can go than the snapshot count divided by this. Fewer are

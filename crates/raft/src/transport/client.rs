@@ -15,14 +15,14 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
+use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
 use super::evidence::Evidence;
 use super::forwards::Forwards;
 use super::identity::{Identity, LogLimit};
-use super::line::{Client, Line, Route, Target, innermost, with_metadata};
-use super::notices::Hurry;
+use super::notices::NoticeWanted;
 use super::questions::Questions;
 use super::resolve::Dialer;
-use super::round_trip::{News, RoundTrips};
+use super::round_trip::{RoundTripChange, RoundTrips};
 use super::transfers::Transfers;
 use crate::events::Events;
 use crate::limits::{Limits, Purpose};
@@ -122,10 +122,10 @@ impl Peers {
     /// Notes the process that currently speaks for the member `id`. If it is a new process, the old
     /// connections lead nowhere, even if they look open. They are replaced, and the member's name
     /// is resolved again.
-    pub(crate) fn met(&self, id: u64, process: u64) {
+    pub(crate) fn note_process(&self, id: u64, process: u64) {
         let peer = self.by_id.lock().get(&id).cloned();
         if let Some(peer) = peer {
-            peer.met(process);
+            peer.note_process(process);
         }
     }
 
@@ -167,10 +167,10 @@ pub(crate) struct Peer {
     /// The dialer's generation when the connections were made.
     generation: u64,
     metadata: MetadataMap,
-    append: Line,
-    control: Line,
-    snapshot: Line,
-    forward: Line,
+    append: PeerChannel,
+    control: PeerChannel,
+    snapshot: PeerChannel,
+    forward: PeerChannel,
     events: Arc<dyn Events>,
     pub(crate) transfers: Arc<Transfers>,
     log_limit: LogLimit,
@@ -193,7 +193,7 @@ pub(crate) struct Peer {
     /// Requests that this member forwards if the peer leads.
     pub(crate) forwards: Forwards,
     /// Set when the peer waits for the commit position of this leader.
-    pub(crate) hurry: Hurry,
+    pub(crate) hurry: NoticeWanted,
 }
 
 /// The processes that have spoken for a member, by the random numbers that they drew.
@@ -239,17 +239,17 @@ impl Peer {
             urls: urls.clone(),
             dialer: peers.dialer.clone(),
         };
-        let line = |purpose| Line::new(purpose, &target, peers.limits);
-        let (control, forward) = (line(Purpose::Control), line(Purpose::Forward));
+        let channel = |purpose| PeerChannel::new(purpose, &target, peers.limits);
+        let (control, forward) = (channel(Purpose::Control), channel(Purpose::Forward));
         let metadata = peers.identity.metadata(id);
         Peer {
             id,
             questions: Questions::new(id, Route::new(&control, &metadata)),
             forwards: Forwards::new(Route::new(&forward, &metadata)),
             metadata,
-            append: line(Purpose::Append),
+            append: channel(Purpose::Append),
             control,
-            snapshot: line(Purpose::Snapshot),
+            snapshot: channel(Purpose::Snapshot),
             forward,
             events: peers.events.clone(),
             transfers: peers.transfers.clone(),
@@ -262,7 +262,7 @@ impl Peer {
             limits: peers.limits,
             gone: AtomicBool::new(false),
             evidence,
-            hurry: Hurry::default(),
+            hurry: NoticeWanted::default(),
             generation,
             urls,
         }
@@ -350,15 +350,15 @@ impl Peer {
         }
     }
 
-    /// See [`Peers::met`].
-    fn met(&self, process: u64) {
+    /// See [`Peers::note_process`].
+    fn note_process(&self, process: u64) {
         if self.processes.lock().has_changed(process) {
             tracing::info!(
                 peer = format!("{:x}", self.id),
                 "a member was restarted: reconnecting to it"
             );
-            for line in [&self.control, &self.append, &self.forward, &self.snapshot] {
-                line.hang_up();
+            for channel in [&self.control, &self.append, &self.forward, &self.snapshot] {
+                channel.disconnect();
             }
         }
     }
@@ -399,7 +399,7 @@ impl Peer {
             .note(took, self.limits.round_trip_max());
         let peer = format!("{:x}", self.id);
         match news {
-            Some(News::TooLong(round_trip)) => {
+            Some(RoundTripChange::TooLong(round_trip)) => {
                 let (heartbeat, election) = Limits::for_round_trip(round_trip);
                 tracing::warn!(
                     peer,
@@ -410,7 +410,7 @@ impl Peer {
                      --election-timeout={election}"
                 );
             }
-            Some(News::Fine(round_trip)) => {
+            Some(RoundTripChange::Fine(round_trip)) => {
                 tracing::info!(
                     peer,
                     ?round_trip,

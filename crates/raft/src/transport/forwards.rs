@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::line::{Route, innermost};
+use super::channel::{Route, innermost};
 
 /// Time for which a stream takes requests.
 const PERIOD: Duration = Duration::from_secs(1);

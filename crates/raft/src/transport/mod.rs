@@ -2,7 +2,7 @@
 //!
 //! A member has four connections to each peer, so that no message waits behind a large or slow one:
 //! appends, control (heartbeats, votes, leadership transfer, probes), snapshots, and forwarded
-//! requests (proposals and read indexes). Each is a [`mod@line`]. It is made when it is first
+//! requests (proposals and read indexes). Each is a [`mod@channel`]. It is made when it is first
 //! needed, and made again when it breaks or the peer has been restarted. The peer's name is
 //! resolved at every attempt ([`Dialer`]).
 //!
@@ -20,13 +20,13 @@
 pub(crate) const MESSAGE_BYTES_MAX: usize = 576 << 20;
 
 pub(crate) mod append;
+pub(crate) mod channel;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod contact;
 pub(crate) mod evidence;
 pub(crate) mod forwards;
 pub(crate) mod identity;
-pub(crate) mod line;
 pub mod lookup;
 pub(crate) mod notices;
 pub(crate) mod questions;
@@ -34,6 +34,6 @@ pub(crate) mod resolve;
 pub(crate) mod round_trip;
 pub(crate) mod transfers;
 
+pub use channel::was_not_sent;
 pub use client::PeerHandle;
-pub use line::was_not_sent;
 pub use resolve::{Connection, Dialer, Dialing, PlainDialer};

@@ -23,12 +23,12 @@ const HOLD: Duration = Duration::from_millis(1);
 
 /// Signals that a follower waits for the commit position. Its requests set it, and the session takes it.
 #[derive(Default)]
-pub(crate) struct Hurry {
+pub(crate) struct NoticeWanted {
     is_set: AtomicBool,
     session: AtomicWaker,
 }
 
-impl Hurry {
+impl NoticeWanted {
     pub(crate) fn set(&self) {
         self.is_set.store(true, Ordering::Release);
         self.session.wake();
@@ -70,7 +70,7 @@ impl<T> Notices<T> {
     }
 
     /// Returns the notice if it must be sent. Otherwise wakes the task when it must.
-    pub(super) fn take_due(&mut self, hurry: &Hurry, cx: &mut Context<'_>) -> Option<T> {
+    pub(super) fn take_due(&mut self, hurry: &NoticeWanted, cx: &mut Context<'_>) -> Option<T> {
         let since = self.since.filter(|_| self.held.is_some())?;
         hurry.session.register(cx.waker());
         let may_wait = !hurry.is_set.swap(false, Ordering::AcqRel) && self.is_in_a_row;
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     /// Adds a notice, and returns the time until it is due.
-    async fn delay(notices: &mut Notices<()>, hurry: &Hurry) -> Duration {
+    async fn delay(notices: &mut Notices<()>, hurry: &NoticeWanted) -> Duration {
         let added = Instant::now();
         notices.add(());
         poll_fn(|cx| {
@@ -107,7 +107,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_notice_waits_only_in_a_row_that_the_follower_does_not_wait_for() {
-        let (mut notices, hurry) = (Notices::new(), Hurry::default());
+        let (mut notices, hurry) = (Notices::new(), NoticeWanted::default());
         assert!(delay(&mut notices, &hurry).await.is_zero());
         notices.replace_by_entries();
         hurry.set();

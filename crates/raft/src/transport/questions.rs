@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
+use super::channel::Route;
 use super::codec;
-use super::line::Route;
 use crate::ballot::{Ballot, VoterAnswer};
 use crate::type_config::Vote;
 

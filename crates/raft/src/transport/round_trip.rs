@@ -16,7 +16,7 @@ pub(crate) struct RoundTrips {
 
 /// A change that should be logged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum RoundTripChange {
     /// The round trip has become longer than the limit.
     TooLong(Duration),
     /// The round trip is within the limit again.
@@ -25,7 +25,7 @@ pub(crate) enum News {
 
 impl RoundTrips {
     /// Adds a measurement and compares the round trip with `limit`.
-    pub(crate) fn note(&mut self, took: Duration, limit: Duration) -> Option<News> {
+    pub(crate) fn note(&mut self, took: Duration, limit: Duration) -> Option<RoundTripChange> {
         if self.last.len() >= PROBES {
             self.last.pop_front();
         }
@@ -33,11 +33,11 @@ impl RoundTrips {
         let shortest = self.shortest()?;
         if self.last.len() >= PROBES && !self.is_too_long && shortest > limit {
             self.is_too_long = true;
-            return Some(News::TooLong(shortest));
+            return Some(RoundTripChange::TooLong(shortest));
         }
         if self.is_too_long && shortest <= limit {
             self.is_too_long = false;
-            return Some(News::Fine(shortest));
+            return Some(RoundTripChange::Fine(shortest));
         }
         None
     }
@@ -61,11 +61,14 @@ mod tests {
             assert_eq!(trips.note(took, ms(200)), None);
         }
         assert_eq!(trips.shortest(), Some(ms(3)));
-        let news: Vec<News> = (0..3 * PROBES)
+        let news: Vec<RoundTripChange> = (0..3 * PROBES)
             .filter_map(|_| trips.note(ms(300), ms(200)))
             .collect();
-        assert_eq!(news, [News::TooLong(ms(300))]);
-        assert_eq!(trips.note(ms(20), ms(200)), Some(News::Fine(ms(20))));
+        assert_eq!(news, [RoundTripChange::TooLong(ms(300))]);
+        assert_eq!(
+            trips.note(ms(20), ms(200)),
+            Some(RoundTripChange::Fine(ms(20)))
+        );
         assert_eq!(trips.note(ms(300), ms(200)), None);
     }
 }

@@ -229,7 +229,7 @@ impl Wal {
     }
 
     /// Waits until [`Wal::has_room`] returns true.
-    pub async fn half_room(&self) {
+    pub async fn wait_for_half_room(&self) {
         self.room_below(self.writer.context.options.queue_bytes_max / 2)
             .await;
     }

@@ -73,12 +73,12 @@ impl goldenscript::Runner for Runner {
             "truncate" => {
                 let id = id(&args.next_pos().ok_or("which id")?.value)?;
                 self.wal()?.truncate_after(id)?;
-                self.settle()?
+                self.wait_for_writer()?
             }
             "purge" => {
                 let id = id(&args.next_pos().ok_or("which id")?.value)?;
                 self.wal()?.purge(id.ok_or("an id")?)?;
-                self.settle()?
+                self.wait_for_writer()?
             }
             "read" => self.read(&mut args)?,
             "state" => self.state()?,
@@ -172,7 +172,7 @@ impl Runner {
     }
 
     /// Waits until the queued changes are durable, so that the frames do not depend on timing.
-    fn settle(&self) -> Outcome {
+    fn wait_for_writer(&self) -> Outcome {
         let (done, outcome) = mpsc::channel();
         let done = Box::new(move |result| done.send(result).expect("a listener"));
         self.wal()?.append(Vec::new(), done)?;

@@ -40,29 +40,29 @@ fn run(watched: &Weak<LogContext>, limits: StallLimits, stalled: &watch::Sender<
     let tick = (limits.after / 10).clamp(Duration::from_millis(1), most);
     // A write that begins during a longer pause is not too slow yet at its end.
     let idle = (limits.after / 2).max(tick);
-    let mut judge = Judge::new(limits);
+    let mut detector = StallDetector::new(limits);
     while let Some(context) = watched.upgrade() {
         let age = context.busy.age();
         drop(context);
-        if let Some(verdict) = judge.look(age, Instant::now()) {
+        if let Some(verdict) = detector.check(age, Instant::now()) {
             stalled.send_replace(verdict);
         }
-        let is_idle = age.is_zero() && !judge.stalled;
+        let is_idle = age.is_zero() && !detector.stalled;
         std::thread::sleep(if is_idle { idle } else { tick });
     }
 }
 
-/// Decides if the disk stalls, from one look to the next.
-struct Judge {
+/// Decides if the disk stalls, from one check to the next.
+struct StallDetector {
     limits: StallLimits,
     stalled: bool,
     /// The last time at which a write or sync was seen to be too slow.
     last_slow: Option<Instant>,
 }
 
-impl Judge {
-    fn new(limits: StallLimits) -> Judge {
-        Judge {
+impl StallDetector {
+    fn new(limits: StallLimits) -> StallDetector {
+        StallDetector {
             limits,
             stalled: false,
             last_slow: None,
@@ -70,7 +70,7 @@ impl Judge {
     }
 
     /// Takes the time spent on the current batch. Returns the verdict if it has changed.
-    fn look(&mut self, age: Duration, now: Instant) -> Option<bool> {
+    fn check(&mut self, age: Duration, now: Instant) -> Option<bool> {
         if age > self.limits.after {
             self.last_slow = Some(now);
         }
@@ -96,21 +96,21 @@ mod tests {
             after: ms(1_000),
             recovery: ms(5_000),
         };
-        let (mut judge, start) = (Judge::new(limits), Instant::now());
-        let mut look = |at, age| judge.look(ms(age), start + ms(at));
-        assert_eq!(look(0, 0), None);
-        assert_eq!(look(100, 1_000), None);
-        assert_eq!(look(200, 1_100), Some(true));
-        assert_eq!(look(300, 1_200), None);
-        assert_eq!(look(400, 0), None);
-        assert_eq!(look(5_200, 20), None);
+        let (mut detector, start) = (StallDetector::new(limits), Instant::now());
+        let mut check = |at, age| detector.check(ms(age), start + ms(at));
+        assert_eq!(check(0, 0), None);
+        assert_eq!(check(100, 1_000), None);
+        assert_eq!(check(200, 1_100), Some(true));
+        assert_eq!(check(300, 1_200), None);
+        assert_eq!(check(400, 0), None);
+        assert_eq!(check(5_200, 20), None);
         assert_eq!(
-            look(5_250, 1_001),
+            check(5_250, 1_001),
             None,
             "slow again: the recovery time restarts"
         );
-        assert_eq!(look(10_200, 0), None);
-        assert_eq!(look(10_250, 0), Some(false));
-        assert_eq!(look(10_300, 2_000), Some(true));
+        assert_eq!(check(10_200, 0), None);
+        assert_eq!(check(10_250, 0), Some(false));
+        assert_eq!(check(10_300, 2_000), Some(true));
     }
 }

@@ -115,7 +115,7 @@ pub(crate) struct Writer {
 }
 
 /// A frame before it is written.
-struct Draft {
+struct EncodedFrame {
     written: Written,
     entries: Vec<(LogId, Location)>,
     purges: bool,
@@ -227,7 +227,7 @@ impl Writer {
     }
 
     /// Encodes the batch. Entries' locations count from the start of the frame.
-    fn draft(&mut self, batch: &[Op], closing: bool) -> Draft {
+    fn draft(&mut self, batch: &[Op], closing: bool) -> EncodedFrame {
         let frame = &mut self.frame;
         frame.clear();
         frame.resize(FRAME_HEADER_BYTES, 0);
@@ -278,14 +278,14 @@ impl Writer {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
-        Draft {
+        EncodedFrame {
             written,
             entries,
             purges,
         }
     }
 
-    fn write_and_sync(&mut self, draft: &mut Draft) -> Result<()> {
+    fn write_and_sync(&mut self, draft: &mut EncodedFrame) -> Result<()> {
         let length = self.frame.len() as u64;
         let is_fresh = self
             .segments
@@ -344,7 +344,7 @@ impl Writer {
     }
 
     /// Publishes the entries' locations and retires purged segments.
-    fn publish(&mut self, draft: Draft) {
+    fn publish(&mut self, draft: EncodedFrame) {
         if let Some((_, highest)) = self.segments.back_mut() {
             *highest = (*highest).max(draft.entries.iter().map(|(id, _)| id.index).max());
         }

@@ -1,11 +1,11 @@
-//! A [`Line`] is the connection to a peer for one purpose. It is made when it is first used, and
+//! A [`PeerChannel`] is the connection to a peer for one purpose. It is made when it is first used, and
 //! made again after it breaks.
 //!
 //! A peer can disappear without closing its connections, for example a pod that loses its address.
-//! Requests on such a connection are neither refused nor answered. Each line notices this by HTTP/2
-//! pings. But a ping waits behind the data that was sent before it, so only the control line, which
-//! carries nothing large, can have a short limit. If the probes on the control line find another
-//! process than before, all lines to the peer [hang up](Line::hang_up).
+//! Requests on such a connection are neither refused nor answered. Each channel notices this by HTTP/2
+//! pings. But a ping waits behind the data that was sent before it, so only the control channel, which
+//! carries nothing large, can have a short limit. If the probes on the control channel find another
+//! process than before, all channels to the peer [disconnect](PeerChannel::disconnect).
 
 use std::error::Error;
 use std::io;
@@ -32,7 +32,7 @@ pub(crate) type Client = pb::peer_client::PeerClient<Channel>;
 /// Bytes in flight on one stream before the receiver must have read some.
 const WINDOW_BYTES: u32 = 8 << 20;
 
-/// The destination of a line. The peer's URLs change with the membership.
+/// The destination of a channel. The peer's URLs change with the membership.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub(crate) id: u64,
@@ -42,16 +42,16 @@ pub(crate) struct Target {
 }
 
 /// The connection of one purpose.
-pub(crate) struct Line {
+pub(crate) struct PeerChannel {
     channel: Channel,
     client: Client,
     /// Cancelled when the current connection must not be used any more.
     current: Arc<Mutex<CancellationToken>>,
 }
 
-impl Line {
-    /// Creates a line without a connection. Its task runs on the current runtime.
-    pub(crate) fn new(purpose: Purpose, target: &Target, limits: Limits) -> Line {
+impl PeerChannel {
+    /// Creates a channel without a connection. Its task runs on the current runtime.
+    pub(crate) fn new(purpose: Purpose, target: &Target, limits: Limits) -> PeerChannel {
         let current = Arc::new(Mutex::new(CancellationToken::new()));
         let (target, tokens) = (target.clone(), current.clone());
         let connector = tower::service_fn(move |_: Uri| {
@@ -61,7 +61,7 @@ impl Line {
             let dialing = target.dialer.dial(target.id, target.urls.lock().clone());
             async move {
                 let connection = dialing.await.map_err(NotConnected)?;
-                Ok::<_, NotConnected>(TokioIo::new(Cuttable {
+                Ok::<_, NotConnected>(TokioIo::new(ClosableConnection {
                     connection,
                     has_waited: false,
                     cut: Box::pin(token.cancelled_owned()),
@@ -80,7 +80,7 @@ impl Line {
         let client = Client::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Line {
+        PeerChannel {
             channel,
             client,
             current,
@@ -96,13 +96,13 @@ impl Line {
     }
 
     /// Closes the current connection, or the one being made. The next use connects again.
-    pub(crate) fn hang_up(&self) {
+    pub(crate) fn disconnect(&self) {
         let old = std::mem::take(&mut *self.current.lock());
         old.cancel();
     }
 }
 
-/// A line, with the metadata and the runtime for calls that a task of their own serves.
+/// A channel, with the metadata and the runtime for calls that a task of their own serves.
 pub(crate) struct Route {
     client: Client,
     metadata: MetadataMap,
@@ -110,10 +110,10 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Creates a route whose tasks run on the current runtime, as that of `line` does.
-    pub(crate) fn new(line: &Line, metadata: &MetadataMap) -> Route {
+    /// Creates a route whose tasks run on the current runtime, as that of `channel` does.
+    pub(crate) fn new(channel: &PeerChannel, metadata: &MetadataMap) -> Route {
         Route {
-            client: line.client(),
+            client: channel.client(),
             metadata: metadata.clone(),
             runtime: Handle::current(),
         }
@@ -160,15 +160,15 @@ pub(crate) fn innermost(status: &Status) -> String {
     text
 }
 
-/// A connection that [`Line::hang_up`] ends.
-struct Cuttable {
+/// A connection that [`PeerChannel::disconnect`] ends.
+struct ClosableConnection {
     connection: Box<dyn Connection>,
     /// True if other tasks have run since the last flush.
     has_waited: bool,
     cut: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl Cuttable {
+impl ClosableConnection {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.cut.as_mut().poll(cx) {
             Poll::Pending => Ok(()),
@@ -190,7 +190,7 @@ impl Cuttable {
     }
 }
 
-impl AsyncRead for Cuttable {
+impl AsyncRead for ClosableConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -201,7 +201,7 @@ impl AsyncRead for Cuttable {
     }
 }
 
-impl AsyncWrite for Cuttable {
+impl AsyncWrite for ClosableConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -254,15 +254,15 @@ mod tests {
             dialer: Arc::new(PlainDialer),
         };
         let second = Duration::from_secs(1);
-        let line = Line::new(Purpose::Control, &target, Limits::new(second / 10, second));
+        let channel = PeerChannel::new(Purpose::Control, &target, Limits::new(second / 10, second));
         for _ in 0..2 {
-            let mut client = line.client();
+            let mut client = channel.client();
             let call = tokio::spawn(async move { client.probe(pb::ProbeRequest::default()).await });
             // Nothing is answered, as by a peer that is gone.
             let (mut there, _) = listener.accept().await.expect("a connection");
             let mut preface = [0; 14];
             there.read_exact(&mut preface).await.expect("HTTP/2 begins");
-            line.hang_up();
+            channel.disconnect();
             let failed = call.await.expect("no panic").expect_err("cut");
             assert!(innermost(&failed).contains("has been restarted"));
             let mut rest = Vec::new();

@@ -1,6 +1,6 @@
 //! Gives votes to members that were added with one, once they have caught up.
 //!
-//! A member has caught up if it has everything that the leader had at the previous look. It then
+//! A member has caught up if it has everything that the leader had at the previous check. It then
 //! lacks at most one tick's worth of entries. Source: Raft thesis, section 4.2.1.
 
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::error::Error;
 use crate::ticks::ticks;
 use crate::{change, membership};
 
-/// Shortest interval between two looks. It is longer if peers' answers take longer, because their
+/// Shortest interval between two checks. It is longer if peers' answers take longer, because their
 /// progress is known only from the answers.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
-    let mut keeper = Keeper::default();
+    let mut promoter = Promoter::default();
     let mut ticks = ticks(TICK);
     loop {
         ticks.tick().await;
@@ -28,20 +28,20 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         if answers > TICK {
             tokio::time::sleep(answers).await;
         }
-        keeper.look(&context).await;
+        promoter.promote_caught_up(&context).await;
     }
 }
 
-/// The result of the last look.
+/// The result of the last check.
 #[derive(Default)]
-struct Keeper {
+struct Promoter {
     /// The leader's last entry at that time, or 0 if this member did not lead.
     last_index: u64,
 }
 
-impl Keeper {
+impl Promoter {
     /// Gives one member its vote if it has caught up.
-    async fn look(&mut self, context: &NodeContext) {
+    async fn promote_caught_up(&mut self, context: &NodeContext) {
         let Some(id) = self.due(context) else { return };
         match change::give_vote(context, id).await {
             Ok(_) => tracing::info!(
