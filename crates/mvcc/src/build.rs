@@ -16,13 +16,13 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Writes records to an engine in order, and counts them.
 #[derive(Default)]
-pub(crate) struct Filler {
+pub(crate) struct BulkLoader {
     batch: Batch,
     last: Option<RevKey>,
     durable: DurablePosition,
 }
 
-impl Filler {
+impl BulkLoader {
     /// Adds a record. Its revision must follow the previous one.
     ///
     /// Errors: [`Error::Corrupt`] if it does not.
@@ -81,7 +81,7 @@ impl Filler {
 pub struct Builder {
     directory: Directory,
     engine: Box<dyn Backend>,
-    filler: Filler,
+    filler: BulkLoader,
 }
 
 impl Builder {
@@ -98,7 +98,7 @@ impl Builder {
         Ok(Builder {
             directory,
             engine,
-            filler: Filler::default(),
+            filler: BulkLoader::default(),
         })
     }
 

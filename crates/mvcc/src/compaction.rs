@@ -29,21 +29,21 @@ use crate::hash::Hasher;
 use crate::jobs::{self, FINISHED, HOLD_POLL, Job, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
-use crate::records::{Aside, TableChange};
+use crate::records::{CompactionChanges, TableChange};
 use crate::revision::Revision;
 
 /// Starts the thread that runs the jobs in the queue.
-pub(crate) fn spawn(core: Arc<StoreParts>) -> Result<JoinHandle<()>> {
+pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
     let spawned = thread::Builder::new()
         .name("mvcc-compaction".into())
         .spawn(move || {
-            while let Some(job) = core.queue.next() {
-                match catch_panic("compaction", || run(&core, job)) {
-                    Ok(true) => core.queue.done(Ok(Some(job.revision))),
-                    Ok(false) => core.queue.done(Ok(None)),
+            while let Some(job) = parts.queue.next() {
+                match catch_panic("compaction", || run(&parts, job)) {
+                    Ok(true) => parts.queue.done(Ok(Some(job.revision))),
+                    Ok(false) => parts.queue.done(Ok(None)),
                     Err(error) => {
-                        core.queue.done(Err(error.to_string()));
-                        if let Some(on_fault) = &core.options.on_fault {
+                        parts.queue.done(Err(error.to_string()));
+                        if let Some(on_fault) = &parts.options.on_fault {
                             on_fault(&error);
                         }
                     }
@@ -54,49 +54,50 @@ pub(crate) fn spawn(core: Arc<StoreParts>) -> Result<JoinHandle<()>> {
 }
 
 /// Continues a compaction that did not finish before the store was closed, or sent as a snapshot.
-pub(crate) fn resume(core: &StoreParts, job: Job) -> Result<()> {
-    let waiting = jobs::decode_revision(core.ledger.get(Table::Meta, WAITING))?;
+pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
+    let waiting = jobs::decode_revision(parts.ledger.get(Table::Meta, WAITING))?;
     if waiting.is_none_or(|revision| revision <= job.previous) {
-        core.edits.begin_removal(job.revision);
+        parts.edits.begin_removal(job.revision);
     }
-    core.index.begin_compaction(job.revision)?;
-    core.queue.extend([job]);
+    parts.index.begin_compaction(job.revision)?;
+    parts.queue.extend([job]);
     Ok(())
 }
 
 /// Runs one job. Returns true if it has finished, and false if it was interrupted.
-fn run(core: &StoreParts, job: Job) -> Result<bool> {
+fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
-    note_waiting(core, core.edits.needs(job.revision).then_some(job.revision));
+    let awaited = parts.edits.needs(job.revision).then_some(job.revision);
+    note_waiting(parts, awaited);
     let kept = {
-        let _gate = core.keep_gate.lock();
-        core.index
-            .compact(job.revision, || core.queue.is_interrupted())
+        let _gate = parts.keep_gate.lock();
+        let is_interrupted = || parts.queue.is_interrupted();
+        parts.index.compact(job.revision, is_interrupted)
     };
     let Some(kept) = kept else { return Ok(false) };
     let tell = |step| {
-        if let Some(on_compaction) = &core.options.on_compaction {
+        if let Some(on_compaction) = &parts.options.on_compaction {
             on_compaction(step);
         }
     };
     tell(CompactionStep::Index(started.elapsed()));
-    if !wait_for_backup(core, job.revision) {
+    if !wait_for_backup(parts, job.revision) {
         return Ok(false);
     }
     let mut hasher = Hasher::new(job.previous, job.revision, &kept);
     let mut from = Revision::default();
     let mut removed = 0;
     loop {
-        while core.records.compaction_held() {
-            if core.queue.pause(HOLD_POLL) {
+        while parts.records.compaction_held() {
+            if parts.queue.pause(HOLD_POLL) {
                 return Ok(false);
             }
         }
         let batch = Instant::now();
-        let limit = core.options.compaction_batch_limit.max(1);
+        let limit = parts.options.compaction_batch_limit.max(1);
         let to = Revision::new(job.revision, i64::MAX);
         let mut deletes = Vec::new();
-        let next = core.records.each_page(from, to, limit, |page| {
+        let next = parts.records.each_page(from, to, limit, |page| {
             for (key, value) in &page {
                 if kept.binary_search(&key.revision()).is_err() {
                     deletes.push(*key);
@@ -108,19 +109,19 @@ fn run(core: &StoreParts, job: Job) -> Result<bool> {
         removed += deletes.len();
         let tables = match next {
             Some(_) => Vec::new(),
-            None => vec![finish(core, job.revision)],
+            None => vec![finish(parts, job.revision)],
         };
-        core.records.append(Aside { deletes, tables });
+        parts.records.append(CompactionChanges { deletes, tables });
         tell(CompactionStep::Batch(batch.elapsed()));
         let Some(next) = next else { break };
         from = next;
-        if core.queue.pause(core.options.compaction_sleep) {
+        if parts.queue.pause(parts.options.compaction_sleep) {
             return Ok(false);
         }
     }
-    let hash = hasher.finish(core.index.current());
+    let hash = hasher.finish(parts.index.current());
     if job.previous_finished {
-        core.hashes.store(hash);
+        parts.hashes.store(hash);
     }
     let took = started.elapsed();
     tell(CompactionStep::Finished { took, removed });
@@ -137,39 +138,39 @@ fn run(core: &StoreParts, job: Job) -> Result<bool> {
 
 /// Waits until the backup has what a compaction at `revision` removes, or for [`WAIT_MAX`]. Returns false if
 /// the job was interrupted.
-fn wait_for_backup(core: &StoreParts, revision: i64) -> bool {
+fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
     let begun = Instant::now();
-    while core.edits.needs(revision) && begun.elapsed() < WAIT_MAX {
-        if core.queue.pause(HOLD_POLL) {
+    while parts.edits.needs(revision) && begun.elapsed() < WAIT_MAX {
+        if parts.queue.pause(HOLD_POLL) {
             return false;
         }
     }
-    core.edits.begin_removal(revision);
-    note_waiting(core, None);
+    parts.edits.begin_removal(revision);
+    note_waiting(parts, None);
     true
 }
 
 /// Writes that a compaction to `revision` waits for the backup, or that none does.
-fn note_waiting(core: &StoreParts, revision: Option<i64>) {
+fn note_waiting(parts: &StoreParts, revision: Option<i64>) {
     let (key, value) = (Bytes::from_static(WAITING), revision.map(encode_revision));
-    if core.ledger.get(Table::Meta, &key) == value {
+    if parts.ledger.get(Table::Meta, &key) == value {
         return;
     }
     match &value {
-        Some(value) => core.ledger.set(Table::Meta, key.clone(), value.clone()),
-        None => core.ledger.remove(Table::Meta, &key),
+        Some(value) => parts.ledger.set(Table::Meta, key.clone(), value.clone()),
+        None => parts.ledger.remove(Table::Meta, &key),
     }
     let table = Table::Meta;
-    core.records.append(Aside {
+    parts.records.append(CompactionChanges {
         deletes: Vec::new(),
         tables: vec![TableChange { table, key, value }],
     });
 }
 
 /// Notes the end of a compaction in memory. Returns the change to write with the last batch.
-fn finish(core: &StoreParts, revision: i64) -> TableChange {
+fn finish(parts: &StoreParts, revision: i64) -> TableChange {
     let (key, value) = (Bytes::from_static(FINISHED), encode_revision(revision));
-    core.ledger.set(Table::Meta, key.clone(), value.clone());
+    parts.ledger.set(Table::Meta, key.clone(), value.clone());
     TableChange {
         table: Table::Meta,
         key,

@@ -39,7 +39,7 @@ impl Content {
     /// Returns the argument `installs` of [`new`](Content::new). The caller must read it before the
     /// tables.
     pub(crate) fn installs(records: &Records) -> u64 {
-        records.shared.installs.load(Ordering::Acquire)
+        records.write_back.installs.load(Ordering::Acquire)
     }
 
     /// Creates the content at `position`: these tables, and all records up to `revision`. The
@@ -54,7 +54,7 @@ impl Content {
     ) -> Result<Self> {
         // Finishes deletions that were requested before the hold, so that the content does not
         // include a part of them.
-        records.shared.write_out()?;
+        records.write_back.write_out()?;
         let size_hint = records.size_in_use();
         Ok(Content {
             records,

@@ -45,17 +45,17 @@ impl Writer {
     pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {
         self.check_order(records)?;
         self.open_unit();
-        let core = &self.parts().core;
-        core.records.stage(records.to_vec(), Vec::new());
-        let mut content = core.index.lock();
+        let parts = self.parts();
+        parts.records.stage(records.to_vec(), Vec::new());
+        let mut content = parts.index.lock();
         for (key, pair) in records {
             restore_record(&mut content, key, pair.clone(), pair.len())?;
         }
         content.raise_current(compacted);
         let previous = content.compacted();
         content.set_compacted(compacted);
-        core.index.unlock(content);
-        core.hub.reset(compacted);
+        parts.index.unlock(content);
+        parts.hub.reset(compacted);
         self.schedule(compacted, previous);
         Ok(())
     }
@@ -63,21 +63,21 @@ impl Writer {
     /// Returns true if the revision only deleted keys of one lease.
     fn copy_revision(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<bool> {
         self.open_unit();
-        let core = &self.parts().core;
+        let parts = self.parts();
         // As for every change, a watcher that comes later reads the records from the store.
-        let watched = core.hub.is_listened_to() && !is_partial;
+        let watched = parts.hub.is_listened_to() && !is_partial;
         let watched = watched.then(|| records.to_vec());
         // The records come first, because readers look for what the index names.
-        core.records.stage(records.to_vec(), Vec::new());
-        let mut content = core.index.lock();
+        parts.records.stage(records.to_vec(), Vec::new());
+        let mut content = parts.index.lock();
         let ends_lease = ends_lease(&content, records)?;
         for (key, pair) in records {
             restore_record(&mut content, key, pair.clone(), pair.len())?;
         }
         let main = content.current();
-        core.index.unlock(content);
+        parts.index.unlock(content);
         if !is_partial {
-            core.hub.publish(main, watched);
+            parts.hub.publish(main, watched);
         }
         Ok(ends_lease)
     }
@@ -92,7 +92,7 @@ impl Writer {
             return Ok(());
         }
         if revision > store.current_revision() {
-            let index = &self.parts().core.index;
+            let index = &self.parts().index;
             let mut content = index.lock();
             content.raise_current(revision);
             index.unlock(content);
@@ -102,8 +102,8 @@ impl Writer {
 
     /// Lets watchers continue after a partial copy. A watcher that has missed compacted events ends.
     pub fn end_copy(&mut self) {
-        let core = &self.parts().core;
-        core.hub.reset(core.index.current());
+        let parts = self.parts();
+        parts.hub.reset(parts.index.current());
     }
 }
 

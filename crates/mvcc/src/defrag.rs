@@ -54,7 +54,7 @@ pub struct Defragmented {
 
 /// A copy in progress.
 struct Copy<'a> {
-    shared: &'a WriteBack,
+    write_back: &'a WriteBack,
     target: Box<dyn Backend>,
     /// Key of the next record to copy.
     next: Bytes,
@@ -69,19 +69,19 @@ impl Records {
     /// continues to work. [`Error::Superseded`] if a snapshot is about to be installed.
     /// [`Error::Closed`], [`Error::Failed`].
     pub(crate) fn defragment(&self) -> Result<Defragmented> {
-        let shared = &self.shared;
-        let _rebuild = shared.rebuild_guard();
+        let write_back = &self.write_back;
+        let _rebuild = write_back.rebuild_guard();
         let _hold = self.compaction_hold();
-        let before = shared.ask_engine(content_bytes)?;
+        let before = write_back.with_engine(content_bytes)?;
         for _ in 0..ATTEMPTS {
-            shared.write_out()?;
+            write_back.write_out()?;
             let files = {
-                let directory = shared.directory.lock();
+                let directory = write_back.directory.lock();
                 directory.as_ref().ok_or(Error::Closed)?.next_generation()?
             };
             match self.copy_and_switch(&files) {
                 Ok(true) => {
-                    let after = shared.ask_engine(content_bytes)?;
+                    let after = write_back.with_engine(content_bytes)?;
                     return Ok(Defragmented { before, after });
                 }
                 Ok(false) => {
@@ -103,11 +103,11 @@ impl Records {
     /// Copies everything and switches to the copy. Returns false if records were removed during the
     /// copy, so that it cannot be used.
     fn copy_and_switch(&self, files: &Path) -> Result<bool> {
-        let shared = &*self.shared;
-        let options = &shared.options;
+        let write_back = &*self.write_back;
+        let options = &write_back.options;
         let target = backend::open(options.engine, files, options.engine_cache_bytes)?;
         let mut copy = Copy {
-            shared,
+            write_back,
             target,
             next: schema::record_bounds(Revision::default(), LAST).0,
             records: 0,
@@ -116,7 +116,7 @@ impl Records {
         for _ in 0..PASSES {
             let before = copy.records;
             // Ends at the current revision, because a writer may be faster than the copy.
-            let written = shared.io.lock().written.clone();
+            let written = write_back.io.lock().written.clone();
             copy.records(written.unwrap_or_default().revision)?;
             copy.target.flush()?;
             if copy.records - before <= REST {
@@ -124,7 +124,7 @@ impl Records {
             }
         }
         let old = {
-            let io = shared.io.lock();
+            let io = write_back.io.lock();
             if let Some(message) = self.failure() {
                 return Err(Error::Failed { message });
             }
@@ -134,18 +134,20 @@ impl Records {
             }
             copy.tables_and_position()?;
             copy.target.flush()?;
-            let mut guard = shared.directory.lock();
+            let mut guard = write_back.directory.lock();
             let directory = guard.as_mut().ok_or(Error::Closed)?;
             // If the switch fails, it is unknown which generation a crash would leave.
-            directory.switch().inspect_err(|error| shared.fail(error))?;
-            std::mem::replace(&mut *shared.engine.write(), Arc::from(copy.target))
+            directory
+                .switch()
+                .inspect_err(|error| write_back.fail(error))?;
+            std::mem::replace(&mut *write_back.engine.write(), Arc::from(copy.target))
         };
-        shared.update_engine_bytes()?;
+        write_back.update_engine_bytes()?;
         if let Err(error) = old.close() {
             tracing::warn!(%error, "cannot close the replaced engine");
         }
         drop(old);
-        if let Some(directory) = &*shared.directory.lock() {
+        if let Some(directory) = &*write_back.directory.lock() {
             directory.remove_others()?;
         }
         Ok(true)
@@ -153,7 +155,7 @@ impl Records {
 
     /// Removes an unusable copy.
     fn discard(&self, files: &Path) {
-        let directory = self.shared.directory.lock();
+        let directory = self.write_back.directory.lock();
         let is_current = |dir: &crate::directory::Directory| dir.generation_dir() == *files;
         if directory.as_ref().is_some_and(|dir| !is_current(dir))
             && self.failure().is_none()
@@ -171,13 +173,13 @@ impl Copy<'_> {
         let (_, end) = schema::record_bounds(Revision::default(), to);
         let started = Instant::now();
         loop {
-            let (from, shared) = (self.next.clone(), self.shared);
+            let (from, write_back) = (self.next.clone(), self.write_back);
             // Entries after a snapshot cannot be applied until it is installed, so the installation
             // must not wait.
-            if shared.installs_waiting.load(Ordering::Acquire) > 0 {
+            if write_back.installs_waiting.load(Ordering::Acquire) > 0 {
                 return Err(Error::Superseded);
             }
-            let page = shared.ask_engine(|engine| engine.scan(&from, &end, PAGE))?;
+            let page = write_back.with_engine(|engine| engine.scan(&from, &end, PAGE))?;
             let Some((last, _)) = page.last() else {
                 return Ok(());
             };
@@ -200,9 +202,9 @@ impl Copy<'_> {
 
     fn tables_and_position(&mut self) -> Result<()> {
         let (start, end) = schema::table_bounds();
-        let (mut from, shared) = (Bytes::from_static(start), self.shared);
+        let (mut from, write_back) = (Bytes::from_static(start), self.write_back);
         loop {
-            let page = shared.ask_engine(|engine| engine.scan(&from, end, PAGE))?;
+            let page = write_back.with_engine(|engine| engine.scan(&from, end, PAGE))?;
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             let mut batch = Batch::default();
@@ -213,7 +215,7 @@ impl Copy<'_> {
             self.target.write(&batch)?;
         }
         let key = schema::position_key();
-        if let Some(sealed) = shared.ask_engine(|engine| engine.get(&key))? {
+        if let Some(sealed) = write_back.with_engine(|engine| engine.get(&key))? {
             schema::unseal(&key, &sealed)?;
             let mut batch = Batch::default();
             batch.put(key, sealed);

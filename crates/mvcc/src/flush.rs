@@ -35,7 +35,7 @@ const REWRITING: usize = 8;
 enum Task {
     Write,
     Flush,
-    Settle,
+    OptimizeReads,
     End,
 }
 
@@ -88,10 +88,12 @@ impl WriteBack {
         self.wait(control, |_| self.tail.read().written_count() >= count)
     }
 
-    /// Lets the engine settle as soon as nothing waits to be written, because much is being read from it.
-    pub(crate) fn settle_soon(&self) {
-        if self.unsettled.load(Ordering::Relaxed) && self.unsettled.swap(false, Ordering::Relaxed) {
-            self.control.lock().settle_wanted = true;
+    /// Lets the engine optimize reads when nothing waits to be written, because much is being read.
+    pub(crate) fn request_read_optimization(&self) {
+        if self.needs_optimization.load(Ordering::Relaxed)
+            && self.needs_optimization.swap(false, Ordering::Relaxed)
+        {
+            self.control.lock().is_optimization_wanted = true;
             self.wake.notify_all();
         }
     }
@@ -143,9 +145,9 @@ impl WriteBack {
                     self.flush_engine()?;
                     since = None;
                 }
-                Task::Settle => {
+                Task::OptimizeReads => {
                     let _io = self.io.lock();
-                    self.engine.read().clone().settle()?;
+                    self.engine.read().clone().optimize_reads()?;
                 }
                 Task::End => {
                     self.write_closed()?;
@@ -174,8 +176,8 @@ impl WriteBack {
             }
             if !waiting && written <= control.durable_count {
                 *since = None;
-                if std::mem::take(&mut control.settle_wanted) {
-                    return Task::Settle;
+                if std::mem::take(&mut control.is_optimization_wanted) {
+                    return Task::OptimizeReads;
                 }
                 self.wake.wait(&mut control);
                 continue;
@@ -245,7 +247,7 @@ impl WriteBack {
         if io.unflushed {
             let started = Instant::now();
             engine.flush()?;
-            self.unsettled.store(true, Ordering::Relaxed);
+            self.needs_optimization.store(true, Ordering::Relaxed);
             let took = started.elapsed();
             (io.unflushed, io.unflushed_bytes) = (false, 0);
             self.flush_room

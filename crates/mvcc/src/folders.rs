@@ -22,7 +22,7 @@ impl Store {
     pub fn folders(&self, query: &FolderQuery) -> Result<Folders> {
         let mut tries = 1;
         loop {
-            match count(&self.core().index, query) {
+            match count(&self.parts().index, query) {
                 Err(Error::Compacted { .. }) if query.revision <= 0 && tries < ATTEMPTS => {
                     tries += 1;
                 }

@@ -13,7 +13,7 @@ use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::error::{Error, Result};
 use crate::key_index::{KeyIndex, KeyState};
-use crate::key_tree::{CountMost, Key, KeySlot, KeyTree, Span};
+use crate::key_tree::{CountLimits, Key, KeySlot, KeyTree, Span};
 use crate::revision::Revision;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
@@ -64,7 +64,7 @@ impl<'a> KeyRange<'a> {
 
 /// Limits for a visit. `None` means no limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Most {
+pub(crate) struct VisitLimits {
     /// Maximum number of keys passed to the caller.
     pub(crate) visited: Option<usize>,
     /// Number of keys after which counting may stop. The keys passed to the caller are always counted.
@@ -218,7 +218,7 @@ impl IndexContent {
         range: KeyRange<'_>,
         resume: Option<&[u8]>,
         at: i64,
-        most: CountMost,
+        most: CountLimits,
     ) -> (i64, Option<Key>) {
         match (range.end, range.span(resume)) {
             (RangeEnd::Single, _) => {
@@ -255,14 +255,14 @@ impl Index {
     }
 
     /// The same as [`Self::compacted`], but waits for an installation in progress.
-    pub(crate) fn compacted_settled(&self) -> i64 {
+    pub(crate) fn compacted_after_install(&self) -> i64 {
         self.state.read().compacted
     }
 
     /// Number of existing keys.
     pub(crate) fn live(&self) -> i64 {
         let state = self.state.read();
-        let most = CountMost::default();
+        let most = CountLimits::default();
         let (count, _) =
             state
                 .keys
@@ -313,7 +313,7 @@ impl Index {
         &self,
         range: KeyRange<'_>,
         at: i64,
-        most: Most,
+        most: VisitLimits,
         hold: bool,
         mut each: impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Result<Visited> {
@@ -342,7 +342,7 @@ impl Index {
                     count < limit
                 })
             } else {
-                let most = CountMost {
+                let most = CountLimits {
                     counted: counted - count,
                     visited: slice,
                 };
@@ -417,7 +417,7 @@ impl Index {
             }
         }
         let state = self.state.read();
-        let (rest, _) = state.count(range, resume.as_deref(), i64::MAX, CountMost::default());
+        let (rest, _) = state.count(range, resume.as_deref(), i64::MAX, CountLimits::default());
         count + rest
     }
 

@@ -318,7 +318,7 @@ impl KeyIndex {
     }
 
     /// Returns the first revision from which on [`Self::get`] finds the key, if it exists, or nothing.
-    pub(crate) fn settled(&self) -> i64 {
+    pub(crate) fn stable_since(&self) -> i64 {
         match self {
             KeyIndex::Head(head) => head.main.get(),
             KeyIndex::History(history) => {

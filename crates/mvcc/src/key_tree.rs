@@ -84,17 +84,17 @@ impl Vacancy<'_> {
 
 /// Limits for counting.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CountMost {
+pub(crate) struct CountLimits {
     /// Number of keys after which counting may stop.
     pub(crate) counted: i64,
     /// Number of keys to visit, not including those of unchanged nodes.
     pub(crate) visited: usize,
 }
 
-impl Default for CountMost {
+impl Default for CountLimits {
     /// No limits.
     fn default() -> Self {
-        CountMost {
+        CountLimits {
             counted: i64::MAX,
             visited: usize::MAX,
         }
@@ -104,7 +104,7 @@ impl Default for CountMost {
 /// A count in progress.
 struct Count {
     at: i64,
-    most: CountMost,
+    most: CountLimits,
     counted: i64,
     visited: usize,
     /// The last visited key, if a limit has ended the count.
@@ -166,7 +166,7 @@ impl KeyTree {
 
     /// Counts the keys in `span` that exist at revision `at`, up to the limits in `most`. If they end
     /// it early, it also returns the key after which to continue.
-    pub(crate) fn count(&self, span: Span<'_>, at: i64, most: CountMost) -> (i64, Option<Key>) {
+    pub(crate) fn count(&self, span: Span<'_>, at: i64, most: CountLimits) -> (i64, Option<Key>) {
         let mut count = Count {
             at,
             most,
@@ -218,7 +218,7 @@ impl Node {
             Node::Leaf(entries) => {
                 let tallies = entries.iter().map(|(_, entry)| Tally {
                     live: i64::from(entry.exists()),
-                    changed: entry.settled(),
+                    changed: entry.stable_since(),
                 });
                 tallies.fold(Tally::default(), sum)
             }

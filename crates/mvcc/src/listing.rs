@@ -121,7 +121,7 @@ pub(crate) fn list(
     }
     .most();
     let mut long = None;
-    let whole = read::again(|| {
+    let whole = read::retry_if_compacted(|| {
         let view = View::At(options.revision);
         let (pairs, visited) = read::revisions(index, view, range, most)?;
         if pairs.bytes() <= options.whole_bytes as u64 {

@@ -31,7 +31,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let (state, unfinished) = restore(&records, &recovered.tables)?;
     let queue = Queue::default();
     queue.set_finished(state.compacted());
-    let core = Arc::new(StoreParts {
+    let parts = Arc::new(StoreParts {
         hub: Hub::new(state.current()),
         index: Index::new(state),
         records,
@@ -43,16 +43,17 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         options,
     });
     let index = recovered.position.as_ref().map_or(0, |at| at.index);
-    core.edits
-        .reset(index, core.index.compacted(), core.index.current());
-    core.ledger.replace(recovered.tables, recovered.position);
+    parts
+        .edits
+        .reset(index, parts.index.compacted(), parts.index.current());
+    parts.ledger.replace(recovered.tables, recovered.position);
     if let Some(job) = unfinished {
-        compaction::resume(&core, job)?;
+        compaction::resume(&parts, job)?;
     }
     let threads = vec![
-        compaction::spawn(core.clone())?,
-        watch::spawn(core.clone())?,
+        compaction::spawn(parts.clone())?,
+        watch::spawn(parts.clone())?,
     ];
-    let writer = Writer::new(OpenStore::new(core, threads));
+    let writer = Writer::new(OpenStore::new(parts, threads));
     Ok((writer.store(), writer))
 }

@@ -30,28 +30,28 @@ pub(crate) struct StoreParts {
 
 /// An open store: its parts and its threads, which end with the last handle.
 pub(crate) struct OpenStore {
-    pub(crate) core: Arc<StoreParts>,
+    pub(crate) parts: Arc<StoreParts>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl OpenStore {
-    pub(crate) fn new(core: Arc<StoreParts>, threads: Vec<JoinHandle<()>>) -> Arc<OpenStore> {
+    pub(crate) fn new(parts: Arc<StoreParts>, threads: Vec<JoinHandle<()>>) -> Arc<OpenStore> {
         Arc::new(OpenStore {
-            core,
+            parts,
             threads: Mutex::new(threads),
         })
     }
 
     pub(crate) fn close(&self) {
-        self.core.queue.stop();
-        self.core.hub.stop();
+        self.parts.queue.stop();
+        self.parts.hub.stop();
         for thread in std::mem::take(&mut *self.threads.lock()) {
             let name = thread.thread().name().unwrap_or_default().to_owned();
             if thread.join().is_err() {
                 tracing::error!(name, "a thread of the store panicked");
             }
         }
-        self.core.records.close();
+        self.parts.records.close();
     }
 }
 

@@ -44,8 +44,8 @@ pub(crate) struct WriteBack {
     /// The flush thread signals it, and writers wait.
     pub(crate) progress: Condvar,
     pub(crate) failed: AtomicBool,
-    /// True after a flush, until a long read wants the engine to settle.
-    pub(crate) unsettled: AtomicBool,
+    /// True after a flush, until a long read wants the engine to optimize reads.
+    pub(crate) needs_optimization: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
     pub(crate) engine_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
@@ -81,8 +81,8 @@ pub(crate) struct Control {
     pub(crate) flush_wanted: u64,
     /// Number of durable units.
     pub(crate) durable_count: u64,
-    /// True if the engine shall settle when nothing waits to be written.
-    pub(crate) settle_wanted: bool,
+    /// True if the engine shall optimize reads when nothing waits to be written.
+    pub(crate) is_optimization_wanted: bool,
     pub(crate) closing: bool,
     /// True once the thread has ended.
     pub(crate) ended: bool,
@@ -147,7 +147,7 @@ impl WriteBack {
             wake: Condvar::new(),
             progress: Condvar::new(),
             failed: AtomicBool::new(false),
-            unsettled: AtomicBool::new(false),
+            needs_optimization: AtomicBool::new(false),
             purgeable: Arc::new(AtomicU64::new(0)),
             holds: AtomicUsize::new(0),
             installs: AtomicU64::new(0),
@@ -160,7 +160,7 @@ impl WriteBack {
     }
 
     /// Calls the engine. If an installation has just closed the old engine, it calls the new one.
-    pub(crate) fn ask_engine<T>(
+    pub(crate) fn with_engine<T>(
         &self,
         mut ask: impl FnMut(&dyn Backend) -> Result<T>,
     ) -> Result<T> {

@@ -10,7 +10,7 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
-use crate::index::{Index, KeyRange, Most, Visited};
+use crate::index::{Index, KeyRange, VisitLimits, Visited};
 use crate::key_index::KeyState;
 use crate::records::Records;
 use crate::revision::Revision;
@@ -47,9 +47,9 @@ pub struct RangeOptions {
 }
 
 impl RangeOptions {
-    pub(crate) fn most(&self) -> Most {
+    pub(crate) fn most(&self) -> VisitLimits {
         let unless_zero = |most: usize| Some(most).filter(|most| *most > 0);
-        Most {
+        VisitLimits {
             visited: unless_zero(self.limit),
             counted: unless_zero(self.count_max),
         }
@@ -105,7 +105,7 @@ impl View {
         self,
         index: &Index,
         range: KeyRange<'_>,
-        most: Most,
+        most: VisitLimits,
         each: impl Fn(&mut T, &[u8], KeyState, Option<i64>),
     ) -> Result<(T, Visited)> {
         let mut state = T::default();
@@ -155,14 +155,14 @@ pub(crate) fn range(
             revision: current,
         });
     }
-    again(|| match options.keys_only {
+    retry_if_compacted(|| match options.keys_only {
         true => keys_only(index, view, range, most, records),
         false => pairs(index, view, range, most, options.bytes_max, records),
     })
 }
 
 /// Repeats a read if compaction removes a record during it.
-pub(crate) fn again<T>(mut read: impl FnMut() -> Result<Attempt<T>>) -> Result<T> {
+pub(crate) fn retry_if_compacted<T>(mut read: impl FnMut() -> Result<Attempt<T>>) -> Result<T> {
     let mut missing = None;
     for _ in 0..ATTEMPTS {
         match read()? {
@@ -201,7 +201,7 @@ pub(crate) fn revisions(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: Most,
+    most: VisitLimits,
 ) -> Result<(Pairs, Visited)> {
     view.visit(index, range, most, |pairs: &mut Pairs, _, key_state, _| {
         pairs.revisions.push(key_state.modified);
@@ -213,7 +213,7 @@ fn pairs(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: Most,
+    most: VisitLimits,
     bytes_max: usize,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
@@ -249,7 +249,7 @@ fn keys_only(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    most: Most,
+    most: VisitLimits,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
     let ((buffer, ends), Visited { count, current }) = view.visit(

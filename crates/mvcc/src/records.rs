@@ -27,7 +27,7 @@ use crate::pipeline::{RebuildGuard, WriteBack};
 use crate::recovery::{read_content, remove_above, rename_former_keys};
 use crate::revision::{RevKey, Revision};
 use crate::snapshot_file::{self, Loaded};
-pub(crate) use crate::tail::{Aside, TableChange};
+pub(crate) use crate::tail::{CompactionChanges, TableChange};
 
 /// Maximum number of records that are read from the engine at once.
 const ASKED_AT_ONCE: usize = 4096;
@@ -40,7 +40,7 @@ const PAGE_BYTES: usize = 4 << 20;
 /// All records of a store. Clones share them. Dropping the last clone closes them.
 #[derive(Clone)]
 pub(crate) struct Records {
-    pub(crate) shared: Arc<WriteBack>,
+    pub(crate) write_back: Arc<WriteBack>,
     _closer: Arc<Closer>,
 }
 
@@ -162,16 +162,16 @@ impl Records {
             }
         };
         let position = durable.as_ref().map(|durable| durable.position.clone());
-        let shared = Arc::new(WriteBack::new(directory, engine, durable, options.clone())?);
-        let flusher = shared.clone();
+        let write_back = Arc::new(WriteBack::new(directory, engine, durable, options.clone())?);
+        let flusher = write_back.clone();
         let thread = thread::Builder::new()
             .name("mvcc-flush".into())
             .spawn(move || flusher.run_flush_thread())
             .map_err(|error| Error::io("thread mvcc-flush", error))?;
-        *shared.thread.lock() = Some(thread);
+        *write_back.thread.lock() = Some(thread);
         let records = Records {
-            _closer: Arc::new(Closer(shared.clone())),
-            shared,
+            _closer: Arc::new(Closer(write_back.clone())),
+            write_back,
         };
         Ok((records, Recovered { position, tables }))
     }
@@ -181,14 +181,14 @@ impl Records {
     /// Waits while more than [`Options::unflushed_bytes_max`] bytes of closed units are not in the
     /// engine. After a fault it does not wait, but the changes are never written to disk.
     pub(crate) fn stage(&self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
-        self.shared.wait_for_room();
-        self.shared.tail.write().stage(records, tables);
+        self.write_back.wait_for_room();
+        self.write_back.tail.write().stage(records, tables);
     }
 
     /// Closes the open unit. Everything since the last commit becomes durable together with
     /// `position`, or not at all.
     pub(crate) fn commit(&self, position: Position) {
-        self.shared.change_and_wake(|tail| {
+        self.write_back.change_and_wake(|tail| {
             tail.commit(position);
             true
         });
@@ -196,9 +196,9 @@ impl Records {
 
     /// Adds the changes of a compaction. They become durable with the open unit, or if there is
     /// none, by themselves after all earlier commits.
-    pub(crate) fn append(&self, aside: Aside) {
-        self.shared.wait_for_room();
-        self.shared.change_and_wake(|tail| tail.append(aside));
+    pub(crate) fn append(&self, aside: CompactionChanges) {
+        self.write_back.wait_for_room();
+        self.write_back.change_and_wake(|tail| tail.append(aside));
     }
 
     /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
@@ -206,24 +206,27 @@ impl Records {
     /// Errors: [`Error::Corrupt`] if the engine returns damaged bytes.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
         let key = revision.key();
-        if let Some(value) = self.shared.tail.read().get(&key) {
+        if let Some(value) = self.write_back.tail.read().get(&key) {
             return Ok(Some(value));
         }
-        if let Some(value) = self.shared.cache.get(&revision) {
+        if let Some(value) = self.write_back.cache.get(&revision) {
             return Ok(Some(value));
         }
         let engine_key = schema::record_key(&key);
-        let Some(sealed) = self.shared.ask_engine(|engine| engine.get(&engine_key))? else {
+        let Some(sealed) = self
+            .write_back
+            .with_engine(|engine| engine.get(&engine_key))?
+        else {
             return Ok(None);
         };
         let value = schema::unseal(&engine_key, &sealed)?;
-        self.shared.cache.insert(revision, value.clone());
+        self.write_back.cache.insert(revision, value.clone());
         Ok(Some(value))
     }
 
     /// Records that another pair has replaced the one put at `revision`.
     pub(crate) fn replaced(&self, revision: Revision) {
-        self.shared.replaced.lock().add(revision);
+        self.write_back.replaced.lock().add(revision);
     }
 
     /// Returns the encoded pairs put at `revisions`, in the same order. Reads them as
@@ -257,7 +260,7 @@ impl Records {
             let mut recent = Vec::new();
             let stored = {
                 // All records before the first one of the tail are in the engine and stay there.
-                let tail = self.shared.tail.read();
+                let tail = self.write_back.tail.read();
                 let first = tail.first().map(|key| key.revision());
                 let is_stored = |place: &usize| first.is_none_or(|first| revisions[*place] < first);
                 let (stored, others) = places.split_at(places.partition_point(is_stored));
@@ -270,7 +273,7 @@ impl Records {
             }
             let mut missing = Vec::with_capacity(stored.len());
             for place in stored {
-                match self.shared.cache.peek(&revisions[*place]) {
+                match self.write_back.cache.peek(&revisions[*place]) {
                     Some(record) => each(*place, &Record::Shared(&record)),
                     None => missing.push(*place),
                 }
@@ -279,9 +282,9 @@ impl Records {
             let keys: Vec<Bytes> = missing.iter().map(key).collect();
             let mut outcome = Ok(());
             if !keys.is_empty() {
-                self.shared.settle_soon();
+                self.write_back.request_read_optimization();
             }
-            self.shared.ask_engine(|engine| {
+            self.write_back.with_engine(|engine| {
                 engine.get_each(&keys, &mut |index, sealed| match schema::check(
                     &keys[index],
                     sealed,
@@ -342,7 +345,7 @@ impl Records {
         loop {
             // All records before the tail's first are in the engine, and stay there.
             let first = {
-                let tail = self.shared.tail.read();
+                let tail = self.write_back.tail.read();
                 let first = tail.first().map(|key| key.revision());
                 if first.is_some_and(|first| first <= from) {
                     return Ok(tail.scan(from, to, page.pairs));
@@ -352,8 +355,8 @@ impl Records {
             let (start, end) = schema::record_bounds(from, to);
             let end = first.map_or(end, |first| schema::record_key(&first.key()));
             let pairs = self
-                .shared
-                .ask_engine(|engine| engine.scan(&start, &end, page))?;
+                .write_back
+                .with_engine(|engine| engine.scan(&start, &end, page))?;
             match first {
                 Some(first) if pairs.is_empty() => from = first,
                 _ => {
@@ -370,65 +373,65 @@ impl Records {
     ///
     /// Errors: [`Error::Failed`] after a fault, [`Error::Closed`].
     pub(crate) fn flush(&self) -> Result<()> {
-        self.shared.flush()
+        self.write_back.flush()
     }
 
     /// Returns true if an append or a read would have to wait at the moment.
     pub(crate) fn is_behind(&self) -> bool {
-        self.shared.is_full() || self.shared.engine.read().is_busy()
+        self.write_back.is_full() || self.write_back.engine.read().is_busy()
     }
 
     /// Number of bytes that are not in the engine.
     pub(crate) fn waiting_bytes(&self) -> u64 {
-        self.shared.tail.read().bytes() as u64
+        self.write_back.tail.read().bytes() as u64
     }
 
     /// Number of bytes that the next flush may need on the disk.
     pub(crate) fn flush_room(&self) -> u64 {
-        self.shared.flush_room.load(Ordering::Relaxed)
+        self.write_back.flush_room.load(Ordering::Relaxed)
     }
 
     /// Number of bytes on disk and waiting to be written.
     pub(crate) fn size(&self) -> u64 {
         let waiting = self.waiting_bytes();
-        let on_disk = self.shared.engine_bytes.load(Ordering::Relaxed);
+        let on_disk = self.write_back.engine_bytes.load(Ordering::Relaxed);
         // A compressing engine may hold more data than it uses on disk. The quota limits the data,
         // so that it does not depend on the compression ratio.
-        on_disk.max(self.shared.live_bytes.load(Ordering::Relaxed)) + waiting
+        on_disk.max(self.write_back.live_bytes.load(Ordering::Relaxed)) + waiting
     }
 
     /// Total size of the current records, in the engine and waiting.
     pub(crate) fn size_in_use(&self) -> u64 {
         let waiting = self.waiting_bytes();
-        self.shared.live_bytes.load(Ordering::Relaxed) + waiting
+        self.write_back.live_bytes.load(Ordering::Relaxed) + waiting
     }
 
     /// The log index up to which the log may be purged: that of the flush before the last one, or 0
     /// if there is none.
     pub(crate) fn purgeable_index(&self) -> Arc<AtomicU64> {
-        self.shared.purgeable.clone()
+        self.write_back.purgeable.clone()
     }
 
     /// The first fault of the flush thread. Nothing more is written after it.
     pub(crate) fn failure(&self) -> Option<String> {
-        self.shared.control.lock().failure.clone()
+        self.write_back.control.lock().failure.clone()
     }
 
     /// Writes and flushes the closed units, closes the engine, marks the directory as properly
     /// closed and unlocks it. Further calls do nothing.
     pub(crate) fn close(&self) {
-        self.shared.close();
+        self.write_back.close();
     }
 
     /// Stops compaction from removing records until the guard is dropped.
     pub(crate) fn compaction_hold(&self) -> HoldGuard {
-        self.shared.holds.fetch_add(1, Ordering::AcqRel);
-        HoldGuard(self.shared.clone())
+        self.write_back.holds.fetch_add(1, Ordering::AcqRel);
+        HoldGuard(self.write_back.clone())
     }
 
     /// Returns true if compaction is held back.
     pub(crate) fn compaction_held(&self) -> bool {
-        self.shared.holds.load(Ordering::Acquire) > 0
+        self.write_back.holds.load(Ordering::Acquire) > 0
     }
 
     /// Reads a snapshot file into the next generation, as the content of `position`. The content is
@@ -436,18 +439,18 @@ impl Records {
     ///
     /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot.
     pub(crate) fn prepare_install(&self, file: &Path, position: Position) -> Result<Prepared> {
-        let shared = &self.shared;
-        shared.installs_waiting.fetch_add(1, Ordering::AcqRel);
-        let rebuild = self.shared.rebuild_guard();
-        shared.installs_waiting.fetch_sub(1, Ordering::AcqRel);
-        let files = shared
+        let write_back = &self.write_back;
+        write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
+        let rebuild = self.write_back.rebuild_guard();
+        write_back.installs_waiting.fetch_sub(1, Ordering::AcqRel);
+        let files = write_back
             .directory
             .lock()
             .as_ref()
             .ok_or(Error::Closed)?
             .next_generation()?;
-        let kind = shared.options.engine;
-        let engine = backend::open(kind, &files, shared.options.engine_cache_bytes)?;
+        let kind = write_back.options.engine;
+        let engine = backend::open(kind, &files, write_back.options.engine_cache_bytes)?;
         let loaded = snapshot_file::load(file, &*engine, position)?;
         Ok(Prepared {
             _rebuild: rebuild,
@@ -461,8 +464,8 @@ impl Records {
     ///
     /// Errors: [`Error::Failed`] after a fault. The old content then stays.
     pub(crate) fn finish_install(&self, prepared: Prepared) -> Result<Recovered> {
-        let shared = &self.shared;
-        let mut guard = shared.directory.lock();
+        let write_back = &self.write_back;
+        let mut guard = write_back.directory.lock();
         let directory = guard.as_mut().ok_or(Error::Closed)?;
         let Prepared {
             _rebuild,
@@ -470,13 +473,13 @@ impl Records {
             loaded: Loaded { durable, tables },
         } = prepared;
         let old = {
-            let mut io = shared.io.lock();
+            let mut io = write_back.io.lock();
             if let Some(message) = self.failure() {
                 return Err(Error::Failed { message });
             }
             directory.switch()?;
-            let old = std::mem::replace(&mut *shared.engine.write(), engine);
-            shared.replaced(&durable);
+            let old = std::mem::replace(&mut *write_back.engine.write(), engine);
+            write_back.replaced(&durable);
             io.replace(durable.clone());
             old
         };

@@ -24,39 +24,39 @@ use crate::watch::{self, Event, WatchLag, WatchStats, WatchStream};
 /// The shared read access to the store. Clones are handles to the same store.
 #[derive(Clone)]
 pub struct Store {
-    shared: Arc<OpenStore>,
+    open: Arc<OpenStore>,
 }
 
 impl Store {
     /// Makes another handle.
-    pub(crate) fn of(shared: Arc<OpenStore>) -> Self {
-        Store { shared }
+    pub(crate) fn of(open: Arc<OpenStore>) -> Self {
+        Store { open }
     }
 
     /// Returns the last entry of a small table whose key begins with `prefix`.
     pub(crate) fn table_last(&self, table: Table, prefix: &[u8]) -> Option<(Bytes, Bytes)> {
-        self.core().ledger.last(table, prefix)
+        self.parts().ledger.last(table, prefix)
     }
 
-    pub(crate) fn core(&self) -> &StoreParts {
-        &self.shared.core
+    pub(crate) fn parts(&self) -> &StoreParts {
+        &self.open.parts
     }
 
     /// The revision of the last transaction that changed something, or 1 in a new store.
     pub fn current_revision(&self) -> i64 {
-        self.core().index.current()
+        self.parts().index.current()
     }
 
     /// The revision of the last compaction, finished or not, or -1 if there was none. Reads below
     /// it fail.
     pub fn compacted_revision(&self) -> i64 {
-        self.core().index.compacted()
+        self.parts().index.compacted()
     }
 
     /// The position of the last [`Writer::commit`](crate::Writer::commit). After opening, it is that of the
     /// durable state. Returns `None` for a new store.
     pub fn applied(&self) -> Option<Position> {
-        self.core().ledger.applied()
+        self.parts().ledger.applied()
     }
 
     /// Reads the pairs in `[key, range_end)` in byte order of key. If `range_end` is empty, the
@@ -71,9 +71,9 @@ impl Store {
         range_end: &[u8],
         options: &RangeOptions,
     ) -> Result<RangeResult> {
-        let core = self.core();
+        let parts = self.parts();
         let (range, view) = (KeyRange::new(key, range_end), View::At(options.revision));
-        read::range(&core.index, view, range, options, &core.records)
+        read::range(&parts.index, view, range, options, &parts.records)
     }
 
     /// Reads a range of any length. A [`Listing`] of more than `whole_bytes` is not kept in memory;
@@ -81,10 +81,10 @@ impl Store {
     ///
     /// Errors: those of [`range`](Store::range).
     pub fn list(&self, key: &[u8], range_end: &[u8], options: &ListOptions) -> Result<Listing> {
-        let core = self.core();
+        let parts = self.parts();
         listing::list(
-            &core.index,
-            &core.records,
+            &parts.index,
+            &parts.records,
             KeyRange::new(key, range_end),
             options,
         )
@@ -102,29 +102,29 @@ impl Store {
         limit: usize,
     ) -> Result<RangeSize> {
         let range = KeyRange::new(key, range_end);
-        listing::measure(&self.core().index, range, revision, limit)
+        listing::measure(&self.parts().index, range, revision, limit)
     }
 
     /// Returns the value of `key` in a small table, including the writer's latest changes.
     pub fn table_get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
-        self.core().ledger.get(table, key)
+        self.parts().ledger.get(table, key)
     }
 
     /// Returns all entries of a small table in byte order of key, including the writer's latest
     /// changes.
     pub fn table_scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
-        self.core().ledger.scan(table)
+        self.parts().ledger.scan(table)
     }
 
     /// Number of existing keys.
     pub fn keys_count(&self) -> u64 {
-        self.core().index.live().unsigned_abs()
+        self.parts().index.live().unsigned_abs()
     }
 
     /// Returns the existing keys that have a lease, with the lease, in order of key. Visits all
     /// keys.
     pub fn leased_keys(&self) -> Vec<(Bytes, i64)> {
-        let leased = self.core().index.leased();
+        let leased = self.parts().index.leased();
         leased
             .into_iter()
             .map(|(key, lease)| (key.into(), lease))
@@ -139,10 +139,10 @@ impl Store {
     /// Errors: [`Error::Compacted`], [`Error::FutureRevision`], and faults of this member. Source:
     /// etcd `Maintenance.HashKV`, `storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv> {
-        let core = self.core();
-        match core.hashes.get(revision) {
+        let parts = self.parts();
+        match parts.hashes.get(revision) {
             Some(hash) => Ok(HashKv {
-                current_revision: core.index.current(),
+                current_revision: parts.index.current(),
                 ..hash
             }),
             None => self.hash_history(revision),
@@ -154,11 +154,11 @@ impl Store {
     ///
     /// Errors: those of [`hash_kv`](Store::hash_kv).
     pub fn hash_history(&self, revision: i64) -> Result<HashKv> {
-        let core = self.core();
+        let parts = self.parts();
         // Stops compactions from starting another batch.
-        let _hold = core.records.compaction_hold();
-        let gate = core.keep_gate.lock();
-        let (current, compacted) = (core.index.current(), core.index.compacted());
+        let _hold = parts.records.compaction_hold();
+        let gate = parts.keep_gate.lock();
+        let (current, compacted) = (parts.index.current(), parts.index.compacted());
         if revision > current {
             return Err(Error::FutureRevision {
                 requested: revision,
@@ -172,7 +172,7 @@ impl Store {
             });
         }
         let revision = if revision == 0 { current } else { revision };
-        let keep = core.index.keep(revision);
+        let keep = parts.index.keep(revision);
         drop(gate);
         let mut hasher = Hasher::new(compacted, revision, &keep);
         self.scan_all(Revision::new(revision, i64::MAX), |key, value| {
@@ -183,7 +183,7 @@ impl Store {
 
     /// Returns the hashes that the last compactions computed, ordered by revision.
     pub fn compaction_hashes(&self) -> Vec<HashKv> {
-        self.core().hashes.all()
+        self.parts().hashes.all()
     }
 
     /// Returns the CRC-32C of everything stored: all records, then all small tables. Reads all of
@@ -191,9 +191,9 @@ impl Store {
     ///
     /// Errors: only faults of this member.
     pub fn hash(&self) -> Result<u32> {
-        let core = self.core();
-        let _hold = core.records.compaction_hold();
-        let (tables, _, revision) = core.ledger.committed(|| core.index.current());
+        let parts = self.parts();
+        let _hold = parts.records.compaction_hold();
+        let (tables, _, revision) = parts.ledger.committed(|| parts.index.current());
         let mut hash = 0;
         self.scan_all(Revision::new(revision, i64::MAX), |key, value| {
             hash = crc32c::crc32c_append(hash, key.as_bytes());
@@ -208,7 +208,7 @@ impl Store {
     }
 
     fn scan_all(&self, to: Revision, mut each: impl FnMut(&RevKey, &[u8])) -> Result<()> {
-        let records = &self.core().records;
+        let records = &self.parts().records;
         records.each_page(Revision::default(), to, usize::MAX, |page| {
             page.iter().for_each(|(key, value)| each(key, value));
             ControlFlow::Continue(())
@@ -218,37 +218,37 @@ impl Store {
 
     /// Number of bytes on disk, including unflushed changes.
     pub fn size(&self) -> u64 {
-        self.core().records.size()
+        self.parts().records.size()
     }
 
     /// Number of bytes that the changes so far may still need on the disk.
     pub fn waiting_bytes(&self) -> u64 {
-        let records = &self.core().records;
+        let records = &self.parts().records;
         records.waiting_bytes() + records.flush_room()
     }
 
     /// Size of the live data in bytes.
     pub fn size_in_use(&self) -> u64 {
-        self.core().records.size_in_use()
+        self.parts().records.size_in_use()
     }
 
     /// The log index up to which the log may be purged. It is that of the flush before the last
     /// one, so that the log can replay a bad flush. It is 0 before the second flush.
     pub fn purgeable_index(&self) -> Arc<AtomicU64> {
-        self.core().records.purgeable_index()
+        self.parts().records.purgeable_index()
     }
 
     /// Blocks until everything that was committed before is durable in the engine.
     ///
     /// Errors: [`Error::Failed`] if the flush thread had a fault.
     pub fn flush(&self) -> Result<()> {
-        self.core().records.flush()
+        self.parts().records.flush()
     }
 
     /// Returns true if the writer would have to wait for the disk at the moment: the unflushed
     /// changes have reached their limit, or the engine is being reopened.
     pub fn is_behind(&self) -> bool {
-        self.core().records.is_behind()
+        self.parts().records.is_behind()
     }
 
     /// Starts a snapshot of the state at the last commit. Waits for an open unit to close. The
@@ -263,12 +263,12 @@ impl Store {
     ///
     /// Errors: only faults of this member.
     pub fn content(&self) -> Result<Content> {
-        let core = self.core();
-        let hold = core.records.compaction_hold();
-        let installs = Content::installs(&core.records);
-        let (tables, position, revision) = core.ledger.committed(|| core.index.current());
+        let parts = self.parts();
+        let hold = parts.records.compaction_hold();
+        let installs = Content::installs(&parts.records);
+        let (tables, position, revision) = parts.ledger.committed(|| parts.index.current());
         let position = position.unwrap_or_default();
-        let records = core.records.clone();
+        let records = parts.records.clone();
         Content::new(records, hold, installs, tables, revision, position)
     }
 
@@ -278,14 +278,14 @@ impl Store {
     /// Errors: [`Error::Compacted`] if a compaction may have removed records after `revision`, and faults
     /// of this member.
     pub fn changes(&self, revision: i64, index: u64) -> Result<Changes> {
-        let core = self.core();
-        let hold = core.records.compaction_hold();
-        let installs = Content::installs(&core.records);
-        let (tables, position, (current, edits)) = core.ledger.committed_unless(
-            || (core.index.current(), core.edits.after(index)),
+        let parts = self.parts();
+        let hold = parts.records.compaction_hold();
+        let installs = Content::installs(&parts.records);
+        let (tables, position, (current, edits)) = parts.ledger.committed_unless(
+            || (parts.index.current(), parts.edits.after(index)),
             |(_, edits)| edits.is_some(),
         );
-        let removed = core.edits.removed();
+        let removed = parts.edits.removed();
         if removed > revision && revision > 0 {
             return Err(Error::Compacted {
                 requested: revision,
@@ -293,13 +293,13 @@ impl Store {
             });
         }
         let position = position.unwrap_or_default();
-        let records = core.records.clone();
+        let records = parts.records.clone();
         let content =
             Content::new(records, hold, installs, tables, current, position)?.after(revision);
         // After a restart only the tables know the times of older revisions.
         let mut times = self.revision_times();
         times.retain(|(noted, _)| (revision + 1..=current).contains(noted));
-        times.extend(core.edits.times_after(revision));
+        times.extend(parts.edits.times_after(revision));
         times.retain(|(noted, _)| *noted <= current);
         Ok(Changes {
             content,
@@ -310,14 +310,14 @@ impl Store {
 
     /// Returns true if there may be changes after a revision and a log index that a backup needs.
     pub fn has_changed(&self, revision: i64, index: u64) -> bool {
-        let core = self.core();
-        core.index.current() > revision || core.edits.has_after(index)
+        let parts = self.parts();
+        parts.index.current() > revision || parts.edits.has_after(index)
     }
 
     /// Returns the time of the first revision after one, in seconds since 1970, as far as it is known.
     pub fn time_after(&self, revision: i64) -> Option<i64> {
         let noted = self.revision_times().into_iter();
-        let all = noted.chain(self.core().edits.times_after(revision));
+        let all = noted.chain(self.parts().edits.times_after(revision));
         all.filter(|(noted, _)| *noted > revision)
             .map(|(_, seconds)| seconds)
             .min()
@@ -325,13 +325,13 @@ impl Store {
 
     /// Notes that a backup has everything up to a log index and a revision.
     pub fn note_backup(&self, index: u64, revision: i64) {
-        self.core().edits.note_backup(index, revision);
+        self.parts().edits.note_backup(index, revision);
     }
 
     /// Returns true if a compaction waits for a backup.
     pub fn backup_is_awaited(&self) -> bool {
-        let core = self.core();
-        core.edits.needs(core.index.compacted()) && !core.queue.is_idle()
+        let parts = self.parts();
+        parts.edits.needs(parts.index.compacted()) && !parts.queue.is_idle()
     }
 
     /// Frees disk space: copies everything to new files and switches to them. Reads and writes
@@ -342,64 +342,64 @@ impl Store {
     /// Errors: faults of this member, such as a full disk. The store then continues to work with
     /// the old files.
     pub fn defragment(&self) -> Result<Defragmented> {
-        let core = self.core();
-        let compacted = core.index.compacted();
-        core.queue.wait_unless(compacted, || {
-            core.records.compaction_held() || core.edits.needs(compacted)
+        let parts = self.parts();
+        let compacted = parts.index.compacted();
+        parts.queue.wait_unless(compacted, || {
+            parts.records.compaction_held() || parts.edits.needs(compacted)
         });
-        core.records.defragment()
+        parts.records.defragment()
     }
 
     /// Blocks until the compaction at `revision` has removed its records, or the store is closed or
     /// has failed. The compaction must be committed before. Call it from a thread that may block.
     pub fn wait_compacted(&self, revision: i64) {
-        self.core().queue.wait(revision);
+        self.parts().queue.wait(revision);
     }
 
     /// Creates an empty set of watchers for a client. It does not keep the store open.
     pub fn watch_stream(&self) -> WatchStream {
-        WatchStream::new(self.shared.core.clone())
+        WatchStream::new(self.open.parts.clone())
     }
 
     /// Returns `event` as `mvccpb.Event` with the previous pair, unless there was none or it is
     /// compacted.
     pub fn event_with_prev(&self, event: &Event) -> Bytes {
-        watch::encode_with_prev(self.core(), event)
+        watch::encode_with_prev(self.parts(), event)
     }
 
     /// Returns counts of watchers and waiting events. Checks the queue of every client.
     pub fn watch_stats(&self) -> WatchStats {
-        self.core().hub.stats()
+        self.parts().hub.stats()
     }
 
     /// Number of open watch streams.
     pub fn watch_streams(&self) -> i64 {
-        self.core().hub.streams()
+        self.parts().hub.streams()
     }
 
     /// Returns the lag of the watchers' clients. Checks the queue of every client.
     pub fn watch_lag(&self) -> WatchLag {
-        self.core().hub.lag()
+        self.parts().hub.lag()
     }
 
     /// Ends all watch streams, and any that are opened later. Everything else continues to work.
     pub fn stop_watches(&self) {
-        self.core().hub.stop();
+        self.parts().hub.stop();
     }
 
     /// The fault of a background thread, if any. Nothing is written after it, so the member must
     /// stop.
     pub fn failure(&self) -> Option<String> {
-        self.core()
+        self.parts()
             .records
             .failure()
-            .or_else(|| self.core().queue.failure())
+            .or_else(|| self.parts().queue.failure())
     }
 
     /// Flushes committed changes, stops the threads and unlocks the directory. Reads through other
     /// clones may fail afterwards. Further calls do nothing.
     pub fn close(self) {
-        self.shared.close();
+        self.open.close();
     }
 }
 

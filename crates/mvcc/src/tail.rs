@@ -21,7 +21,7 @@ use crate::revision::{RevKey, Revision};
 
 /// Changes made by a compaction and not by the writer.
 #[derive(Debug, Default)]
-pub(crate) struct Aside {
+pub(crate) struct CompactionChanges {
     /// Records to remove from the engine.
     pub(crate) deletes: Vec<RevKey>,
     /// Changes of the small tables.
@@ -134,7 +134,7 @@ impl Tail {
 
     /// Adds changes that are not the writer's. They join the open unit if there is one. Otherwise
     /// they form their own. Returns true in the second case.
-    pub(crate) fn append(&mut self, aside: Aside) -> bool {
+    pub(crate) fn append(&mut self, aside: CompactionChanges) -> bool {
         let alone = self.open.is_empty();
         self.open.deletes.extend(aside.deletes);
         self.stage_tables(aside.tables);

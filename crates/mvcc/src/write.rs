@@ -14,7 +14,7 @@ use crate::index::{IndexContent, KeyRange};
 use crate::jobs::{self, FINISHED, Job, SCHEDULED};
 use crate::lease::LeaseChange;
 use crate::options::Position;
-use crate::parts::OpenStore;
+use crate::parts::{OpenStore, StoreParts};
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
 use crate::records::TableChange;
 use crate::restore::restore;
@@ -36,7 +36,7 @@ pub struct PrevKv {
 
 /// The only way to change the store.
 pub struct Writer {
-    shared: Arc<OpenStore>,
+    store: Arc<OpenStore>,
     /// True if there was a change since the last commit.
     open: bool,
     /// Compactions to start at the next commit.
@@ -44,9 +44,9 @@ pub struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(shared: Arc<OpenStore>) -> Self {
+    pub(crate) fn new(store: Arc<OpenStore>) -> Self {
         Writer {
-            shared,
+            store,
             open: false,
             jobs: Vec::new(),
         }
@@ -54,12 +54,12 @@ impl Writer {
 
     /// Returns the read side.
     pub(crate) fn store(&self) -> Store {
-        Store::of(self.shared.clone())
+        Store::of(self.store.clone())
     }
 
     /// Starts a transaction. All its changes get the same revision.
     pub fn txn(&mut self) -> WriteTxn<'_> {
-        let main = self.shared.core.index.current() + 1;
+        let main = self.store.parts.index.current() + 1;
         WriteTxn {
             writer: self,
             main,
@@ -72,10 +72,10 @@ impl Writer {
     /// flush.
     pub fn table_put(&mut self, table: Table, key: Bytes, value: Bytes) {
         self.open_unit();
-        let core = &self.shared.core;
-        core.ledger.set(table, key.clone(), value.clone());
-        core.edits.add(table, &key, Some(&value));
-        core.records.stage(
+        let parts = &self.store.parts;
+        parts.ledger.set(table, key.clone(), value.clone());
+        parts.edits.add(table, &key, Some(&value));
+        parts.records.stage(
             Vec::new(),
             vec![TableChange {
                 table,
@@ -88,11 +88,11 @@ impl Writer {
     /// Removes `key` from a small table, in the same way as [`Self::table_put`].
     pub fn table_delete(&mut self, table: Table, key: &[u8]) {
         self.open_unit();
-        let core = &self.shared.core;
-        core.ledger.remove(table, key);
+        let parts = &self.store.parts;
+        parts.ledger.remove(table, key);
         let key = Bytes::copy_from_slice(key);
-        core.edits.add(table, &key, None);
-        core.records.stage(
+        parts.edits.add(table, &key, None);
+        parts.records.stage(
             Vec::new(),
             vec![TableChange {
                 table,
@@ -109,16 +109,16 @@ impl Writer {
     /// Errors: [`Error::Compacted`] unless `revision` is above the compacted revision, and
     /// [`Error::FutureRevision`] above the current one. Source: etcd `KV.Compact`.
     pub fn compact(&mut self, revision: i64) -> Result<()> {
-        let previous = self.shared.core.index.begin_compaction(revision)?;
+        let previous = self.store.parts.index.begin_compaction(revision)?;
         self.schedule(revision, previous);
         Ok(())
     }
 
     /// Schedules the removal of records after the compacted revision was raised from `previous`.
     pub(crate) fn schedule(&mut self, revision: i64, previous: i64) {
-        let core = &self.shared.core;
-        let scheduled = core.ledger.get(Table::Meta, SCHEDULED);
-        let previous_finished = scheduled == core.ledger.get(Table::Meta, FINISHED);
+        let parts = &self.store.parts;
+        let scheduled = parts.ledger.get(Table::Meta, SCHEDULED);
+        let previous_finished = scheduled == parts.ledger.get(Table::Meta, FINISHED);
         let value = jobs::encode_revision(revision);
         self.table_put(Table::Meta, Bytes::from_static(SCHEDULED), value);
         self.compact_times(revision);
@@ -131,28 +131,30 @@ impl Writer {
 
     /// Notes the time of a command in seconds since 1970, for a [backup](crate::Store::changes).
     pub fn tell_time(&mut self, seconds: i64) {
-        self.shared.core.edits.tell_time(seconds);
+        self.store.parts.edits.tell_time(seconds);
     }
 
     /// Ends the command at a log index, so that its changes of small tables get the current revision for a
     /// [backup](crate::Store::changes).
     pub fn end_command(&mut self, index: u64) {
-        let core = &self.shared.core;
-        core.edits.end_command(index, core.index.current());
+        let parts = &self.store.parts;
+        parts.edits.end_command(index, parts.index.current());
     }
 
     /// Closes the unit. It has all changes since the last call, and ends at `position` in the log.
     /// A crash keeps all of it or nothing. It is not durable on return, because the flush thread
     /// writes it later; see [`crate::Store::flush`].
     pub fn commit(&mut self, position: Position) {
-        let core = &self.shared.core;
-        core.edits.end_command(position.index, core.index.current());
-        core.records.commit(position.clone());
-        core.ledger.close_unit(position);
+        let parts = &self.store.parts;
+        parts
+            .edits
+            .end_command(position.index, parts.index.current());
+        parts.records.commit(position.clone());
+        parts.ledger.close_unit(position);
         self.open = false;
         // Most units have no jobs, and the compaction thread can sleep.
         if !self.jobs.is_empty() {
-            core.queue.extend(self.jobs.drain(..));
+            parts.queue.extend(self.jobs.drain(..));
         }
     }
 
@@ -163,38 +165,38 @@ impl Writer {
     /// Errors: [`Error::Corrupt`] or [`Error::NewerFormat`] for the file; nothing is changed then.
     /// [`Error::Io`], [`Error::Engine`].
     pub fn install(&mut self, snapshot: &Path, position: Position) -> Result<()> {
-        let core = &self.shared.core;
-        let prepared = core.records.prepare_install(snapshot, position)?;
+        let parts = &self.store.parts;
+        let prepared = parts.records.prepare_install(snapshot, position)?;
         self.jobs.clear();
-        core.queue.interrupt();
+        parts.queue.interrupt();
         // Readers wait from here on, until the whole new content is visible.
-        let _gate = core.keep_gate.lock();
-        let mut guard = core.index.lock();
-        let recovered = core.records.finish_install(prepared)?;
+        let _gate = parts.keep_gate.lock();
+        let mut guard = parts.index.lock();
+        let recovered = parts.records.finish_install(prepared)?;
         // Freed first, because there may be no memory for two indexes.
         *guard = IndexContent::default();
-        let (state, unfinished) = restore(&core.records, &recovered.tables)?;
+        let (state, unfinished) = restore(&parts.records, &recovered.tables)?;
         let index = recovered.position.as_ref().map_or(0, |at| at.index);
-        core.edits.reset(index, state.compacted(), state.current());
-        core.ledger.replace(recovered.tables, recovered.position);
-        core.queue.set_finished(state.compacted());
+        parts.edits.reset(index, state.compacted(), state.current());
+        parts.ledger.replace(recovered.tables, recovered.position);
+        parts.queue.set_finished(state.compacted());
         let current = state.current();
-        core.index.replace(guard, state);
-        core.hub.reset(current);
+        parts.index.replace(guard, state);
+        parts.hub.reset(current);
         self.open = false;
         if let Some(job) = unfinished {
-            compaction::resume(core, job)?;
+            compaction::resume(parts, job)?;
         }
         Ok(())
     }
 
-    pub(crate) fn parts(&self) -> &OpenStore {
-        &self.shared
+    pub(crate) fn parts(&self) -> &StoreParts {
+        &self.store.parts
     }
 
     pub(crate) fn open_unit(&mut self) {
         if !self.open {
-            self.shared.core.ledger.open_unit();
+            self.store.parts.ledger.open_unit();
             self.open = true;
         }
     }
@@ -228,7 +230,7 @@ impl WriteTxn<'_> {
             revision if revision <= 0 || revision == pending => View::Pending(pending),
             revision => View::At(revision),
         };
-        let index = &self.writer.shared.core.index;
+        let index = &self.writer.store.parts.index;
         let range = KeyRange::new(key, range_end);
         let mut result = read::range(index, view, range, options, self)?;
         result.revision = pending;
@@ -239,7 +241,7 @@ impl WriteTxn<'_> {
     ///
     /// Errors: only faults of this member.
     pub fn get(&self, key: &[u8]) -> Result<Option<KeyValue>> {
-        let index = &self.writer.shared.core.index;
+        let index = &self.writer.store.parts.index;
         let Some((key_state, _)) = index.latest(key) else {
             return Ok(None);
         };
@@ -259,7 +261,7 @@ impl WriteTxn<'_> {
     /// Returns the data of `key`'s current pair without its value, or `None` if the key does not
     /// exist. This is faster than [`Self::get`].
     pub fn head(&self, key: &[u8]) -> Option<PrevKv> {
-        self.writer.shared.core.index.latest(key).map(prev_kv)
+        self.writer.store.parts.index.latest(key).map(prev_kv)
     }
 
     /// Sets `key`. Returns the data of the replaced pair. To get its value, call [`Self::get`]
@@ -274,7 +276,7 @@ impl WriteTxn<'_> {
             value,
             lease,
         };
-        let index = &self.writer.shared.core.index;
+        let index = &self.writer.store.parts.index;
         let previous = index.put(&record.key.clone(), revision, lease, |previous| {
             if let Some((previous, _)) = previous {
                 record.create_revision = previous.created;
@@ -284,7 +286,7 @@ impl WriteTxn<'_> {
             u32::try_from(record.encoded_len()).unwrap_or(u32::MAX)
         });
         if let Some((previous, _)) = &previous {
-            self.writer.shared.core.records.replaced(previous.modified);
+            self.writer.store.parts.records.replaced(previous.modified);
         }
         let previous = previous.map(prev_kv);
         let from = previous.map_or(0, |previous| previous.lease);
@@ -314,14 +316,14 @@ impl WriteTxn<'_> {
         let range = KeyRange::new(key, range_end);
         let mut revisions = Vec::new();
         let mut keys = Vec::new();
-        let index = &self.writer.shared.core.index;
+        let index = &self.writer.store.parts.index;
         index.visit_latest(range, None, |key, key_state, lease| {
             let (record, key) = read::encode_tombstone(key);
             let revision = Revision::new(self.main, self.records.len() as i64);
             if want_prev {
                 revisions.push(key_state.modified);
             }
-            self.writer.shared.core.records.replaced(key_state.modified);
+            self.writer.store.parts.records.replaced(key_state.modified);
             if lease != 0 {
                 self.lease_changes.push(LeaseChange {
                     key: key.clone(),
@@ -350,7 +352,7 @@ impl WriteTxn<'_> {
         let (main, first) = (self.main, self.next());
         let records = &mut self.records;
         let before = records.len();
-        let index = &self.writer.shared.core.index;
+        let index = &self.writer.store.parts.index;
         index.delete_present(keys, first, |key| {
             let revision = Revision::new(main, records.len() as i64);
             let (record, _) = read::encode_tombstone(key);
@@ -392,12 +394,12 @@ impl WriteTxn<'_> {
         let current = self.current();
         if self.changed() {
             self.writer.open_unit();
-            let core = &self.writer.shared.core;
+            let parts = &self.writer.store.parts;
             let records = std::mem::take(&mut self.records);
-            let watched = core.hub.is_listened_to().then(|| records.clone());
-            core.records.stage(records, Vec::new());
-            core.index.publish(self.main);
-            core.hub.publish(self.main, watched);
+            let watched = parts.hub.is_listened_to().then(|| records.clone());
+            parts.records.stage(records, Vec::new());
+            parts.index.publish(self.main);
+            parts.hub.publish(self.main, watched);
         }
         current
     }
@@ -422,7 +424,7 @@ impl WriteTxn<'_> {
                 .and_then(|sub| self.records.get(sub))
                 .map(|(_, record)| record.clone()));
         }
-        self.writer.shared.core.records.get(revision)
+        self.writer.store.parts.records.get(revision)
     }
 }
 
@@ -433,7 +435,7 @@ impl Fetch for WriteTxn<'_> {
 
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
         match self.records.is_empty() {
-            true => self.writer.shared.core.records.all(revisions),
+            true => self.writer.store.parts.records.all(revisions),
             false => revisions.iter().map(|one| self.fetch(*one)).collect(),
         }
     }

@@ -77,7 +77,7 @@ pub trait Backend: Send + Sync {
 
     /// Does what makes long reads faster. The writing thread calls it at most once after a flush, when
     /// nothing waits to be written.
-    fn settle(&self) -> Result<()> {
+    fn optimize_reads(&self) -> Result<()> {
         Ok(())
     }
 

@@ -21,7 +21,7 @@ use parking_lot::RwLock;
 
 use super::{BLOCK, Backend, Batch, Page};
 use crate::error::{Error, Result};
-use pieces::{REST, Tables, may_go_on, read_rest};
+use pieces::{REST, Tables, may_continue, read_rest};
 
 type Guard<'a> = AccessGuard<'a, &'static [u8]>;
 
@@ -134,7 +134,7 @@ impl Backend for Redb {
     /// A flush ends with a small commit that is not durable: redb notes there which pages are free. As
     /// long as such a commit is pending, each page that is read from the file costs a search in the
     /// write buffer, which was a quarter of a long list's time. A second flush has nothing to note.
-    fn settle(&self) -> Result<()> {
+    fn optimize_reads(&self) -> Result<()> {
         self.flush()
     }
 
@@ -144,7 +144,7 @@ impl Backend for Redb {
             let pairs = read.open_table(PAIRS)?;
             let value = pairs.get(key)?;
             value
-                .map(|value| whole(&read, key, value.value()))
+                .map(|value| join_pieces(&read, key, value.value()))
                 .transpose()
         })
     }
@@ -186,7 +186,7 @@ impl Backend for Redb {
                     && stored_key.value() == &key[..]
                 {
                     let value = value.value();
-                    if may_go_on(key, value) {
+                    if may_continue(key, value) {
                         whole.clear();
                         whole.extend_from_slice(value);
                         read_rest(&rest, key, &mut whole)?;
@@ -212,7 +212,7 @@ impl Backend for Redb {
             while page.has_room(page_pairs.len(), bytes)
                 && let Some((key, value)) = range.next().transpose()?
             {
-                let value = whole(&read, key.value(), value.value())?;
+                let value = join_pieces(&read, key.value(), value.value())?;
                 bytes += value.len();
                 page_pairs.push((Bytes::copy_from_slice(key.value()), value));
             }
@@ -250,12 +250,12 @@ fn is_before(pair: &Option<(Guard<'_>, Guard<'_>)>, key: &[u8]) -> bool {
 }
 
 /// Returns the value that begins with `first`.
-fn whole(
+fn join_pieces(
     read: &ReadTransaction,
     key: &[u8],
     first: &[u8],
 ) -> std::result::Result<Bytes, ::redb::Error> {
-    if !may_go_on(key, first) {
+    if !may_continue(key, first) {
         return Ok(Bytes::copy_from_slice(first));
     }
     let mut value = first.to_vec();

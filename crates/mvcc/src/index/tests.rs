@@ -25,7 +25,7 @@ fn index(keys: usize) -> Index {
 #[test]
 fn a_compaction_that_overtakes_a_visit_is_told() {
     let index = index(SLICE + 1);
-    let all = Most {
+    let all = VisitLimits {
         visited: None,
         counted: None,
     };
@@ -91,7 +91,7 @@ impl Walked {
             .range::<[u8], _>((Bound::Included(from), Bound::Excluded(to)));
         let existing = keys.filter(|(_, changes)| Self::exists(changes, at));
         let expected: Vec<_> = existing.map(|(key, _)| key.clone()).collect();
-        let most = Most {
+        let most = VisitLimits {
             visited: Some(limit),
             counted: None,
         };

@@ -49,7 +49,7 @@ struct Disk {
     fail_flush: AtomicBool,
     writes: AtomicU64,
     flushes: AtomicU64,
-    settles: AtomicU64,
+    optimizations: AtomicU64,
     /// Tests lock it to delay writes.
     gate: Mutex<()>,
 }
@@ -90,8 +90,8 @@ impl Backend for Disk {
         Ok(())
     }
 
-    fn settle(&self) -> Result<()> {
-        self.settles.fetch_add(1, Ordering::SeqCst);
+    fn optimize_reads(&self) -> Result<()> {
+        self.optimizations.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
@@ -179,7 +179,7 @@ fn table(value: &'static str) -> Vec<TableChange> {
 use crate::backend::schema::Table;
 
 #[test]
-fn the_engine_settles_once_after_a_flush_when_much_is_read() {
+fn the_engine_is_optimized_once_after_a_flush_when_much_is_read() {
     let fixture = Fixture::new();
     let (records, _) = fixture.open(&Options {
         cache_bytes: 0,
@@ -190,14 +190,16 @@ fn the_engine_settles_once_after_a_flush_when_much_is_read() {
         let values = records.get_all(&revisions).expect("read");
         assert!(values.iter().all(Option::is_some));
         std::thread::sleep(Duration::from_millis(1));
-        fixture.disk.settles.load(Ordering::SeqCst)
+        fixture.disk.optimizations.load(Ordering::SeqCst)
     };
     records.stage(vec![record(2, 0), record(2, 1)], Vec::new());
     records.commit(position(1));
     assert_eq!(read(), 0, "nothing was flushed yet");
     records.flush().expect("flush");
-    let settled = (0..10_000).map(|_| read()).find(|settles| *settles > 0);
-    assert_eq!(settled, Some(1));
+    let optimized = (0..10_000)
+        .map(|_| read())
+        .find(|optimizations| *optimizations > 0);
+    assert_eq!(optimized, Some(1));
     assert_eq!(read(), 1);
 }
 
@@ -224,11 +226,11 @@ fn reads_agree_with_a_plain_map() {
                 index += 1;
                 records.commit(position(index));
             }
-            7 => records.shared.write_out().expect("write"),
+            7 => records.write_back.write_out().expect("write"),
             8 => records.flush().expect("flush"),
             _ => {
                 // As a compaction does: it deletes only existing records that it has read.
-                records.shared.write_out().expect("write");
+                records.write_back.write_out().expect("write");
                 let (from, to) = (0, rng.random_range(0..=main));
                 let deletes: Vec<_> = records
                     .scan(Revision::new(from, 0), Revision::new(to, 0), 20)
@@ -237,13 +239,13 @@ fn reads_agree_with_a_plain_map() {
                     .map(|(key, _)| key)
                     .collect();
                 deletes.iter().for_each(|key| drop(model.remove(key)));
-                records.append(Aside {
+                records.append(CompactionChanges {
                     deletes,
                     tables: Vec::new(),
                 });
                 index += 1;
                 records.commit(position(index));
-                records.shared.write_out().expect("write");
+                records.write_back.write_out().expect("write");
             }
         }
         let from = Revision::new(rng.random_range(0..=main), rng.random_range(0..60));
@@ -361,7 +363,7 @@ fn uncommitted_changes_are_not_written() {
     let (records, recovered) = fixture.open(&options());
     assert_eq!(recovered.position, None);
     records.stage(vec![record(2, 0)], table("open"));
-    records.append(Aside {
+    records.append(CompactionChanges {
         deletes: vec![record(2, 0).0],
         tables: Vec::new(),
     });
@@ -382,11 +384,11 @@ fn deletions_without_an_open_unit_do_not_wait_for_one() {
     records.stage(vec![record(2, 0), record(2, 1)], Vec::new());
     records.commit(position(1));
     let twice = vec![record(2, 0).0, record(2, 0).0];
-    records.append(Aside {
+    records.append(CompactionChanges {
         deletes: twice.clone(),
         tables: Vec::new(),
     });
-    records.append(Aside {
+    records.append(CompactionChanges {
         deletes: twice,
         tables: table("done"),
     });

@@ -113,15 +113,19 @@ fn a_defragmentation_gives_way_to_a_snapshot() {
     let to = open(&dir.path().join("to"), EngineKind::Redb);
     fill(&to, 2000);
     // Simulates an installation that waits for the defragmentation to end.
-    to.shared.installs_waiting.fetch_add(1, Ordering::AcqRel);
+    to.write_back
+        .installs_waiting
+        .fetch_add(1, Ordering::AcqRel);
     let given_up = to.defragment().expect_err("cancelled");
     assert!(matches!(given_up, Error::Superseded), "{given_up}");
-    to.shared.installs_waiting.fetch_sub(1, Ordering::AcqRel);
+    to.write_back
+        .installs_waiting
+        .fetch_sub(1, Ordering::AcqRel);
     to.defragment().expect("no installation waits");
     std::thread::scope(|scope| {
         let defragmenting = scope.spawn(|| {
             while !matches!(to.defragment(), Err(Error::Superseded)) {
-                if to.shared.installs.load(Ordering::Acquire) > 0 {
+                if to.write_back.installs.load(Ordering::Acquire) > 0 {
                     return;
                 }
             }

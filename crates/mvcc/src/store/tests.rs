@@ -471,9 +471,9 @@ fn a_compaction_waits_while_a_snapshot_is_read() {
     compact(&mut writer, 4);
     steps.wait(|step| matches!(step, CompactionStep::Index(_)));
     // Returns when the job has ended. It ends before its first batch if it waits, and after it otherwise.
-    store.core().queue.interrupt();
+    store.parts().queue.interrupt();
     assert_eq!(records(&store), 3);
-    store.core().queue.extend([Job {
+    store.parts().queue.extend([Job {
         revision: 4,
         previous: -1,
         previous_finished: false,
@@ -525,7 +525,7 @@ fn no_compaction_outlives_the_content_that_a_snapshot_replaces() {
         for value in ["1", "2", "3"] {
             put(&mut writer, "a", value);
         }
-        let hold = store.core().records.compaction_hold();
+        let hold = store.parts().records.compaction_hold();
         if started {
             compact(&mut writer, 4);
             steps.wait(|step| matches!(step, CompactionStep::Index(_)));
@@ -580,7 +580,7 @@ fn no_revision_is_given_twice_when_the_newest_records_are_gone() {
     for name in [FINISHED, SCHEDULED] {
         let compacted = encode_revision(9);
         let tables = vec![(Table::Meta, Bytes::from_static(name), compacted)];
-        let (state, _) = restore(&store.core().records, &tables).expect("reads");
+        let (state, _) = restore(&store.parts().records, &tables).expect("reads");
         assert_eq!(state.current(), 9);
     }
 }

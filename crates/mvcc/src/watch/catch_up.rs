@@ -37,26 +37,26 @@ const ROUNDS: usize = 16;
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Starts the thread. [`super::Hub::stop`] ends it.
-pub(crate) fn spawn(core: Arc<StoreParts>) -> Result<JoinHandle<()>> {
+pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
     let spawned = thread::Builder::new()
         .name("mvcc-watch".into())
         .spawn(move || {
             let ended = catch_panic("watch", || {
-                run(&core);
+                run(&parts);
                 Ok(())
             });
-            if let (Err(error), Some(on_fault)) = (ended, &core.options.on_fault) {
+            if let (Err(error), Some(on_fault)) = (ended, &parts.options.on_fault) {
                 on_fault(&error);
             }
         });
     spawned.map_err(|source| Error::io("the watch thread", source))
 }
 
-fn run(core: &StoreParts) {
+fn run(parts: &StoreParts) {
     let mut behind = Vec::new();
     let mut busy = false;
-    while core.hub.wait(&mut behind, busy) {
-        busy = match pass(core, &mut behind) {
+    while parts.hub.wait(&mut behind, busy) {
+        busy = match pass(parts, &mut behind) {
             Ok(busy) => busy,
             Err(error) => {
                 tracing::warn!(%error, "cannot read old events for watchers: trying again");
@@ -74,7 +74,7 @@ struct Slice {
 }
 
 /// Serves one group of watchers. Returns true if there may be more work.
-fn pass(core: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
+fn pass(parts: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
     behind.retain(|watcher| watcher.place() == SyncState::Behind);
     let Some(first) = behind.iter().position(|watcher| watcher.outbox.has_room()) else {
         return Ok(false);
@@ -92,7 +92,7 @@ fn pass(core: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
         }
         !joins
     });
-    let served = serve(core, &mut group, start, behind);
+    let served = serve(parts, &mut group, start, behind);
     // Watchers that still need events go to the end of the queue.
     behind.extend(group.take_all());
     served.map(|()| true)
@@ -101,7 +101,7 @@ fn pass(core: &StoreParts, behind: &mut Vec<Arc<Watcher>>) -> Result<bool> {
 /// Sends events to the watchers of `group`. Watchers without room go back to `behind`, and those
 /// that have caught up move to the hub.
 fn serve(
-    core: &StoreParts,
+    parts: &StoreParts,
     group: &mut Group,
     start: i64,
     behind: &mut Vec<Arc<Watcher>>,
@@ -111,14 +111,14 @@ fn serve(
         if group.len() == 0 {
             return Ok(());
         }
-        let to = core.hub.revision();
+        let to = parts.hub.revision();
         if from <= to {
-            let slice = read_slice(core, from, to)?;
+            let slice = read_slice(parts, from, to)?;
             from = slice.end + 1;
-            hand_out(core, group, slice, to, behind);
+            hand_out(parts, group, slice, to, behind);
         }
-        let mut state = core.hub.lock();
-        if change_hands(core, &mut state, group, from, behind)? {
+        let mut state = parts.hub.lock();
+        if move_to_hub(parts, &mut state, group, from, behind)? {
             return Ok(());
         }
     }
@@ -127,8 +127,8 @@ fn serve(
 
 /// Moves the watchers, which have everything before `from`, to the hub. Returns false if too many
 /// revisions are left to read under the hub's lock.
-fn change_hands(
-    core: &StoreParts,
+fn move_to_hub(
+    parts: &StoreParts,
     state: &mut SyncedWatchers,
     group: &mut Group,
     from: i64,
@@ -139,27 +139,27 @@ fn change_hands(
     }
     let mut from = from;
     while from <= state.revision {
-        let slice = read_slice(core, from, state.revision)?;
+        let slice = read_slice(parts, from, state.revision)?;
         from = slice.end + 1;
-        hand_out_locked(core, group, slice, state.revision, behind, Some(state));
+        hand_out_locked(parts, group, slice, state.revision, behind, Some(state));
     }
     for watcher in group.take_all() {
         // A watcher of the group may start at a later revision.
         watcher.set_next(watcher.next().max(from));
-        core.hub.admit(state, watcher);
+        parts.hub.admit(state, watcher);
     }
     Ok(true)
 }
 
 /// Reads the revisions from `from` on, up to `to` at most.
-fn read_slice(core: &StoreParts, from: i64, to: i64) -> Result<Slice> {
+fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
     let mut bytes = 0;
     let mut next = Revision::new(from, 0);
     loop {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);
-        let page = core.records.scan_page(next, last, limit)?;
+        let page = parts.records.scan_page(next, last, limit)?;
         let Some((key, _)) = page.last() else {
             return Ok(Slice { records, end: to });
         };
@@ -174,12 +174,16 @@ fn read_slice(core: &StoreParts, from: i64, to: i64) -> Result<Slice> {
         };
         next = after;
     }
-    finish_revision(core, records, to)
+    finish_revision(parts, records, to)
 }
 
 /// Removes the records after the last complete revision. If there is only one revision, it reads
 /// the rest of it.
-fn finish_revision(core: &StoreParts, mut records: Vec<(RevKey, Bytes)>, to: i64) -> Result<Slice> {
+fn finish_revision(
+    parts: &StoreParts,
+    mut records: Vec<(RevKey, Bytes)>,
+    to: i64,
+) -> Result<Slice> {
     let Some(last) = records.last().map(|(key, _)| key.revision()) else {
         return Ok(Slice { records, end: to });
     };
@@ -192,7 +196,7 @@ fn finish_revision(core: &StoreParts, mut records: Vec<(RevKey, Bytes)>, to: i64
     let mut next = last.next();
     while let Some(from) = next {
         let end = Revision::new(last.main, i64::MAX);
-        let page = core.records.scan_page(from, end, SLICE_RECORDS)?;
+        let page = parts.records.scan_page(from, end, SLICE_RECORDS)?;
         let Some((key, _)) = page.last() else { break };
         next = key.revision().next();
         records.extend(page);
@@ -202,19 +206,19 @@ fn finish_revision(core: &StoreParts, mut records: Vec<(RevKey, Bytes)>, to: i64
 }
 
 fn hand_out(
-    core: &StoreParts,
+    parts: &StoreParts,
     group: &mut Group,
     slice: Slice,
     revision: i64,
     behind: &mut Vec<Arc<Watcher>>,
 ) {
-    hand_out_locked(core, group, slice, revision, behind, None);
+    hand_out_locked(parts, group, slice, revision, behind, None);
 }
 
 /// Queues the slice's events for the watchers of `group`. Cancels the watchers whose next revision
 /// is compacted. `state` is the hub's lock, if the caller has it.
 fn hand_out_locked(
-    core: &StoreParts,
+    parts: &StoreParts,
     group: &mut Group,
     slice: Slice,
     revision: i64,
@@ -223,11 +227,11 @@ fn hand_out_locked(
 ) {
     // Records that the slice lacks because of a compaction are below this revision, because it is
     // read after them.
-    let compacted = core.index.compacted_settled();
+    let compacted = parts.index.compacted_after_install();
     let lost = group.filtered(|watcher| watcher.next() < compacted);
     for watcher in lost {
         group.remove(&watcher);
-        cancel(core, &watcher, compacted, behind, state);
+        cancel(parts, &watcher, compacted, behind, state);
     }
     let mut batch = Batch::default();
     for (record, kv) in slice.records {
@@ -236,7 +240,7 @@ fn hand_out_locked(
     let mut wakes = Heaps::default();
     for (watcher, events, bytes) in batch.into_parts() {
         let events = events.into();
-        if !core
+        if !parts
             .hub
             .deliver(&watcher, events, bytes, revision, &mut wakes)
         {
@@ -254,7 +258,7 @@ fn hand_out_locked(
 
 /// Ends a watcher whose next revision is compacted.
 fn cancel(
-    core: &StoreParts,
+    parts: &StoreParts,
     watcher: &Arc<Watcher>,
     compact_revision: i64,
     behind: &mut Vec<Arc<Watcher>>,
@@ -270,7 +274,7 @@ fn cancel(
         id: watcher.id,
         compact_revision,
     };
-    core.hub.remove(watcher);
+    parts.hub.remove(watcher);
     let item = QueuedDelivery { serial, delivery };
     watcher.outbox.push_and_wake(item, 0, true);
 }

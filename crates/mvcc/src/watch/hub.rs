@@ -44,7 +44,7 @@ pub struct WatchLag {
 
 /// Properties of all watchers of one stream.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct OfAll {
+pub(crate) struct StreamState {
     /// The highest of their start revisions.
     pub(crate) start: i64,
     /// The serial number of the newest watcher.
@@ -302,7 +302,7 @@ impl Hub {
     /// Queues a progress notification if the watcher is synced and has reached its first revision.
     /// Without a watcher, this applies to all of the stream. Events that were queued before are
     /// sent before.
-    pub(crate) fn progress(&self, watcher: Option<&Watcher>, outbox: &Outbox, of_all: OfAll) {
+    pub(crate) fn progress(&self, watcher: Option<&Watcher>, outbox: &Outbox, of_all: StreamState) {
         let state = self.state.lock();
         let synced = match watcher {
             Some(watcher) => watcher.place() == SyncState::Synced,

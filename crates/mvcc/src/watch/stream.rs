@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use super::event::Event;
-use super::hub::OfAll;
+use super::hub::StreamState;
 use super::outbox::{Delivery, Outbox, QueuedDelivery};
 use super::watcher::{End, Keys, SyncState, Watcher};
 use crate::index::KeyRange;
@@ -55,7 +55,7 @@ pub struct Watching {
 
 /// The watchers of one client, and its queue. Dropping this ends all of them.
 pub struct WatchStream {
-    core: Arc<StoreParts>,
+    parts: Arc<StoreParts>,
     outbox: Arc<Outbox>,
     watchers: HashMap<i64, Arc<Watcher>>,
     next_id: i64,
@@ -64,10 +64,10 @@ pub struct WatchStream {
 }
 
 impl WatchStream {
-    pub(crate) fn new(core: Arc<StoreParts>) -> WatchStream {
+    pub(crate) fn new(parts: Arc<StoreParts>) -> WatchStream {
         WatchStream {
-            outbox: core.hub.open_outbox(),
-            core,
+            outbox: parts.hub.open_outbox(),
+            parts,
             watchers: HashMap::new(),
             next_id: 0,
             newest: 0,
@@ -108,8 +108,8 @@ impl WatchStream {
         };
         let outbox = Arc::clone(&self.outbox);
         let start = options.start_revision;
-        let (watcher, revision) = self.core.hub.register(
-            || self.core.index.current(),
+        let (watcher, revision) = self.parts.hub.register(
+            || self.parts.index.current(),
             start,
             |serial, next| {
                 let mut watcher = Watcher::new(serial, keys, next, outbox);
@@ -129,15 +129,15 @@ impl WatchStream {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
         };
-        self.core.hub.remove(&watcher);
+        self.parts.hub.remove(&watcher);
         true
     }
 
     /// Requests [`Delivery::Progress`] for the watcher `id`. Does nothing if it is behind.
     pub fn request_progress(&self, id: i64) {
         if let Some(watcher) = self.watchers.get(&id) {
-            let hub = &self.core.hub;
-            hub.progress(Some(watcher), &self.outbox, OfAll::default());
+            let hub = &self.parts.hub;
+            hub.progress(Some(watcher), &self.outbox, StreamState::default());
         }
     }
 
@@ -150,8 +150,8 @@ impl WatchStream {
             .filter(|watcher| watcher.place() != SyncState::Gone);
         if let Some(start) = live.map(|watcher| watcher.start).max() {
             let newest = self.newest;
-            let of_all = OfAll { start, newest };
-            self.core.hub.progress(None, &self.outbox, of_all);
+            let of_all = StreamState { start, newest };
+            self.parts.hub.progress(None, &self.outbox, of_all);
         }
     }
 
@@ -169,7 +169,7 @@ impl WatchStream {
                 return Poll::Ready(None);
             };
             if room_wanted {
-                self.core.hub.wake();
+                self.parts.hub.wake();
             }
             let QueuedDelivery { serial, delivery } = item;
             let id = match &delivery {
@@ -195,13 +195,13 @@ impl WatchStream {
 }
 
 /// Returns `event` as `mvccpb.Event` with the previous pair, if that exists.
-pub(crate) fn encode_with_prev(core: &StoreParts, event: &Event) -> Bytes {
+pub(crate) fn encode_with_prev(parts: &StoreParts, event: &Event) -> Bytes {
     event.encoded_with_prev(|| {
         let options = RangeOptions::default();
         let key = event.key();
         let range = KeyRange::new(&key, &[]);
         let view = View::At(event.mod_revision() - 1);
-        match read::range(&core.index, view, range, &options, &core.records) {
+        match read::range(&parts.index, view, range, &options, &parts.records) {
             Ok(mut result) => result.kvs.pop(),
             Err(error) => {
                 tracing::debug!(%error, "cannot read the pair before an event");
@@ -214,8 +214,8 @@ pub(crate) fn encode_with_prev(core: &StoreParts, event: &Event) -> Bytes {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         for watcher in self.watchers.values() {
-            self.core.hub.remove(watcher);
+            self.parts.hub.remove(watcher);
         }
-        self.core.hub.close_outbox(&self.outbox);
+        self.parts.hub.close_outbox(&self.outbox);
     }
 }

@@ -43,7 +43,7 @@ fn cut(key: &[u8], value: &[u8]) -> usize {
 }
 
 /// Returns true if the value that begins with this piece may have another one.
-pub(super) fn may_go_on(key: &[u8], piece: &[u8]) -> bool {
+pub(super) fn may_continue(key: &[u8], piece: &[u8]) -> bool {
     let page = PAGE_HEAD + key.len() + piece.len();
     page >= PAGE && page.is_power_of_two()
 }
@@ -66,7 +66,7 @@ pub(super) fn read_rest(
         };
         let piece = piece.value();
         value.extend_from_slice(piece);
-        if !may_go_on(&key, piece) {
+        if !may_continue(&key, piece) {
             break;
         }
     }
@@ -93,7 +93,7 @@ impl Tables<'_> {
             Some(first) => self.first.insert(key, first)?,
             None => self.first.remove(key)?,
         };
-        let went_on = before.is_some_and(|before| may_go_on(key, before.value()));
+        let went_on = before.is_some_and(|before| may_continue(key, before.value()));
         if went_on {
             self.remove_rest(key)?;
         }
@@ -113,7 +113,7 @@ impl Tables<'_> {
         for number in 0.. {
             let key = rest_key(key, number);
             let piece = self.rest.remove(&key[..])?;
-            if !piece.is_some_and(|piece| may_go_on(&key, piece.value())) {
+            if !piece.is_some_and(|piece| may_continue(&key, piece.value())) {
                 break;
             }
         }
@@ -139,7 +139,7 @@ mod tests {
                     true if more.is_empty() => used,
                     _ => used.next_power_of_two(),
                 };
-                assert!(more.is_empty() || may_go_on(&key, piece), "{length}");
+                assert!(more.is_empty() || may_continue(&key, piece), "{length}");
                 if more.is_empty() {
                     break;
                 }

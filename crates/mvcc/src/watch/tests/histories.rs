@@ -298,12 +298,12 @@ fn one_history(seed: u64, engine: EngineKind) {
         bytes: Bytes::new(),
     });
     for (stream, followers) in &mut streams {
-        settle(&store, stream, followers, &model, compacted);
+        drain(&store, stream, followers, &model, compacted);
     }
 }
 
 /// Reads until every watcher has all its events.
-fn settle(
+fn drain(
     store: &Store,
     stream: &WatchStream,
     followers: &mut BTreeMap<i64, Follower>,
