@@ -36,12 +36,12 @@ pub(crate) struct Failure {
     /// Printed as it is below the message: details, usage, advice.
     pub(crate) details: String,
     /// The question that may explain the failure.
-    pub(crate) doubt: Option<Doubt>,
+    pub(crate) diagnosis: Option<Diagnosis>,
 }
 
 /// A question to the endpoints after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Doubt {
+pub(crate) enum Diagnosis {
     /// No server answered. Does a member wait for the others?
     Unreached,
     /// A server could not answer. Does it have a leader?
@@ -56,7 +56,7 @@ impl Failure {
             code,
             message: message.into(),
             details: String::new(),
-            doubt: None,
+            diagnosis: None,
         }
     }
 
@@ -135,10 +135,10 @@ pub(crate) fn is_refused_login(error: &Error) -> bool {
     matches!(error, Error::Login(_)) && error.wire() == Some(WireError::AuthFailed)
 }
 
-fn doubt(error: &Error) -> Option<Doubt> {
+fn diagnosis(error: &Error) -> Option<Diagnosis> {
     match (error, error.wire()) {
-        (Error::Login(error), _) => doubt(error),
-        (Error::NoConnection { .. }, _) => Some(Doubt::Unreached),
+        (Error::Login(error), _) => diagnosis(error),
+        (Error::NoConnection { .. }, _) => Some(Diagnosis::Unreached),
         (Error::DeadlineExceeded, _)
         | (
             _,
@@ -148,8 +148,8 @@ fn doubt(error: &Error) -> Option<Doubt> {
                 | WireError::TimeoutDueToLeaderFail
                 | WireError::TimeoutDueToConnectionLost,
             ),
-        ) => Some(Doubt::Silent),
-        _ if error.code() == Some(Code::Unimplemented) => Some(Doubt::Unknown),
+        ) => Some(Diagnosis::Silent),
+        _ if error.code() == Some(Code::Unimplemented) => Some(Diagnosis::Unknown),
         _ => None,
     }
 }
@@ -212,7 +212,7 @@ impl From<Error> for Failure {
             _ => ERROR,
         };
         let mut failure = Failure::new(code, text(&error)).with_details(advice(&error));
-        failure.doubt = doubt(&error);
+        failure.diagnosis = diagnosis(&error);
         failure
     }
 }

@@ -70,13 +70,13 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 /// Returns the command that the words name, after its parents.
 pub(super) fn path<'c>(root: &'c Command, words: &[OsString]) -> Vec<&'c Command> {
-    hoist(root, words).0
+    move_commands_first(root, words).0
 }
 
 /// Returns the command that the words name, after its parents, and the words with the names of
 /// commands first. cobra also takes a command's flags before its name: `--consistency s get a`. An
 /// unknown flag is assumed to take the next word.
-pub(super) fn hoist<'c>(
+pub(super) fn move_commands_first<'c>(
     root: &'c Command,
     words: &[OsString],
 ) -> (Vec<&'c Command>, Vec<OsString>) {

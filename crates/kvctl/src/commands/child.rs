@@ -14,7 +14,7 @@ use crate::go_text::quote::quote;
 
 /// The reason why a command failed, in the words of Go's `os/exec`.
 #[derive(Debug)]
-pub(super) struct Why {
+pub(super) struct ChildError {
     pub(super) text: String,
     /// The exit code for kvctl itself.
     pub(super) code: u8,
@@ -32,34 +32,37 @@ pub(super) fn command(words: &[OsString]) -> Command {
     command
 }
 
-pub(super) async fn run(mut command: Command, words: &[OsString]) -> Result<(), Why> {
-    judge(command.status().await, words)
+pub(super) async fn run(mut command: Command, words: &[OsString]) -> Result<(), ChildError> {
+    check_status(command.status().await, words)
 }
 
 /// Turns the end of a command into a result.
-pub(super) fn judge(status: io::Result<ExitStatus>, words: &[OsString]) -> Result<(), Why> {
+pub(super) fn check_status(
+    status: io::Result<ExitStatus>,
+    words: &[OsString],
+) -> Result<(), ChildError> {
     let status = status.map_err(|err| not_started(&err, words))?;
     if status.success() {
         return Ok(());
     }
     // Go reports an exit status of -1 after a signal. The parent sees its last byte.
     Err(match (status.code(), status.signal()) {
-        (Some(code), _) => Why {
+        (Some(code), _) => ChildError {
             text: format!("exit status {code}"),
             code: u8::try_from(code).unwrap_or(u8::MAX),
         },
-        (None, Some(number)) => Why {
+        (None, Some(number)) => ChildError {
             text: format!("signal: {}", signal_name(number)),
             code: u8::MAX,
         },
-        (None, None) => Why {
+        (None, None) => ChildError {
             text: status.to_string(),
             code: failure::ERROR,
         },
     })
 }
 
-fn not_started(err: &io::Error, words: &[OsString]) -> Why {
+fn not_started(err: &io::Error, words: &[OsString]) -> ChildError {
     use std::os::unix::ffi::OsStrExt as _;
     let name = words
         .first()
@@ -76,7 +79,7 @@ fn not_started(err: &io::Error, words: &[OsString]) -> Why {
             format!("fork/exec {name}: {why}")
         }
     };
-    Why {
+    ChildError {
         text,
         code: failure::ERROR,
     }

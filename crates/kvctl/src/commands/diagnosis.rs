@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::session::anonymous;
 use crate::args::Globals;
-use crate::failure::{Doubt, Failure, Outcome};
+use crate::failure::{Diagnosis, Failure, Outcome};
 
 /// Time for the question to which cluster an endpoint belongs.
 const BEFORE: Duration = Duration::from_millis(300);
@@ -50,18 +50,18 @@ pub(super) async fn one_cluster(globals: &Globals) -> Outcome {
 }
 
 /// Explains a failure by the state of the endpoints. Returns nothing if the reason is not known.
-pub(super) async fn explain(globals: &Globals, doubt: Doubt) -> String {
+pub(super) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
     let Some(client) = anonymous(globals, AFTER) else {
         return String::new();
     };
     let endpoints: Vec<String> = client.endpoints().map(str::to_owned).collect();
-    match doubt {
-        Doubt::Silent => of_silence(&client, endpoints).await,
-        Doubt::Unreached => {
+    match diagnosis {
+        Diagnosis::Silent => of_silence(&client, endpoints).await,
+        Diagnosis::Unreached => {
             let findings = endpoints.iter().map(|endpoint| of_start(&client, endpoint));
             futures_util::future::join_all(findings).await.concat()
         }
-        Doubt::Unknown => {
+        Diagnosis::Unknown => {
             let findings = endpoints.iter().map(|endpoint| of_port(&client, endpoint));
             futures_util::future::join_all(findings).await.concat()
         }

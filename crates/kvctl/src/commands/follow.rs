@@ -9,7 +9,7 @@ use std::time::Duration;
 use kvd_client::{Error, Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate, WireError};
 use tokio::time::sleep;
 
-use super::silence::{Silence, say};
+use super::silence::{Outage, notify};
 
 /// Pause after a refusal, because a member that has had no leader for long refuses at once.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -23,7 +23,7 @@ pub(super) struct Follow {
     next: i64,
     /// `None` while no server watches.
     watch: Option<Watch>,
-    silence: Silence,
+    silence: Outage,
 }
 
 impl Follow {
@@ -43,13 +43,13 @@ impl Follow {
             options,
             next: revision,
             watch: None,
-            silence: Silence::default(),
+            silence: Outage::default(),
         };
         follow.silence.begins("no endpoint answers yet");
         let revision = follow.connect().await?;
         // An empty screen looks like a server that does not answer.
         if io::stderr().is_terminal() {
-            say(&format!("Connected at revision {revision}."));
+            notify(&format!("Connected at revision {revision}."));
         }
         Ok(follow)
     }

@@ -247,7 +247,7 @@ pub(super) async fn compaction(
         if let Err(error @ Error::NoConnection { .. }) = request.await {
             return Err(error.into());
         }
-        client = session.unhurried(globals);
+        client = session.without_default_timeout(globals);
     }
     let bar = progress::busy(format!("compacting up to revision {revision}"));
     client.compact(revision, args.physical).await?;

@@ -47,7 +47,7 @@ pub(super) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
         let mut lock = pin!(mutex.lock_unless(stop));
         tokio::select! {
             locked = &mut lock => locked,
-            () = tell_holder(&session.client, &name) => lock.await,
+            () = report_holder(&session.client, &name) => lock.await,
         }
     };
     let outcome = match locked {
@@ -60,7 +60,7 @@ pub(super) async fn run(globals: &Globals, args: &LockArgs, to: &mut Streams<'_>
 }
 
 /// Says on a terminal who holds the lock, if that takes long. Returns when there is nothing more to say.
-async fn tell_holder(client: &Client, name: &[u8]) {
+async fn report_holder(client: &Client, name: &[u8]) {
     if !io::stderr().is_terminal() {
         return;
     }
@@ -72,7 +72,7 @@ async fn tell_holder(client: &Client, name: &[u8]) {
         .sort(SortTarget::Create, SortOrder::Ascend);
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
     if let Ok([holder, ..]) = holder.as_deref() {
-        let key = super::daily::in_a_line(&holder.key);
+        let key = super::daily::excerpt(&holder.key);
         let (lease, since) = (holder.lease, holder.create_revision);
         let line = format!("Waiting for {key}, with lease {lease:x} since revision {since}.");
         // Without standard error nobody reads it.
@@ -119,7 +119,7 @@ async fn show(
 
 async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString]) -> Outcome {
     use std::os::unix::ffi::OsStringExt as _;
-    let failed = |why: child::Why| Failure::new(why.code, why.text);
+    let failed = |why: child::ChildError| Failure::new(why.code, why.text);
     let key = mutex.key().cloned().unwrap_or_default();
     let revision = mutex.header().map_or(0, |header| header.revision);
     let mut process = child::command(command);
@@ -128,11 +128,11 @@ async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString])
         .env("ETCD_LOCK_REV", revision.to_string());
     let mut running = match process.spawn() {
         Ok(running) => running,
-        Err(err) => return child::judge(Err(err), command).map_err(failed),
+        Err(err) => return child::check_status(Err(err), command).map_err(failed),
     };
     loop {
         tokio::select! {
-            status = running.wait() => return child::judge(status, command).map_err(failed),
+            status = running.wait() => return child::check_status(status, command).map_err(failed),
             signal = signals.next() => if signal == EndSignal::Terminate {
                 let id = running.id().and_then(|id| i32::try_from(id).ok());
                 if let Some(pid) = id.and_then(Pid::from_raw) {

@@ -17,7 +17,7 @@ use crate::print::{Done, Streams};
 
 pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Streams<'_>) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let unhurried = session.unhurried(globals);
+    let without_default_timeout = session.without_default_timeout(globals);
     let mut has_failed = false;
     for endpoint in endpoints(&session, args.cluster).await? {
         let started = Instant::now();
@@ -26,7 +26,7 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
             Err(err @ Error::NoConnection { .. }) => Err(err),
             _ => {
                 let _bar = progress::busy(format!("defragmenting {endpoint}"));
-                unhurried.defragment(&endpoint).await
+                without_default_timeout.defragment(&endpoint).await
             }
         };
         let took = format_duration(started.elapsed());

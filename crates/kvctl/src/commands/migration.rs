@@ -30,7 +30,7 @@ pub(super) async fn run(
     to: &mut Streams<'_>,
 ) -> Outcome {
     let session = Session::open(globals, to).await?;
-    let client = session.unhurried(globals);
+    let client = session.without_default_timeout(globals);
     match command {
         FollowCommand::Status(_) => {
             let sign = progress::busy("counting the writes of both clusters".to_owned());

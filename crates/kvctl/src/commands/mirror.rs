@@ -21,7 +21,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use super::child::Signals;
 use super::follow::Follow;
 use super::session::{self, Session};
-use super::silence::Silence;
+use super::silence::Outage;
 use crate::args::{Globals, MirrorArgs};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
@@ -208,7 +208,7 @@ impl Mirror {
     /// Writes to the destination, and repeats that while it is unavailable.
     async fn write(&mut self, ops: &[Op]) -> Outcome {
         let end = Instant::now() + PATIENCE;
-        let mut silence = Silence::default();
+        let mut silence = Outage::default();
         silence.begins("the destination does not answer");
         loop {
             let txn = Txn::new().and_then(ops.to_vec());

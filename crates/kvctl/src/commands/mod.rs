@@ -64,8 +64,8 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     };
     match outcome {
         Err(failure) => {
-            let why = match failure.doubt {
-                Some(doubt) => runtime(1)?.block_on(diagnosis::explain(globals, doubt)),
+            let why = match failure.diagnosis {
+                Some(diagnosis) => runtime(1)?.block_on(diagnosis::explain(globals, diagnosis)),
                 None => String::new(),
             };
             Err(failure.explained(&why))

@@ -5,12 +5,12 @@ use serde::Deserialize;
 
 /// The answer of `/v1/members`.
 #[derive(Deserialize)]
-struct Standings {
-    members: Vec<Standing>,
+struct MembersPage {
+    members: Vec<MemberProgress>,
 }
 
 #[derive(Deserialize)]
-struct Standing {
+struct MemberProgress {
     id: String,
     received_percent: Option<u32>,
 }
@@ -37,7 +37,7 @@ pub(super) async fn receiving(client: &Client) -> Vec<Receiving> {
 }
 
 fn read(body: &[u8]) -> Vec<Receiving> {
-    let standings = serde_json::from_slice(body).map(|standings: Standings| standings.members);
+    let standings = serde_json::from_slice(body).map(|standings: MembersPage| standings.members);
     let members = standings.unwrap_or_default().into_iter();
     let receiving = members.filter_map(|member| {
         Some(Receiving {

@@ -47,7 +47,7 @@ impl Session {
     }
 
     /// Returns a client for requests that may take long. Their only limit is a given `--command-timeout`.
-    pub(super) fn unhurried(&self, globals: &Globals) -> Client {
+    pub(super) fn without_default_timeout(&self, globals: &Globals) -> Client {
         let limit = globals.given_command_timeout();
         self.client.with_timeout(limit.unwrap_or(NO_LIMIT))
     }
@@ -263,7 +263,10 @@ mod tests {
                 err: &mut err,
             };
             let session = Session::open(&globals, &mut to).await.unwrap();
-            assert_eq!(session.unhurried(&globals).request_timeout(), limit);
+            assert_eq!(
+                session.without_default_timeout(&globals).request_timeout(),
+                limit
+            );
         }
     }
 }

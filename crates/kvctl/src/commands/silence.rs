@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep_until};
 
 /// A time without a server.
 #[derive(Default)]
-pub(super) struct Silence {
+pub(super) struct Outage {
     since: Option<Instant>,
     reason: String,
     is_told: bool,
 }
 
-impl Silence {
+impl Outage {
     /// Time after which a silence is told. Most are shorter, such as a change of leader.
     const LONG: Duration = Duration::from_secs(2);
 
@@ -25,9 +25,9 @@ impl Silence {
 
     pub(super) fn ends(&mut self) {
         if self.is_told {
-            say("Connected: no change was missed.");
+            notify("Connected: no change was missed.");
         }
-        *self = Silence::default();
+        *self = Outage::default();
     }
 
     /// Waits for `request`, and tells a silence that lasts long during it.
@@ -46,7 +46,7 @@ impl Silence {
         match self.since {
             Some(since) if !self.is_told => {
                 sleep_until(since + Self::LONG).await;
-                say(&format!("Waiting for a server: {}", self.reason));
+                notify(&format!("Waiting for a server: {}", self.reason));
                 self.is_told = true;
             }
             _ => std::future::pending().await,
@@ -55,7 +55,7 @@ impl Silence {
 }
 
 /// Writes a line to standard error.
-pub(super) fn say(line: &str) {
+pub(super) fn notify(line: &str) {
     // Without standard error nobody reads it.
     drop(writeln!(io::stderr(), "{line}"));
 }

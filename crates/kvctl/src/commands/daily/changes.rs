@@ -10,7 +10,7 @@ use similar::TextDiff;
 
 use super::pages::Pages;
 use super::{
-    EventTimes, Session, as_json, counted, in_a_line, past_revision, prefix, revision, say,
+    EventTimes, Session, as_json, counted, excerpt, notify, past_revision, prefix, revision,
     wants_json,
 };
 use crate::args::{DiffArgs, Globals};
@@ -143,7 +143,7 @@ impl Differences {
 async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Failure> {
     let response = client.get(key, GetOptions::new().revision(at)).await?;
     let kv = response.kvs.into_iter().next();
-    kv.ok_or_else(|| Failure::error(format!("{} is not there at revision {at}", in_a_line(key))))
+    kv.ok_or_else(|| Failure::error(format!("{} is not there at revision {at}", excerpt(key))))
 }
 
 pub(in super::super) async fn diff(
@@ -180,7 +180,7 @@ pub(in super::super) async fn diff(
         write_change(change, with_values, to)?;
     }
     let summary = summary(&difference.changes);
-    say(
+    notify(
         to,
         &format!(
             "{summary} from revision {} to {}",
@@ -209,7 +209,7 @@ pub(super) fn summary(changes: &[Change]) -> String {
 }
 
 /// Colours a part of a line by its sign, on a terminal whose user has not set `NO_COLOR`.
-fn painted(sign: char, text: &str) -> String {
+fn coloured(sign: char, text: &str) -> String {
     let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     match (has_colour, sign) {
         (true, '+') => format!("\x1b[32m{text}\x1b[0m"),
@@ -219,7 +219,7 @@ fn painted(sign: char, text: &str) -> String {
 }
 
 fn write_change(change: &Change, with_values: bool, to: &mut Streams<'_>) -> Outcome {
-    let key = in_a_line(&change.key);
+    let key = excerpt(&change.key);
     match (&change.before, &change.after) {
         (Some(_), Some(_)) if !with_values => writeln!(to.out, "~ {key}")?,
         (Some(before), Some(after)) => {
@@ -229,10 +229,10 @@ fn write_change(change: &Change, with_values: bool, to: &mut Streams<'_>) -> Out
         (before, after) => {
             let sign = if before.is_some() { '-' } else { '+' };
             let line = match before.as_ref().or(after.as_ref()) {
-                Some(kv) if with_values => format!("{sign} {key} = {}", in_a_line(&kv.value)),
+                Some(kv) if with_values => format!("{sign} {key} = {}", excerpt(&kv.value)),
                 _ => format!("{sign} {key}"),
             };
-            writeln!(to.out, "{}", painted(sign, &line))?;
+            writeln!(to.out, "{}", coloured(sign, &line))?;
         }
     }
     Ok(())
@@ -247,16 +247,16 @@ pub(in super::super) fn write_events(
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
         let time = times.of(kv.mod_revision);
-        let before = event.prev_kv.as_ref().map(|kv| in_a_line(&kv.value));
-        let (key, value) = (in_a_line(&kv.key), in_a_line(&kv.value));
+        let before = event.prev_kv.as_ref().map(|kv| excerpt(&kv.value));
+        let (key, value) = (excerpt(&kv.key), excerpt(&kv.value));
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
-                let (before, value) = (painted('-', &before), painted('+', &value));
+                let (before, value) = (coloured('-', &before), coloured('+', &value));
                 format!("~ {key}: {before} -> {value}")
             }
-            (EventType::Put, None) => painted('+', &format!("+ {key} = {value}")),
+            (EventType::Put, None) => coloured('+', &format!("+ {key} = {value}")),
             (EventType::Delete, before) => {
-                painted('-', &format!("- {key} = {}", before.unwrap_or_default()))
+                coloured('-', &format!("- {key} = {}", before.unwrap_or_default()))
             }
         };
         writeln!(to.out, "{time} {line}")?;
@@ -269,8 +269,8 @@ pub(super) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if old.contains('\n') || new.contains('\n') => (old, new),
         _ => {
-            let before = painted('-', &in_a_line(before));
-            let after = painted('+', &in_a_line(after));
+            let before = coloured('-', &excerpt(before));
+            let after = coloured('+', &excerpt(after));
             return Ok(writeln!(to.out, "  {before} -> {after}")?);
         }
     };
@@ -279,7 +279,7 @@ pub(super) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
             let line = change.value().trim_end_matches('\n');
             let line = format!("{}{}", change.tag(), kvd_api::escape::json(line));
             let sign = line.chars().next().unwrap_or(' ');
-            writeln!(to.out, "  {}", painted(sign, &line))?;
+            writeln!(to.out, "  {}", coloured(sign, &line))?;
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use kvd_client::{
 };
 
 use super::pages::Pages;
-use super::{Session, bytes, counted, folder_hint, in_a_line};
+use super::{Session, bytes, counted, excerpt, folder_hint};
 use crate::args::{CopyArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -37,7 +37,7 @@ pub(in super::super) async fn copy(
     let client = &session.client;
     let (pairs, revision) = progress::during("reading the keys", read(client, &from)).await?;
     if pairs.is_empty() {
-        let missing = Failure::error(format!("{} is not there", in_a_line(&from)));
+        let missing = Failure::error(format!("{} is not there", excerpt(&from)));
         return Err(missing.with_details(folder_hint(client, &from).await));
     }
     let job = Job {
@@ -131,7 +131,7 @@ impl Job<'_> {
                 };
                 let message = format!(
                     "{} is there already, or a key was changed meanwhile: {done}",
-                    in_a_line(self.into)
+                    excerpt(self.into)
                 );
                 let hint = "--overwrite replaces keys.\n";
                 return Err(Failure::error(message).with_details(hint));

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::super::receiving::receiving;
 use super::conditions;
 use super::metrics::Metrics;
-use super::{Session, counted, say, wants_json};
+use super::{Session, counted, notify, wants_json};
 use crate::args::{DoctorArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
@@ -35,7 +35,7 @@ struct Finding {
 }
 
 /// A member, with its answer if it was reached.
-struct Examined {
+struct MemberReport {
     name: String,
     /// The commands that replace it, if its disk is lost.
     replacement: String,
@@ -86,14 +86,14 @@ pub(in super::super) async fn doctor(
         }
     }
     for one in &receiving {
-        say(to, &one.to_string())?;
+        notify(to, &one.to_string())?;
     }
     for one in answers
         .iter()
         .filter(|one| one.status.is_ok() && one.metrics.0.is_empty())
     {
         let name = &one.name;
-        say(
+        notify(
             to,
             &format!(
                 "{name} shows no metrics: its disks, network and certificates are not checked"
@@ -102,15 +102,15 @@ pub(in super::super) async fn doctor(
     }
     let members = counted(members.len() as u64, "member");
     if findings.is_empty() {
-        return say(to, &format!("{members}: nothing was found"));
+        return notify(to, &format!("{members}: nothing was found"));
     }
     let findings = counted(findings.len() as u64, "finding");
-    say(to, &format!("{members}: {findings}"))?;
+    notify(to, &format!("{members}: {findings}"))?;
     Err(Failure::silent(failure::ERROR))
 }
 
 /// Asks every member that has started for its status, metrics and conditions.
-async fn ask(client: &Client, members: &[Member]) -> Vec<Examined> {
+async fn ask(client: &Client, members: &[Member]) -> Vec<MemberReport> {
     let questions = members.iter().filter_map(|member| {
         let url = member.client_ur_ls.first()?.clone();
         let (name, client) = (member_name(member), client.clone());
@@ -127,7 +127,7 @@ async fn ask(client: &Client, members: &[Member]) -> Vec<Examined> {
                 Ok(status) => conditions::of(&client, member, members, status, &metrics).await,
                 Err(_) => Vec::new(),
             };
-            Examined {
+            MemberReport {
                 name,
                 conditions,
                 replacement,
@@ -169,7 +169,7 @@ fn host(url: &str) -> Option<String> {
         .then(|| rest.trim_end_matches('/').to_owned())
 }
 
-fn of_quorum(members: &[Member], examined: &[Examined], findings: &mut Vec<Finding>) {
+fn of_quorum(members: &[Member], examined: &[MemberReport], findings: &mut Vec<Finding>) {
     for member in members
         .iter()
         .filter(|member| member.client_ur_ls.is_empty())
@@ -227,7 +227,7 @@ fn of_quorum(members: &[Member], examined: &[Examined], findings: &mut Vec<Findi
 }
 
 /// Adds the bad conditions. Those of the whole cluster, which each member reports, are added once.
-fn of_conditions(members: &[Examined], findings: &mut Vec<Finding>) {
+fn of_conditions(members: &[MemberReport], findings: &mut Vec<Finding>) {
     let mut seen = BTreeSet::new();
     for Condition { cause, remedy, .. } in members
         .iter()
@@ -244,8 +244,8 @@ fn of_conditions(members: &[Examined], findings: &mut Vec<Finding>) {
 }
 
 /// Prints each condition of each member.
-fn list_conditions(members: &[Examined], json: bool, to: &mut Streams<'_>) -> Outcome {
-    for Examined {
+fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -> Outcome {
+    for MemberReport {
         name, conditions, ..
     } in members
     {
@@ -268,7 +268,7 @@ fn list_conditions(members: &[Examined], json: bool, to: &mut Streams<'_>) -> Ou
 }
 
 /// Compares the clocks of the members. A clock was read at some time during its question.
-fn of_clocks(members: &[Examined], findings: &mut Vec<Finding>) {
+fn of_clocks(members: &[MemberReport], findings: &mut Vec<Finding>) {
     let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let offsets: Vec<(f64, f64, &String)> = members
         .iter()
@@ -297,7 +297,7 @@ fn of_clocks(members: &[Examined], findings: &mut Vec<Finding>) {
     }
 }
 
-fn of_cluster(members: &[Examined], findings: &mut Vec<Finding>) {
+fn of_cluster(members: &[MemberReport], findings: &mut Vec<Finding>) {
     let answers = || {
         members
             .iter()
@@ -333,9 +333,9 @@ fn of_cluster(members: &[Examined], findings: &mut Vec<Finding>) {
 mod tests {
     use super::*;
 
-    fn examined(name: &str, metrics: String) -> Examined {
+    fn examined(name: &str, metrics: String) -> MemberReport {
         let now = UNIX_EPOCH + Duration::from_secs(1_000_000_000);
-        Examined {
+        MemberReport {
             name: name.to_owned(),
             replacement: String::new(),
             conditions: Vec::new(),
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn clocks_differ_by_more_than_their_questions_took() {
         let clock = |name, milliseconds: u64| examined(name, format!("{CLOCK} {milliseconds}\n"));
-        let find = |members: &[Examined]| {
+        let find = |members: &[MemberReport]| {
             let mut findings = Vec::new();
             of_clocks(members, &mut findings);
             findings

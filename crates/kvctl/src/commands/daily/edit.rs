@@ -7,7 +7,7 @@ use kvd_api::escape::shell_word;
 use kvd_client::{Compare, GetOptions, Op, PutOptions, Txn};
 use tempfile::NamedTempFile;
 
-use super::{Session, agrees, bytes, in_a_line};
+use super::{Session, bytes, confirm, excerpt};
 use crate::args::{EditArgs, Globals};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -98,11 +98,11 @@ pub(in super::super) async fn edit(
         );
     }
     if new == old[..] {
-        writeln!(to.err, "{} was not changed.", in_a_line(&key))?;
+        writeln!(to.err, "{} was not changed.", excerpt(&key))?;
         return Ok(());
     }
     if let Some(complaint) = format.complaint(&new)
-        && !agrees(&format!("{complaint}. Save it anyway?"), to)?
+        && !confirm(&format!("{complaint}. Save it anyway?"), to)?
     {
         return Err(kept(file, &complaint)?);
     }

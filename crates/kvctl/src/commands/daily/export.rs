@@ -10,7 +10,7 @@ use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, counted, prefix, say};
+use super::{Session, as_json, counted, notify, prefix};
 use crate::args::{ExportArgs, Globals};
 use crate::commands::progress;
 use crate::failure::Outcome;
@@ -60,5 +60,5 @@ pub(in super::super) async fn export(
     }
     drop(bar);
     let keys = counted(keys, "key");
-    say(to, &format!("{keys} at revision {}", pages.revision))
+    notify(to, &format!("{keys} at revision {}", pages.revision))
 }

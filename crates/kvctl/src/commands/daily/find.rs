@@ -4,7 +4,7 @@ use kvd_client::KeyValue;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, bytes, counted, in_a_line, prefix, say, wants_json};
+use super::{Session, as_json, bytes, counted, excerpt, notify, prefix, wants_json};
 use crate::args::{FindArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -36,7 +36,7 @@ pub(in super::super) async fn find(
     }
     drop(bar);
     let keys = counted(count, "key");
-    say(to, &format!("{keys} at revision {}", pages.revision))?;
+    notify(to, &format!("{keys} at revision {}", pages.revision))?;
     match count {
         0 => Err(Failure::silent(crate::failure::ERROR)),
         _ => Ok(()),
@@ -58,8 +58,8 @@ fn write_matches(
                 let (key, value) = (as_json(&kv.key), as_json(&kv.value));
                 writeln!(to.out, "{}", json!({ "key": key, "value": value }))?;
             }
-            Some(line) => writeln!(to.out, "{}: {}", in_a_line(&kv.key), in_a_line(line))?,
-            None => writeln!(to.out, "{}", in_a_line(&kv.key))?,
+            Some(line) => writeln!(to.out, "{}: {}", excerpt(&kv.key), excerpt(line))?,
+            None => writeln!(to.out, "{}", excerpt(&kv.key))?,
         }
         count += 1;
     }

@@ -5,7 +5,7 @@ use kvd_client::{Event, EventType, KeyValue};
 use prost::Message;
 use tokio::runtime::Handle;
 
-use super::say;
+use super::notify;
 use super::times::Times;
 use crate::args::HistoryArgs;
 use crate::commands::progress;
@@ -48,7 +48,7 @@ pub(super) async fn changes(
     let ranges = history.catalog.restorable();
     for pair in ranges.windows(2) {
         let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
-        say(
+        notify(
             to,
             &format!("The backup lacks revisions {from} to {until}."),
         )?;

@@ -9,7 +9,7 @@ use super::changes::write_difference;
 use super::from_backup::{self, Changes};
 use super::replay::{replay, span};
 use super::times::Times;
-use super::{Session, as_json, bytes, folder_hint, in_a_line, say, size, wants_json};
+use super::{Session, as_json, bytes, excerpt, folder_hint, notify, size, wants_json};
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -74,14 +74,14 @@ pub(in super::super) async fn history(
         }
     }
     match compacted {
-        Some(at) => say(to, &format!("Changes before revision {at} are compacted.")),
+        Some(at) => notify(to, &format!("Changes before revision {at} are compacted.")),
         None => Ok(()),
     }
 }
 
 fn no_changes(key: &[u8], compacted: Option<i64>) -> Failure {
     let since = compacted.map_or_else(String::new, |at| format!(" since revision {at}"));
-    Failure::error(format!("{}: no changes{since}", in_a_line(key)))
+    Failure::error(format!("{}: no changes{since}", excerpt(key)))
 }
 
 async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
@@ -129,7 +129,7 @@ fn show(change: &PastEvent, is_folder: bool, diff: bool, to: &mut Streams<'_>) -
         .as_ref()
         .map_or_else(String::new, |time| format!(" at {time}"));
     let key = match is_folder {
-        true => format!("{} ", in_a_line(&kv.key)),
+        true => format!("{} ", excerpt(&kv.key)),
         false => String::new(),
     };
     if change.event.r#type() == EventType::Delete {
@@ -149,7 +149,7 @@ fn show(change: &PastEvent, is_folder: bool, diff: bool, to: &mut Streams<'_>) -
     let before = change.before.as_ref().filter(|_| diff);
     match before {
         Some(before) => write_difference(&before.value, &kv.value, to),
-        None => Ok(writeln!(to.out, "  {}", in_a_line(&kv.value))?),
+        None => Ok(writeln!(to.out, "  {}", excerpt(&kv.value))?),
     }
 }
 

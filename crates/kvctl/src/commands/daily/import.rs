@@ -13,7 +13,7 @@ use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, 
 use tokio::task::JoinSet;
 
 use super::records::{Record, Records, invalid};
-use super::{Session, agrees, counted, in_a_line};
+use super::{Session, confirm, counted, excerpt};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -67,11 +67,11 @@ pub(in super::super) async fn import(
         let examples = others
             .iter()
             .take(3)
-            .map(|pair| in_a_line(&pair.key))
+            .map(|pair| excerpt(&pair.key))
             .collect::<Vec<_>>()
             .join(", ");
         let question = format!("{keys} with another value, such as {examples}. Replace?");
-        if !args.overwrite && !agrees(&globals.with_profile(&question), to)? {
+        if !args.overwrite && !confirm(&globals.with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
             let message = format!("{keys} with another value were left: --overwrite replaces them");
             return Err(Failure::error(message));
@@ -163,7 +163,7 @@ async fn prepare_lease(client: &Client, pair: &Record) -> Outcome {
     if client.lease_time_to_live(id, false).await?.ttl >= 0 {
         return Ok(());
     }
-    let key = in_a_line(&pair.key);
+    let key = excerpt(&pair.key);
     let why = format!(
         "the key {key} has the lease {id:x}, which is not here, and the input lacks its time to \
          live: use `kvctl export`, or remove the field \"lease\" to keep the key for ever"

@@ -87,7 +87,7 @@ async fn folder_hint(client: &Client, key: &[u8]) -> String {
         Ok(response) if response.count > 0 => {
             format!(
                 "The name of the folder ends with a slash: {}\n",
-                in_a_line(&folder)
+                excerpt(&folder)
             )
         }
         // The caller has an error to report already.
@@ -105,7 +105,7 @@ fn as_json(bytes: &[u8]) -> Value {
 
 /// Returns a key or value for a line of text. What a terminal would act on is quoted, and what is long
 /// is cut.
-pub(super) fn in_a_line(bytes: &[u8]) -> String {
+pub(super) fn excerpt(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let is_plain = !text.contains(is_special) && std::str::from_utf8(bytes).is_ok();
     let cut: String = text.chars().take(SHOWN).collect();
@@ -120,14 +120,14 @@ pub(super) fn in_a_line(bytes: &[u8]) -> String {
 }
 
 /// Writes a line to standard error, after all data that was written before.
-fn say(to: &mut Streams<'_>, line: &str) -> Outcome {
+fn notify(to: &mut Streams<'_>, line: &str) -> Outcome {
     to.out.flush()?;
     writeln!(to.err, "{line}")?;
     Ok(())
 }
 
 /// Asks a question on the terminal. Returns false without one.
-fn agrees(question: &str, to: &mut Streams<'_>) -> Result<bool, Failure> {
+fn confirm(question: &str, to: &mut Streams<'_>) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
@@ -144,9 +144,9 @@ mod tests {
 
     #[test]
     fn lines_are_short_and_safe() {
-        assert_eq!(in_a_line(b"plain"), "plain");
-        assert_eq!(in_a_line(b"\x1b[31mred"), "\"\\x1b[31mred\"");
-        let long = in_a_line(&[b'a'; 3000]);
+        assert_eq!(excerpt(b"plain"), "plain");
+        assert_eq!(excerpt(b"\x1b[31mred"), "\"\\x1b[31mred\"");
+        let long = excerpt(&[b'a'; 3000]);
         assert_eq!(long, format!("{}… (2.9 KiB)", "a".repeat(SHOWN)));
         assert_eq!(
             (size(1023), size(1 << 20)),

@@ -10,7 +10,7 @@ use kvd_client::{Client, GetOptions, TlsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::super::child::Signals;
-use super::{counted, say};
+use super::{counted, notify};
 use crate::args::PlaygroundArgs;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -103,7 +103,7 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
     }
     let page = format!("\nThe page is at {}/ui/.", clients[0]);
     let end = "Ctrl-C ends the cluster and removes its data.";
-    say(to, &format!("{page} {end}"))?;
+    notify(to, &format!("{page} {end}"))?;
     signals.next().await;
     Ok(())
 }

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::in_a_line;
+use super::excerpt;
 use crate::args::Encoding;
 use crate::failure::Failure;
 
@@ -135,7 +135,7 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
         return Ok(());
     };
     let is_shared = |one| batch.iter().all(|record| record.ambiguity == Some(one));
-    let key = in_a_line(&first.key);
+    let key = excerpt(&first.key);
     let why = match first.ambiguity.filter(|one| is_shared(*one)) {
         None => return Ok(()),
         Some(Ambiguity::Base64) => format!(
@@ -222,7 +222,7 @@ impl Text {
             Text::Coded { base64 } => (base64, ""),
         };
         let decoded = STANDARD.decode(&text);
-        decoded.map_err(|_| format!("{} is not base64{remedy}", in_a_line(text.as_bytes())))
+        decoded.map_err(|_| format!("{} is not base64{remedy}", excerpt(text.as_bytes())))
     }
 }
 

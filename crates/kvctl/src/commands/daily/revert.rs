@@ -6,7 +6,7 @@
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 
 use super::changes::{Change, Differences, compare, summary};
-use super::{Session, agrees, counted, in_a_line, past_revision, prefix};
+use super::{Session, confirm, counted, excerpt, past_revision, prefix};
 use crate::args::{Globals, RevertArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -40,17 +40,17 @@ pub(in super::super) async fn revert(
         return Ok(());
     }
     for change in difference.changes.iter().take(LISTED) {
-        let key = in_a_line(&change.key);
+        let key = excerpt(&change.key);
         match (&change.before, &change.after) {
             (Some(then), Some(now)) => {
-                let (then, now) = (in_a_line(&then.value), in_a_line(&now.value));
+                let (then, now) = (excerpt(&then.value), excerpt(&now.value));
                 writeln!(to.err, "change back {key}: {now} -> {then}")?;
             }
             (Some(then), None) => {
-                writeln!(to.err, "restore {key} = {}", in_a_line(&then.value))?;
+                writeln!(to.err, "restore {key} = {}", excerpt(&then.value))?;
             }
             (None, now) => {
-                let now = now.as_ref().map(|kv| in_a_line(&kv.value));
+                let now = now.as_ref().map(|kv| excerpt(&kv.value));
                 writeln!(to.err, "remove {key} = {}", now.unwrap_or_default())?;
             }
         }
@@ -61,7 +61,7 @@ pub(in super::super) async fn revert(
     let since = summary(&difference.changes);
     writeln!(to.err, "Since revision {then}: {since}.")?;
     let keys = counted(difference.changes.len() as u64, "key");
-    if !args.yes && !agrees(&globals.with_profile(&format!("Write {keys}?")), to)? {
+    if !args.yes && !confirm(&globals.with_profile(&format!("Write {keys}?")), to)? {
         return Err(Failure::error(
             "nothing was written; --yes answers the question",
         ));

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, counted, in_a_line, prefix, say, size, wants_json};
+use super::{Session, as_json, counted, excerpt, notify, prefix, size, wants_json};
 use crate::args::{Globals, TreeArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -86,7 +86,7 @@ pub(in super::super) async fn tree(
     } else {
         String::new()
     };
-    say(to, &format!("{keys}{bytes} at revision {revision}"))
+    notify(to, &format!("{keys}{bytes} at revision {revision}"))
 }
 
 /// A page of `/v1/folders`.
@@ -201,10 +201,7 @@ fn write_json(folders: &[Folder], with_sizes: bool, to: &mut Streams<'_>) -> Out
 }
 
 fn write_text(folders: &[Folder], with_sizes: bool, to: &mut Streams<'_>) -> Outcome {
-    let names: Vec<String> = folders
-        .iter()
-        .map(|folder| in_a_line(&folder.name))
-        .collect();
+    let names: Vec<String> = folders.iter().map(|folder| excerpt(&folder.name)).collect();
     let width = names
         .iter()
         .map(|name| name.chars().count())

@@ -9,7 +9,7 @@ use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Error, Subject};
 use serde::{Deserialize, Serialize};
 
-use super::super::daily::{Metrics, in_a_line};
+use super::super::daily::{Metrics, excerpt};
 use crate::failure::{self, Failure};
 
 /// Time limit of each question.
@@ -67,7 +67,7 @@ impl Cluster {
     }
 
     /// Asks all members.
-    pub(super) async fn look(&mut self) -> Result<Sample, Failure> {
+    pub(super) async fn sample(&mut self) -> Result<Sample, Failure> {
         // Without a leader, a member still knows the others.
         let listed = self.client.member_list(false).await?.members;
         let mut questions = Vec::new();
@@ -112,7 +112,7 @@ async fn ask(client: &Client, url: &str) -> Result<Figures, String> {
 
 /// The state of the cluster, and its work in a second.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Picture {
+pub(super) struct Overview {
     pub(super) leader: Option<String>,
     pub(super) revision: i64,
     pub(super) keys: u64,
@@ -148,10 +148,10 @@ pub(super) struct LoadRow {
     pub(super) bytes: f64,
 }
 
-impl Picture {
-    pub(super) fn between(before: &Sample, now: &Sample) -> Picture {
+impl Overview {
+    pub(super) fn between(before: &Sample, now: &Sample) -> Overview {
         let seconds = (now.at - before.at).as_secs_f64().max(0.001);
-        let mut picture = Picture::default();
+        let mut overview = Overview::default();
         let mut calls: BTreeMap<String, f64> = BTreeMap::new();
         let answers = || now.members.iter().filter_map(|(_, it)| it.as_ref().ok());
         let committed = answers().map(|answer| answer.status.raft_index).max();
@@ -163,7 +163,7 @@ impl Picture {
             let answer = match answer {
                 Ok(answer) => answer,
                 Err(problem) => {
-                    picture.members.push(MemberRow {
+                    overview.members.push(MemberRow {
                         name,
                         role: "unknown",
                         problem: Some(problem.clone()),
@@ -180,23 +180,23 @@ impl Picture {
             let rates = Rates { earlier, seconds };
             let row = answer.row(member, name, committed.unwrap_or(0), &rates, &mut calls);
             if row.role == "leader" {
-                picture.leader = Some(row.name.clone());
+                overview.leader = Some(row.name.clone());
             }
-            picture.members.push(row);
+            overview.members.push(row);
             let status = &answer.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);
-            picture.revision = picture.revision.max(revision);
-            picture.keys = picture.keys.max(answer.metrics.sum(KEYS) as u64);
-            picture.watchers += answer.metrics.sum(WATCHERS) as u64;
+            overview.revision = overview.revision.max(revision);
+            overview.keys = overview.keys.max(answer.metrics.sum(KEYS) as u64);
+            overview.watchers += answer.metrics.sum(WATCHERS) as u64;
         }
-        picture.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
-        picture.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
+        overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
         let reports: Vec<&Report> = answers().filter_map(|it| it.busiest.as_ref()).collect();
-        let prefix = |name: &str| in_a_line(&STANDARD.decode(name).unwrap_or_default());
-        picture.prefixes = loads(&reports, |it| &it.prefixes, prefix);
-        picture.users = loads(&reports, |it| &it.users, str::to_owned);
-        picture.addresses = loads(&reports, |it| &it.addresses, str::to_owned);
-        picture
+        let prefix = |name: &str| excerpt(&STANDARD.decode(name).unwrap_or_default());
+        overview.prefixes = loads(&reports, |it| &it.prefixes, prefix);
+        overview.users = loads(&reports, |it| &it.users, str::to_owned);
+        overview.addresses = loads(&reports, |it| &it.addresses, str::to_owned);
+        overview
     }
 }
 

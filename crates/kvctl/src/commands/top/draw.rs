@@ -1,4 +1,4 @@
-//! Draws a picture of the cluster, for a terminal or as text.
+//! Draws an overview of the cluster, for a terminal or as text.
 
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -7,25 +7,25 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
 use super::super::daily::{counted, size};
-use super::cluster::{LoadRow, MemberRow, Picture};
+use super::cluster::{LoadRow, MemberRow, Overview};
 
 /// Size of the text without a terminal.
 const WIDTH: u16 = 104;
 const ROWS_MAX: usize = 10;
 
 /// Draws into `area`.
-pub(super) fn draw(picture: &Picture, area: Rect, buffer: &mut Buffer) {
+pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     let rows = |count: usize| Constraint::Length(u16::try_from(count + 2).unwrap_or(u16::MAX));
     let tables = [
         Constraint::Length(2),
-        rows(picture.members.len()),
-        rows(picture.prefixes.len().clamp(1, ROWS_MAX)),
-        rows(picture.addresses.len().clamp(1, ROWS_MAX)),
-        rows(picture.users.len().clamp(1, ROWS_MAX)),
+        rows(overview.members.len()),
+        rows(overview.prefixes.len().clamp(1, ROWS_MAX)),
+        rows(overview.addresses.len().clamp(1, ROWS_MAX)),
+        rows(overview.users.len().clamp(1, ROWS_MAX)),
     ];
     let [head, members, prefixes, addresses, users] = Layout::vertical(tables).areas(area);
-    summary(picture).render(head, buffer);
-    of_members(&picture.members).render(members, buffer);
+    summary(overview).render(head, buffer);
+    of_members(&overview.members).render(members, buffer);
     let sides = Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]);
     // The calls are as many as the other tables together.
     let [calls, prefixes] = sides.areas(prefixes);
@@ -33,23 +33,23 @@ pub(super) fn draw(picture: &Picture, area: Rect, buffer: &mut Buffer) {
         height: area.bottom().saturating_sub(calls.y),
         ..calls
     };
-    of_calls(&picture.calls).render(calls, buffer);
-    of_loads("PREFIX", &picture.prefixes).render(prefixes, buffer);
+    of_calls(&overview.calls).render(calls, buffer);
+    of_loads("PREFIX", &overview.prefixes).render(prefixes, buffer);
     let [_, addresses] = sides.areas(addresses);
-    of_loads("CLIENT", &picture.addresses).render(addresses, buffer);
+    of_loads("CLIENT", &overview.addresses).render(addresses, buffer);
     let [_, users] = sides.areas(users);
-    of_loads("USER", &picture.users).render(users, buffer);
+    of_loads("USER", &overview.users).render(users, buffer);
 }
 
-/// Returns the picture as lines of text.
-pub(super) fn text(picture: &Picture) -> String {
-    let loads = [&picture.prefixes, &picture.addresses, &picture.users]
+/// Returns the overview as lines of text.
+pub(super) fn text(overview: &Overview) -> String {
+    let loads = [&overview.prefixes, &overview.addresses, &overview.users]
         .map(|rows| rows.len().clamp(1, ROWS_MAX) + 2);
     let right: usize = loads.iter().sum();
-    let height = 2 + picture.members.len() + 2 + right.max(picture.calls.len() + 2);
+    let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
     let area = Rect::new(0, 0, WIDTH, u16::try_from(height).unwrap_or(u16::MAX));
     let mut buffer = Buffer::empty(area);
-    draw(picture, area, &mut buffer);
+    draw(overview, area, &mut buffer);
     let lines = (0..area.height).map(|y| {
         let cells = (0..area.width).map(|x| buffer[(x, y)].symbol());
         let line: String = cells.collect();
@@ -59,16 +59,16 @@ pub(super) fn text(picture: &Picture) -> String {
     format!("{}\n", text.trim_end())
 }
 
-fn summary(picture: &Picture) -> Line<'_> {
-    let answering = picture.members.iter().filter(|it| it.role != "unknown");
-    let leader = picture.leader.as_deref().unwrap_or("none");
+fn summary(overview: &Overview) -> Line<'_> {
+    let answering = overview.members.iter().filter(|it| it.role != "unknown");
+    let leader = overview.leader.as_deref().unwrap_or("none");
     Line::from(format!(
         "{} of {} members answer, leader {leader}, revision {}, {}, {}",
         answering.count(),
-        picture.members.len(),
-        picture.revision,
-        counted(picture.keys, "key"),
-        counted(picture.watchers, "watcher"),
+        overview.members.len(),
+        overview.revision,
+        counted(overview.keys, "key"),
+        counted(overview.watchers, "watcher"),
     ))
 }
 
@@ -163,7 +163,7 @@ mod tests {
             bytes: 2048.0,
             ..LoadRow::default()
         };
-        let picture = Picture {
+        let overview = Overview {
             leader: Some("m0".to_owned()),
             revision: 7,
             keys: 1,
@@ -190,7 +190,7 @@ mod tests {
             addresses: vec![load("10.0.0.7", 1.5)],
         };
         assert_eq!(
-            text(&picture),
+            text(&overview),
             "\
 1 of 2 members answer, leader m0, revision 7, 1 key, 2 watchers
 

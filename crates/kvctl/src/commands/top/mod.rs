@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   every member: status, metrics, busiest names ─► Sample ─┐
-//!                                        Sample before ─────┴─► Picture ─► terminal, text or JSON
+//!                                        Sample before ─────┴─► Overview ─► terminal, text or JSON
 //! ```
 
 mod cluster;
@@ -18,9 +18,9 @@ use super::Session;
 use crate::args::{Globals, TopArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use cluster::{Cluster, Picture, Sample};
+use cluster::{Cluster, Overview, Sample};
 
-/// Time between the two samples of the first picture.
+/// Time between the two samples of the first overview.
 const FIRST: Duration = Duration::from_secs(1);
 
 pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>) -> Outcome {
@@ -28,14 +28,14 @@ pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;
     let mut cluster = Cluster::new(&session.client);
-    let before = cluster.look().await?;
+    let before = cluster.sample().await?;
     tokio::time::sleep(FIRST.min(interval)).await;
-    let sample = cluster.look().await?;
+    let sample = cluster.sample().await?;
     if json || args.once || !std::io::stdout().is_terminal() {
-        let picture = Picture::between(&before, &sample);
+        let overview = Overview::between(&before, &sample);
         match json {
-            true => writeln!(to.out, "{}", json!(picture))?,
-            false => to.out.write_all(draw::text(&picture).as_bytes())?,
+            true => writeln!(to.out, "{}", json!(overview))?,
+            false => to.out.write_all(draw::text(&overview).as_bytes())?,
         }
         return Ok(());
     }
@@ -54,10 +54,10 @@ async fn watch(
     interval: Duration,
 ) -> Outcome {
     loop {
-        let picture = Picture::between(&before, &sample);
+        let overview = Overview::between(&before, &sample);
         let left = std::time::Instant::now() + interval;
         loop {
-            terminal.draw(|frame| draw::draw(&picture, frame.area(), frame.buffer_mut()))?;
+            terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
             let rest = left.saturating_duration_since(std::time::Instant::now());
             let pressed = tokio::task::spawn_blocking(move || key(rest)).await;
             match pressed.map_err(|error| Failure::error(error.to_string()))?? {
@@ -66,7 +66,7 @@ async fn watch(
                 Pressed::Other => {}
             }
         }
-        (before, sample) = (sample, cluster.look().await?);
+        (before, sample) = (sample, cluster.sample().await?);
     }
 }
 
