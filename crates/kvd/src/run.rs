@@ -159,7 +159,7 @@ impl Run<'_> {
         self.opening.set_ready();
         client_listeners.iter().for_each(ClientListener::emit);
         info!("ready to serve client requests");
-        self.say_addresses();
+        self.print_addresses();
         notify::ready();
 
         let ending = tokio::select! {
@@ -188,7 +188,7 @@ impl Run<'_> {
                 workers: &self.workers,
                 connections: &self.connections,
             };
-            return auto::start::find_out(self.settings, auto, &ports, config).await;
+            return auto::start::resolve_identity(self.settings, auto, &ports, config).await;
         }
         let is_new = !config.member_dir().join("identity").exists();
         if is_new || self.was_cut_short(config) {
@@ -200,7 +200,7 @@ impl Run<'_> {
     }
 
     /// Tells a person at a terminal where to go on.
-    fn say_addresses(&self) {
+    fn print_addresses(&self) {
         let settings = self.settings;
         if settings.log.line_format() != LogFormat::Plain {
             return;

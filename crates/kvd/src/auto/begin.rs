@@ -16,7 +16,7 @@ use kvd_server::datadir::identity::{self, Identity};
 use kvd_server::features::autopilot::Desired;
 use tokio::time::Instant;
 
-use super::board::Board;
+use super::board::StatusBoard;
 use super::disk::Disk;
 use super::exchange;
 use super::find;
@@ -37,7 +37,7 @@ const DESIRED_PAUSE: Duration = Duration::from_secs(2);
 
 /// The way in which a member begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Began {
+pub enum Bootstrapped {
     /// With these founders, in a new cluster.
     Founders(Promise),
     /// As a learner, in a running cluster.
@@ -52,19 +52,19 @@ pub enum Began {
 }
 
 /// Asks other members on behalf of an empty disk, or of one with data.
-pub struct Beginner<'a> {
+pub struct Bootstrapper<'a> {
     settings: &'a Settings,
     auto: &'a Autopilot,
     dialer: PeerDialer,
     disk: Arc<Disk>,
     desired: &'a Desired,
-    board: Arc<Board>,
+    board: Arc<StatusBoard>,
     peer_urls: Vec<String>,
     port: u16,
     scheme: &'static str,
 }
 
-impl<'a> Beginner<'a> {
+impl<'a> Bootstrapper<'a> {
     /// Begins for the disk in the data directory of `settings`. `identity`: the member of its data,
     /// if there is any.
     pub fn new(
@@ -74,7 +74,7 @@ impl<'a> Beginner<'a> {
         disk: Arc<Disk>,
         desired: &'a Desired,
         identity: Option<&Identity>,
-    ) -> Beginner<'a> {
+    ) -> Bootstrapper<'a> {
         let mut peer_urls: Vec<String> = settings
             .advertise_peer_urls
             .iter()
@@ -109,13 +109,13 @@ impl<'a> Beginner<'a> {
             reason: "looks for other members".to_owned(),
             ..Status::default()
         };
-        Beginner {
+        Bootstrapper {
             settings,
             auto,
             dialer,
             disk,
             desired,
-            board: Board::new(answer, status),
+            board: StatusBoard::new(answer, status),
             peer_urls,
             port,
             scheme,
@@ -123,14 +123,14 @@ impl<'a> Beginner<'a> {
     }
 
     /// Returns the board that shows the progress.
-    pub fn board(&self) -> &Arc<Board> {
+    pub fn board(&self) -> &Arc<StatusBoard> {
         &self.board
     }
 
     /// Asks the other members until this one, whose disk is empty, knows how it begins.
     ///
     /// Errors: the promise cannot be written to the disk.
-    pub async fn begin(&self) -> anyhow::Result<Began> {
+    pub async fn begin(&self) -> anyhow::Result<Bootstrapped> {
         let mut read: Option<Instant> = None;
         loop {
             if read.is_none_or(|at| at.elapsed() >= DESIRED_PAUSE) {
@@ -141,10 +141,10 @@ impl<'a> Beginner<'a> {
             self.board.note_auth(&round);
             let this_disk = self.this_member();
             self.board
-                .see(bootstrap::seen(&this_disk, &round), &self.desired.last());
+                .set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
             match bootstrap::decide(&this_disk, &round) {
-                Step::Wait(why) => self.board.say(Phase::Waiting, &why),
-                Step::Refuse(why) => self.board.say(Phase::Refused, &why),
+                Step::Wait(why) => self.board.set_phase(Phase::Waiting, &why),
+                Step::Refuse(why) => self.board.set_phase(Phase::Refused, &why),
                 Step::Promise(promise) => {
                     tracing::info!(
                         epoch = promise.epoch,
@@ -165,7 +165,7 @@ impl<'a> Beginner<'a> {
                         founders = ?names(&promise),
                         "all founders have promised: starting the cluster"
                     );
-                    return Ok(Began::Founders(promise));
+                    return Ok(Bootstrapped::Founders(promise));
                 }
                 Step::Join { cluster_id, leader } => {
                     let peers = peers(&round, &cluster_id);
@@ -187,7 +187,7 @@ impl<'a> Beginner<'a> {
             self.board.note_auth(&round);
             let this_disk = self.this_member();
             self.board
-                .see(bootstrap::seen(&this_disk, &round), &self.desired.last());
+                .set_seen(bootstrap::seen(&this_disk, &round), &self.desired.last());
             let mut foreign = Vec::new();
             let mut ours = 0;
             for (_, answer) in &round.answers {
@@ -215,7 +215,7 @@ impl<'a> Beginner<'a> {
                 identity.member_id,
                 foreign.join(", ")
             );
-            self.board.say(Phase::Refused, &why);
+            self.board.set_phase(Phase::Refused, &why);
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -232,7 +232,7 @@ impl<'a> Beginner<'a> {
             identity.cluster_id,
             self.settings.member.initial_cluster_token
         );
-        self.board.say(Phase::Refused, &why);
+        self.board.set_phase(Phase::Refused, &why);
         std::future::pending().await
     }
 
@@ -291,7 +291,7 @@ impl<'a> Beginner<'a> {
         cluster: String,
         leader: Vec<String>,
         peers: Vec<String>,
-    ) -> anyhow::Result<Option<Began>> {
+    ) -> anyhow::Result<Option<Bootstrapped>> {
         let request = JoinRequest {
             protocol_level: kvd_api::PROTOCOL_LEVEL,
             token: self.settings.member.initial_cluster_token.clone(),
@@ -316,21 +316,21 @@ impl<'a> Beginner<'a> {
                         local_member_id = format!("{member_id:x}"),
                         "joins the running cluster"
                     );
-                    return Ok(Some(Began::Joined {
+                    return Ok(Some(Bootstrapped::Joined {
                         cluster_id,
                         member_id,
                         peers: self.without_own(peers),
                     }));
                 }
                 self.board
-                    .say(Phase::Joining, &format!("{to}: the answer has no IDs"));
+                    .set_phase(Phase::Joining, &format!("{to}: the answer has no IDs"));
             }
-            Ok(JoinReply::Wait { reason }) => {
-                self.board.say(Phase::Joining, &format!("{to}: {reason}"))
-            }
+            Ok(JoinReply::Wait { reason }) => self
+                .board
+                .set_phase(Phase::Joining, &format!("{to}: {reason}")),
             Ok(JoinReply::Refused { reason }) => {
                 self.board
-                    .say(Phase::Refused, &format!("{to}, which refuses: {reason}"));
+                    .set_phase(Phase::Refused, &format!("{to}, which refuses: {reason}"));
             }
             Ok(JoinReply::Renew) => {
                 tracing::info!("this disk was a member before: it joins with a new identity");
@@ -341,7 +341,9 @@ impl<'a> Beginner<'a> {
                     answer.promise = None;
                 });
             }
-            Err(why) => self.board.say(Phase::Joining, &format!("{to}: {why}")),
+            Err(why) => self
+                .board
+                .set_phase(Phase::Joining, &format!("{to}: {why}")),
         }
         Ok(None)
     }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 /// The answers for the ports, written by the search for a cluster.
 #[derive(Debug, Default)]
-pub struct Board {
+pub struct StatusBoard {
     answers: Mutex<Answers>,
 }
 
@@ -22,10 +22,10 @@ struct Answers {
     status: Status,
 }
 
-impl Board {
+impl StatusBoard {
     /// Makes a board with this identity and state.
-    pub fn new(identity: PeerIdentity, status: Status) -> Arc<Board> {
-        Arc::new(Board {
+    pub fn new(identity: PeerIdentity, status: Status) -> Arc<StatusBoard> {
+        Arc::new(StatusBoard {
             answers: Mutex::new(Answers { identity, status }),
         })
     }
@@ -36,7 +36,7 @@ impl Board {
     }
 
     /// Sets the phase and its reason, and logs them if they changed.
-    pub fn say(&self, phase: Phase, reason: &str) {
+    pub fn set_phase(&self, phase: Phase, reason: &str) {
         let mut answers = self.answers.lock();
         let status = &mut answers.status;
         if status.reason == reason && status.phase == phase {
@@ -52,7 +52,7 @@ impl Board {
     }
 
     /// Sets the addresses that were asked, and the wanted number of members.
-    pub fn see(&self, seen: Vec<Seen>, reading: &Reading) {
+    pub fn set_seen(&self, seen: Vec<Seen>, reading: &Reading) {
         let status = &mut self.answers.lock().status;
         status.seen = seen;
         status.desired_replicas = reading.count;
@@ -78,9 +78,9 @@ impl Board {
     }
 }
 
-impl Waiting for Board {
+impl Waiting for StatusBoard {
     fn status(&self) -> String {
-        Board::json(&self.answers.lock().status)
+        StatusBoard::json(&self.answers.lock().status)
     }
 
     fn reason(&self) -> String {
@@ -92,9 +92,9 @@ impl Waiting for Board {
     }
 }
 
-impl AutopilotPeer for Board {
+impl AutopilotPeer for StatusBoard {
     fn identity(&self) -> String {
-        Board::json(&self.answers.lock().identity)
+        StatusBoard::json(&self.answers.lock().identity)
     }
 
     fn join(&self, _request: Bytes) -> BoxFuture<'_, Result<String, String>> {
@@ -102,6 +102,6 @@ impl AutopilotPeer for Board {
     }
 
     fn status(&self) -> String {
-        Board::json(&self.answers.lock().status)
+        StatusBoard::json(&self.answers.lock().status)
     }
 }

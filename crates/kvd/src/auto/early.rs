@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::board::Board;
+use super::board::StatusBoard;
 use crate::ports::{Listeners, Security};
 use crate::serve::{
     self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
@@ -24,16 +24,16 @@ pub struct Ports<'a> {
 }
 
 /// The ports while they are served without a member.
-pub struct Early {
+pub struct BootstrapServer {
     serving: Vec<Serving>,
 }
 
-impl Early {
+impl BootstrapServer {
     /// Serves the answers of `board` on all TCP sockets. These share their queues with the
-    /// listeners in `ports`, which the member serves after [`Early::stop`].
+    /// listeners in `ports`, which the member serves after [`BootstrapServer::stop`].
     ///
     /// Errors: the process has no free file descriptors.
-    pub fn start(board: &Arc<Board>, ports: &Ports<'_>) -> anyhow::Result<Early> {
+    pub fn start(board: &Arc<StatusBoard>, ports: &Ports<'_>) -> anyhow::Result<BootstrapServer> {
         let Ports {
             listeners,
             security,
@@ -57,7 +57,7 @@ impl Early {
         let peers = kvd_gateway::waiting_peer_router(board.clone());
         let mut clients = cloned.client;
         clients.extend(cloned.client_http);
-        Ok(Early {
+        Ok(BootstrapServer {
             serving: vec![
                 start(cloned.peer, peers, of_peers, &limits::peer_connections())?,
                 start(clients, waiting(), of_clients, connections)?,

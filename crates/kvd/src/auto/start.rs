@@ -9,10 +9,10 @@ use kvd_server::config::Join;
 use kvd_server::datadir::identity;
 use kvd_server::features::autopilot::{self, Desired};
 
-use super::begin::{self, Began, Beginner};
+use super::begin::{self, Bootstrapped, Bootstrapper};
 use super::desired;
 use super::disk::Disk;
-use super::early::{Early, Ports};
+use super::early::{BootstrapServer, Ports};
 use crate::settings::{Autopilot, Settings};
 
 /// Least silence after which an unwanted member is removed. A new connection never takes longer.
@@ -21,7 +21,7 @@ const LEAVE_AFTER_LEAST: Duration = Duration::from_secs(2);
 /// Finds out who this member is, and serves the ports until then. Returns the settings of its autopilot.
 ///
 /// Errors: its data cannot be read, or its promise cannot be written.
-pub async fn find_out(
+pub async fn resolve_identity(
     settings: &Settings,
     auto: &Autopilot,
     ports: &Ports<'_>,
@@ -40,7 +40,7 @@ pub async fn find_out(
     let source = auto.desired.as_ref().map(desired::source);
     let desired = Desired::new(source.clone());
     let dialer = ports.security.peer_dialer();
-    let beginner = Beginner::new(
+    let beginner = Bootstrapper::new(
         settings,
         auto,
         dialer,
@@ -48,7 +48,7 @@ pub async fn find_out(
         &desired,
         identity_on_disk.as_ref(),
     );
-    let early = Early::start(beginner.board(), ports)?;
+    let early = BootstrapServer::start(beginner.board(), ports)?;
     let mut promise = None;
     match &identity_on_disk {
         Some(identity) => {
@@ -59,8 +59,8 @@ pub async fn find_out(
             promise = begin::begun_with(&disk, identity, token);
         }
         None => match beginner.begin().await? {
-            Began::Founders(founders) => promise = Some(founders),
-            Began::Joined {
+            Bootstrapped::Founders(founders) => promise = Some(founders),
+            Bootstrapped::Joined {
                 cluster_id,
                 member_id,
                 peers,

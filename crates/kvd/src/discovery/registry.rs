@@ -115,15 +115,15 @@ struct Registered {
 }
 
 /// The reason why an attempt failed.
-enum Trouble {
+enum AttemptError {
     /// Another attempt would not change it.
     Final(&'static str),
     Passing(kvd_client::Error),
 }
 
-impl From<kvd_client::Error> for Trouble {
-    fn from(error: kvd_client::Error) -> Trouble {
-        Trouble::Passing(error)
+impl From<kvd_client::Error> for AttemptError {
+    fn from(error: kvd_client::Error) -> AttemptError {
+        AttemptError::Passing(error)
     }
 }
 
@@ -133,8 +133,8 @@ impl Registration {
         loop {
             match self.attempt().await {
                 Ok(cluster) => return Ok(cluster),
-                Err(Trouble::Final(why)) => return Err(why.to_owned()),
-                Err(Trouble::Passing(error)) => {
+                Err(AttemptError::Final(why)) => return Err(why.to_owned()),
+                Err(AttemptError::Passing(error)) => {
                     warn!(
                         %error,
                         backoff = ?pause,
@@ -148,8 +148,8 @@ impl Registration {
         }
     }
 
-    async fn attempt(&self) -> Result<String, Trouble> {
-        self.look().await?;
+    async fn attempt(&self) -> Result<String, AttemptError> {
+        self.list_members().await?;
         let (key, value) = (self.own_key.clone(), self.own_urls.clone());
         self.client.put(key, value, PutOptions::new()).await?;
         info!(
@@ -157,7 +157,7 @@ impl Registration {
             memberInfo = self.own_urls,
             "register member itself successfully"
         );
-        let mut listing = self.look().await?;
+        let mut listing = self.list_members().await?;
         if listing.members.len() < listing.size {
             self.wait(&mut listing).await?;
         }
@@ -171,19 +171,19 @@ impl Registration {
     }
 
     /// Reads the size and the registered members.
-    async fn look(&self) -> Result<Listing, Trouble> {
+    async fn list_members(&self) -> Result<Listing, AttemptError> {
         let response = self
             .client
             .get(self.size_key.clone(), GetOptions::new())
             .await?;
         let Some(size) = response.kvs.first() else {
-            return Err(Trouble::Final("discovery: size key not found"));
+            return Err(AttemptError::Final("discovery: size key not found"));
         };
         let size = std::str::from_utf8(&size.value)
             .ok()
             .and_then(|text| text.parse().ok());
         let Some(size) = size.filter(|size| *size > 0) else {
-            return Err(Trouble::Final("discovery: size key is bad"));
+            return Err(AttemptError::Final("discovery: size key is bad"));
         };
         let options = GetOptions::new().prefix();
         let response = self.client.get(self.members_key.clone(), options).await?;
@@ -197,7 +197,7 @@ impl Registration {
         }
         match listing.has_room_for(&self.own_key) {
             true => Ok(listing),
-            false => Err(Trouble::Final(
+            false => Err(AttemptError::Final(
                 "discovery: cluster is full: --discovery-token was already used; do not reuse it, \
                  generate a new one to bootstrap a cluster",
             )),
@@ -205,7 +205,7 @@ impl Registration {
     }
 
     /// Waits until enough members have registered.
-    async fn wait(&self, listing: &mut Listing) -> Result<(), Trouble> {
+    async fn wait(&self, listing: &mut Listing) -> Result<(), AttemptError> {
         info!(
             clusterSize = listing.size,
             found = listing.members.len(),

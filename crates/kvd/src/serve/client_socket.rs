@@ -11,17 +11,17 @@ use tokio::runtime::{Handle, Id};
 /// A stream that a runtime watches.
 pub(super) trait Watched: AsyncRead + AsyncWrite + Sized + Send + Unpin + 'static {
     /// Lets the current runtime watch it.
-    fn settle(self) -> io::Result<Self>;
+    fn register(self) -> io::Result<Self>;
 }
 
 impl Watched for TcpStream {
-    fn settle(self) -> io::Result<TcpStream> {
+    fn register(self) -> io::Result<TcpStream> {
         TcpStream::from_std(self.into_std()?)
     }
 }
 
 impl Watched for UnixStream {
-    fn settle(self) -> io::Result<UnixStream> {
+    fn register(self) -> io::Result<UnixStream> {
         UnixStream::from_std(self.into_std()?)
     }
 }
@@ -46,7 +46,7 @@ impl<S: Watched> ClientSocket<S> {
     fn here(&mut self) -> io::Result<Pin<&mut S>> {
         let runtime = Handle::current().id();
         if runtime != self.runtime {
-            self.stream = self.stream.take().map(S::settle).transpose()?;
+            self.stream = self.stream.take().map(S::register).transpose()?;
             self.runtime = runtime;
         }
         let lost = || io::Error::new(io::ErrorKind::NotConnected, "the socket is lost");

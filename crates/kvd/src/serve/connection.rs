@@ -184,7 +184,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
             refusal::plain_to_tls(&mut stream, protocol, address, &secure.live).await;
         }
         _ => {
-            let connection = Greeted {
+            let connection = SniffedConnection {
                 stream: Rewind::new(first_bytes, stream),
                 protocol,
                 peer: PeerInfo {
@@ -253,7 +253,7 @@ impl Handshake<'_> {
             return;
         };
         let stream: Box<dyn Connection> = Box::new(accepted.stream);
-        let connection = Greeted {
+        let connection = SniffedConnection {
             stream: Rewind::new(first_bytes, stream),
             protocol,
             peer: PeerInfo {
@@ -271,7 +271,7 @@ impl Handshake<'_> {
 }
 
 /// A connection whose protocol is known.
-struct Greeted<S> {
+struct SniffedConnection<S> {
     /// The stream from its first byte on.
     stream: S,
     protocol: Protocol,
@@ -281,7 +281,7 @@ struct Greeted<S> {
     stop: Stop,
 }
 
-impl<S: Connection> Greeted<S> {
+impl<S: Connection> SniffedConnection<S> {
     /// Serves HTTP, unless the listener does not have the protocol.
     async fn serve<G: Serve, H: Serve>(self, services: Services<G, H>, options: &Options) {
         let protocol = self.protocol;
@@ -303,7 +303,7 @@ impl<S: Connection> Greeted<S> {
             Protocol::Http2 => self.serve_http2(services, options).await,
             _ => {
                 // Boxed, so that the code for HTTP/1 is compiled for one type of streams.
-                let connection: Greeted<Box<dyn Connection>> = Greeted {
+                let connection: SniffedConnection<Box<dyn Connection>> = SniffedConnection {
                     stream: Box::new(self.stream),
                     protocol,
                     peer: self.peer,
@@ -352,13 +352,13 @@ impl<S: Connection> Greeted<S> {
     }
 }
 
-impl Greeted<Box<dyn Connection>> {
+impl SniffedConnection<Box<dyn Connection>> {
     async fn serve_http1<G: Serve, H: Serve>(
         self,
         services: Services<G, H>,
         options: &Options,
     ) -> Result<(), BoxError> {
-        let Greeted {
+        let SniffedConnection {
             stream,
             peer,
             ticket,

@@ -2,10 +2,10 @@
 //!
 //! A client may close its half of the connection after its request and wait for the answer, as `nc -N`
 //! does. hyper allows that, but then it does not notice a client that is gone, because it reads only when
-//! it expects a request. [`Overheard`] reads in its place, and reports the end of the client's data
+//! it expects a request. [`HangupConnection`] reads in its place, and reports the end of the client's data
 //! ([`HungUp`](kvd_gateway::HungUp)).
 //!
-//! hyper gives up a connection that becomes a websocket. [`Overheard::websocket`] waits for its end.
+//! hyper gives up a connection that becomes a websocket. [`HangupConnection::websocket`] waits for its end.
 
 use std::future::Future;
 use std::io;
@@ -56,14 +56,14 @@ impl<S: AsyncRead + Unpin> Input<S> {
 
 /// The stream that hyper reads and writes.
 #[derive(Debug)]
-pub(super) struct Listened<S> {
+pub(super) struct HangupStream<S> {
     input: Arc<Mutex<Input<S>>>,
     /// Dropped with the stream.
     _open: oneshot::Sender<()>,
 }
 
-/// A connection on a [`Listened`] stream.
-pub(super) struct Overheard<S, C> {
+/// A connection on a [`HangupStream`] stream.
+pub(super) struct HangupConnection<S, C> {
     input: Arc<Mutex<Input<S>>>,
     connection: Pin<Box<C>>,
     hung_up: watch::Sender<bool>,
@@ -74,8 +74,8 @@ pub(super) struct Overheard<S, C> {
 pub(super) fn overheard<S, C>(
     stream: S,
     hung_up: watch::Sender<bool>,
-    connect: impl FnOnce(Listened<S>) -> C,
-) -> Overheard<S, C> {
+    connect: impl FnOnce(HangupStream<S>) -> C,
+) -> HangupConnection<S, C> {
     let input = Arc::new(Mutex::new(Input {
         stream,
         ahead: BytesMut::new(),
@@ -84,11 +84,11 @@ pub(super) fn overheard<S, C>(
         reader: Waker::noop().clone(),
     }));
     let (open, closed) = oneshot::channel();
-    let listened = Listened {
+    let listened = HangupStream {
         input: Arc::clone(&input),
         _open: open,
     };
-    Overheard {
+    HangupConnection {
         input,
         connection: Box::pin(connect(listened)),
         hung_up,
@@ -96,7 +96,7 @@ pub(super) fn overheard<S, C>(
     }
 }
 
-impl<S, C> Overheard<S, C> {
+impl<S, C> HangupConnection<S, C> {
     pub(super) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -104,7 +104,7 @@ impl<S, C> Overheard<S, C> {
     /// Waits for the end of the websocket that the connection may have become. After `cut` it reads
     /// an end of the stream.
     pub(super) async fn websocket(self, cut: impl Future<Output = ()>) {
-        let Overheard {
+        let HangupConnection {
             input,
             connection,
             closed,
@@ -123,7 +123,7 @@ impl<S, C> Overheard<S, C> {
     }
 }
 
-impl<S, C, E> Future for Overheard<S, C>
+impl<S, C, E> Future for HangupConnection<S, C>
 where
     S: AsyncRead + Unpin,
     C: Future<Output = Result<(), E>>,
@@ -149,7 +149,7 @@ where
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Listened<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for HangupStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -173,7 +173,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Listened<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Listened<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for HangupStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,

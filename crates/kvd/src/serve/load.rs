@@ -11,16 +11,16 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
 /// Time for which the one thread is observed.
-const SHORT_LOOK: Duration = Duration::from_millis(25);
+const SHORT_SAMPLE: Duration = Duration::from_millis(25);
 /// Share of that time in which it may compute.
 const THREAD_SHARE_MAX: f64 = 0.75;
 /// Time for which the process is observed while several threads serve.
-const LONG_LOOK: Duration = Duration::from_secs(1);
+const LONG_SAMPLE: Duration = Duration::from_secs(1);
 /// Share of that time in which the process may compute, to return to one thread.
 const PROCESS_SHARE_MAX: f64 = 0.7;
 
 thread_local! {
-    /// The beginning of the current look at this thread.
+    /// The beginning of the current sample of this thread.
     static THREAD: Cell<Option<Reading>> = const { Cell::new(None) };
 }
 
@@ -37,8 +37,8 @@ struct Reading {
 pub(super) struct Load {
     is_low: AtomicBool,
     start: Instant,
-    /// Nanoseconds from the start to the beginning of the current look at the process.
-    looked_at: AtomicU64,
+    /// Nanoseconds from the start to the beginning of the current sample of the process.
+    sampled_at: AtomicU64,
     /// Nanoseconds that the process had computed until then.
     cpu_time: AtomicU64,
 }
@@ -48,7 +48,7 @@ impl Load {
         Load {
             is_low: AtomicBool::new(true),
             start: Instant::now(),
-            looked_at: AtomicU64::new(0),
+            sampled_at: AtomicU64::new(0),
             cpu_time: AtomicU64::new(0),
         }
     }
@@ -58,19 +58,20 @@ impl Load {
         if self.is_low.load(Ordering::Relaxed) {
             return true;
         }
-        let looked_at = Duration::from_nanos(self.looked_at.load(Ordering::Relaxed));
-        let elapsed = self.start.elapsed().saturating_sub(looked_at);
-        let is_low = elapsed >= LONG_LOOK && self.begin_look() < elapsed.mul_f64(PROCESS_SHARE_MAX);
+        let sampled_at = Duration::from_nanos(self.sampled_at.load(Ordering::Relaxed));
+        let elapsed = self.start.elapsed().saturating_sub(sampled_at);
+        let is_low =
+            elapsed >= LONG_SAMPLE && self.begin_sample() < elapsed.mul_f64(PROCESS_SHARE_MAX);
         if is_low {
             self.is_low.store(true, Ordering::Relaxed);
         }
         is_low
     }
 
-    /// Looks at the calling thread, which belongs to `runtime` and does everything.
+    /// Samples the calling thread, which belongs to `runtime` and does everything.
     pub(super) fn observe(&self, runtime: &Handle) {
         let (before, at) = (THREAD.get(), Instant::now());
-        if before.is_some_and(|before| at - before.at < SHORT_LOOK) {
+        if before.is_some_and(|before| at - before.at < SHORT_SAMPLE) {
             return;
         }
         let metrics = runtime.metrics();
@@ -84,15 +85,15 @@ impl Load {
         };
         THREAD.set(Some(now));
         if before.is_some_and(|before| is_overworked(before, now)) {
-            self.begin_look();
+            self.begin_sample();
             self.is_low.store(false, Ordering::Relaxed);
         }
     }
 
-    /// Begins a look at the process. Returns its CPU time since the last one began.
-    fn begin_look(&self) -> Duration {
+    /// Begins a sample of the process. Returns its CPU time since the last one began.
+    fn begin_sample(&self) -> Duration {
         let nanoseconds = |duration: Duration| duration.as_nanos() as u64;
-        self.looked_at
+        self.sampled_at
             .store(nanoseconds(self.start.elapsed()), Ordering::Relaxed);
         let now = nanoseconds(cpu_time(ClockId::ProcessCPUTime));
         Duration::from_nanos(now.saturating_sub(self.cpu_time.swap(now, Ordering::Relaxed)))
@@ -121,8 +122,8 @@ mod tests {
             waits: 7,
         };
         let later = |percent, waits| Reading {
-            at: before.at + SHORT_LOOK,
-            cpu_time: before.cpu_time + SHORT_LOOK * percent / 100,
+            at: before.at + SHORT_SAMPLE,
+            cpu_time: before.cpu_time + SHORT_SAMPLE * percent / 100,
             waits,
         };
         assert!(!is_overworked(before, later(50, 8)));

@@ -22,7 +22,7 @@ use super::listener::{Bound, Listener, SocketFile};
 use super::pending::Pending;
 use super::services::{Serve, Services};
 use super::stop::Stop;
-use super::workers::{Crew, Workers};
+use super::workers::{Runtimes, Workers};
 
 /// Pause after a failed accept, so that a lack of descriptors does not keep a thread busy.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -100,8 +100,8 @@ pub fn start<G: Serve, H: Serve>(
     let connections = TaskTracker::new();
     let options = Arc::new(options);
     let pending = Pending::new(options.pending_max);
-    let crew = workers.crew();
-    let _entered = crew.acceptor().enter();
+    let runtimes = workers.runtimes();
+    let _entered = runtimes.acceptor().enter();
     let mut acceptors = Vec::new();
     let mut addresses = Vec::new();
     for listener in listeners {
@@ -122,7 +122,7 @@ pub fn start<G: Serve, H: Serve>(
                 context: Arc::new(context),
                 stop: stop.clone(),
                 connections: connections.clone(),
-                crew: Arc::clone(&crew),
+                runtimes: Arc::clone(&runtimes),
             },
         };
         acceptors.push(tokio::spawn(acceptor.run()));
@@ -181,7 +181,7 @@ struct Dispatcher<G, H> {
     context: Arc<ListenerContext>,
     stop: Stop,
     connections: TaskTracker,
-    crew: Arc<Crew>,
+    runtimes: Arc<Runtimes>,
 }
 
 struct Acceptor<G, H> {
@@ -261,7 +261,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
             }
             drop(permit);
         };
-        self.crew.serve(self.connections.track_future(serve));
+        self.runtimes.serve(self.connections.track_future(serve));
     }
 }
 

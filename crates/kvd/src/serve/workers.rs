@@ -27,17 +27,17 @@ const SHUTDOWN: Duration = Duration::from_millis(500);
 
 /// The threads that serve connections. Dropping it stops them.
 pub struct Workers {
-    crew: Arc<Crew>,
+    runtimes: Arc<Runtimes>,
     threads: Vec<JoinHandle<()>>,
     stop: CancellationToken,
 }
 
 impl Workers {
-    /// Starts `count` threads, or one for each core that the process may use. `quiet` serves the
+    /// Starts `count` threads, or one for each core that the process may use. `consensus_runtime` serves the
     /// connections while it has time for them.
     ///
     /// Errors: a thread or a runtime cannot be made.
-    pub fn start(count: Option<usize>, quiet: Option<Handle>) -> io::Result<Workers> {
+    pub fn start(count: Option<usize>, consensus_runtime: Option<Handle>) -> io::Result<Workers> {
         let count = match count {
             Some(count) => count.clamp(1, 1024),
             None => std::thread::available_parallelism().map_or(1, usize::from),
@@ -63,7 +63,7 @@ impl Workers {
             handles.push(receiver.recv().map_err(io::Error::other)??);
         }
         Ok(Workers {
-            crew: Arc::new(Crew::new(handles, quiet)),
+            runtimes: Arc::new(Runtimes::new(handles, consensus_runtime)),
             threads,
             stop,
         })
@@ -72,7 +72,7 @@ impl Workers {
     /// Serves connections on a runtime that runs and outlives this.
     pub fn of(runtime: Handle) -> Workers {
         Workers {
-            crew: Arc::new(Crew::new(vec![runtime], None)),
+            runtimes: Arc::new(Runtimes::new(vec![runtime], None)),
             threads: Vec::new(),
             stop: CancellationToken::new(),
         }
@@ -80,11 +80,11 @@ impl Workers {
 
     /// Returns the number of threads that this has started, or 1 for a runtime that ran before.
     pub fn count(&self) -> usize {
-        self.crew.handles.len()
+        self.runtimes.handles.len()
     }
 
-    pub(super) fn crew(&self) -> Arc<Crew> {
-        Arc::clone(&self.crew)
+    pub(super) fn runtimes(&self) -> Arc<Runtimes> {
+        Arc::clone(&self.runtimes)
     }
 }
 
@@ -107,26 +107,26 @@ impl Drop for Workers {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ThreadKind {
     /// Beside consensus.
-    Quiet,
+    Consensus,
     /// On a thread for connections.
     Own,
 }
 
 /// The runtimes of the threads, as connections see them.
-pub(super) struct Crew {
+pub(super) struct Runtimes {
     handles: Vec<Handle>,
     next: AtomicUsize,
     /// The thread of consensus.
-    quiet: Option<Handle>,
+    consensus_runtime: Option<Handle>,
     load: Load,
 }
 
-impl Crew {
-    fn new(handles: Vec<Handle>, quiet: Option<Handle>) -> Crew {
-        Crew {
+impl Runtimes {
+    fn new(handles: Vec<Handle>, consensus_runtime: Option<Handle>) -> Runtimes {
+        Runtimes {
             handles,
             next: AtomicUsize::new(0),
-            quiet,
+            consensus_runtime,
             load: Load::new(),
         }
     }
@@ -137,31 +137,38 @@ impl Crew {
     }
 
     /// Serves a connection until it ends.
-    pub(super) fn serve(self: &Arc<Crew>, connection: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn serve(
+        self: &Arc<Runtimes>,
+        connection: impl Future<Output = ()> + Send + 'static,
+    ) {
         self.spawn(Box::pin(connection), self.place(ThreadKind::Own));
     }
 
     /// Returns the place for a connection that is at `current`.
     fn place(&self, current: ThreadKind) -> ThreadKind {
-        let is_ready = |quiet| current == ThreadKind::Quiet || waits_for_work(quiet);
-        match &self.quiet {
-            Some(quiet) if self.load.is_low() && is_ready(quiet) => ThreadKind::Quiet,
+        let is_ready = |consensus_runtime| {
+            current == ThreadKind::Consensus || waits_for_work(consensus_runtime)
+        };
+        match &self.consensus_runtime {
+            Some(consensus_runtime) if self.load.is_low() && is_ready(consensus_runtime) => {
+                ThreadKind::Consensus
+            }
             _ => ThreadKind::Own,
         }
     }
 
-    fn spawn(self: &Arc<Crew>, connection: Served, place: ThreadKind) {
-        let runtime = match (&self.quiet, place) {
-            (Some(runtime), ThreadKind::Quiet) => runtime,
+    fn spawn(self: &Arc<Runtimes>, connection: Served, place: ThreadKind) {
+        let runtime = match (&self.consensus_runtime, place) {
+            (Some(runtime), ThreadKind::Consensus) => runtime,
             _ => {
                 let turn = self.next.fetch_add(1, Ordering::Relaxed);
                 &self.handles[turn % self.handles.len()]
             }
         };
-        runtime.spawn(Roaming {
+        runtime.spawn(MigratingConnection {
             connection: Some(connection),
             place,
-            crew: Arc::clone(self),
+            runtimes: Arc::clone(self),
         });
     }
 }
@@ -175,25 +182,27 @@ fn waits_for_work(runtime: &Handle) -> bool {
 type Served = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Serves a connection, and passes it on when its place is elsewhere.
-struct Roaming {
+struct MigratingConnection {
     /// `None` after it has moved.
     connection: Option<Served>,
     place: ThreadKind,
-    crew: Arc<Crew>,
+    runtimes: Arc<Runtimes>,
 }
 
-impl Future for Roaming {
+impl Future for MigratingConnection {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if let (Some(quiet), ThreadKind::Quiet) = (&self.crew.quiet, self.place) {
-            self.crew.load.observe(quiet);
+        if let (Some(consensus_runtime), ThreadKind::Consensus) =
+            (&self.runtimes.consensus_runtime, self.place)
+        {
+            self.runtimes.load.observe(consensus_runtime);
         }
-        let place = self.crew.place(self.place);
+        let place = self.runtimes.place(self.place);
         if place != self.place
             && let Some(connection) = self.connection.take()
         {
-            self.crew.spawn(connection, place);
+            self.runtimes.spawn(connection, place);
         }
         match &mut self.connection {
             Some(connection) => connection.as_mut().poll(context),

@@ -69,7 +69,7 @@ impl PeerDialer {
     }
 
     /// Connects to the member `to` with the peer URL `url`.
-    async fn reach(&self, to: u64, url: &str) -> io::Result<Box<dyn Connection>> {
+    async fn connect_to_member(&self, to: u64, url: &str) -> io::Result<Box<dyn Connection>> {
         let Some(finder) = &self.finder else {
             return self.connect(to, url, None).await;
         };
@@ -162,7 +162,7 @@ impl Dialer for PeerDialer {
         Box::pin(async move {
             let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the member has no URL");
             for url in &urls {
-                match dialer.reach(to, url).await {
+                match dialer.connect_to_member(to, url).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => last = named(url, &error),
                 }

@@ -51,13 +51,13 @@ fn read(path: &Option<PathBuf>) -> Result<Option<Vec<u8>>, Error> {
 /// The metadata of all files. It is equal as long as no file was written or replaced. Symlinks are
 /// followed, so a change of a directory's link counts too.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Marks(Vec<Option<Mark>>);
+pub(super) struct FileStamps(Vec<Option<FileStamp>>);
 
 /// Device, inode, size, and the times of content and inode in seconds and nanoseconds.
-type Mark = (u64, u64, u64, (i64, i64), (i64, i64));
+type FileStamp = (u64, u64, u64, (i64, i64), (i64, i64));
 
-impl Marks {
-    pub(super) fn look(options: &Options) -> Marks {
+impl FileStamps {
+    pub(super) fn read(options: &Options) -> FileStamps {
         let files = [
             &options.cert_file,
             &options.key_file,
@@ -66,7 +66,7 @@ impl Marks {
             &options.trusted_ca_file,
             &options.crl_file,
         ];
-        Marks(
+        FileStamps(
             files
                 .iter()
                 .map(|path| path.as_deref().and_then(mark))
@@ -75,7 +75,7 @@ impl Marks {
     }
 }
 
-fn mark(path: &Path) -> Option<Mark> {
+fn mark(path: &Path) -> Option<FileStamp> {
     let metadata = std::fs::metadata(path).ok()?;
     let modified = (metadata.mtime(), metadata.mtime_nsec());
     let changed = (metadata.ctime(), metadata.ctime_nsec());

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tracing::{error, info, warn};
 
 use super::error::Error;
-use super::files::{Contents, Marks};
+use super::files::{Contents, FileStamps};
 use super::material::Material;
 use super::options::Options;
 use super::registry::{End, Open, Registry};
@@ -54,19 +54,19 @@ pub struct Live {
 
 /// The last read of the files. Only the watching thread uses it.
 struct Reading {
-    marks: Marks,
+    marks: FileStamps,
     at: Instant,
     /// The content in use.
     contents: Contents,
-    trouble: Option<Trouble>,
+    trouble: Option<UnusableFiles>,
 }
 
 /// Files that cannot be used.
-struct Trouble {
+struct UnusableFiles {
     contents: Option<Contents>,
     why: String,
     /// Files that belong together are often written one after the other, so an error is logged only
-    /// if it is still there at the next look.
+    /// if it is still there at the next check.
     is_said: bool,
 }
 
@@ -86,7 +86,7 @@ impl Live {
         if !options.is_empty() {
             options.check()?;
         }
-        let marks = Marks::look(&options);
+        let marks = FileStamps::read(&options);
         let contents = Contents::read(&options)?;
         let material = Material::build(&options, &contents)?;
         let live = Live {
@@ -154,7 +154,7 @@ impl Live {
 
     /// Reloads changed files, and closes connections that are no longer accepted. `grace`: time for
     /// a connection to another member to finish its requests. Connections of clients get none.
-    pub(super) fn look(&self, grace: Duration) {
+    pub(super) fn reload_if_changed(&self, grace: Duration) {
         let changed = self.reload();
         self.sweep(changed, grace);
     }
@@ -162,7 +162,7 @@ impl Live {
     /// Reloads changed files. Returns true if the configuration is new.
     fn reload(&self) -> bool {
         let mut reading = self.reading.lock();
-        let marks = Marks::look(&self.options);
+        let marks = FileStamps::read(&self.options);
         let is_quiet = marks == reading.marks && reading.trouble.is_none();
         if is_quiet && reading.at.elapsed() < READ_ANYWAY {
             return false;
@@ -245,7 +245,7 @@ impl Live {
                 "the TLS files have changed and cannot be used; keeping the previous ones"
             );
         }
-        reading.trouble = Some(Trouble {
+        reading.trouble = Some(UnusableFiles {
             contents,
             why,
             is_said: lasts,

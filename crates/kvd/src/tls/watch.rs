@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use super::live::Live;
 
-/// Longest time between two looks, and so until new connections use changed files.
-const LOOK_MAX: Duration = Duration::from_millis(250);
-const LOOK_MIN: Duration = Duration::from_millis(10);
+/// Longest time between two checks, and so until new connections use changed files.
+const INTERVAL_MAX: Duration = Duration::from_millis(250);
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Most time for a request to another member to finish on a connection that must end.
 const GRACE_MAX: Duration = Duration::from_secs(2);
 
@@ -28,14 +28,14 @@ impl Watch {
     /// Errors: the thread cannot be started.
     pub fn start(ports: Vec<Arc<Live>>, bound: Duration) -> io::Result<Watch> {
         let (stop, stopped) = channel();
-        let look = (bound / 4).clamp(LOOK_MIN, LOOK_MAX);
+        let interval = (bound / 4).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let grace = (bound / 2).min(GRACE_MAX);
         let thread = std::thread::Builder::new()
             .name("kvd-tls-watch".to_owned())
             .spawn(move || {
-                while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(look) {
+                while let Err(RecvTimeoutError::Timeout) = stopped.recv_timeout(interval) {
                     for live in &ports {
-                        live.look(grace);
+                        live.reload_if_changed(grace);
                     }
                 }
             })?;

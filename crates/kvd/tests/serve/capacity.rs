@@ -42,19 +42,19 @@ fn thread_of(stream: &mut TcpStream) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
-    let quiet = tokio::runtime::Builder::new_multi_thread()
+    let consensus = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
-        .thread_name("quiet")
+        .thread_name("consensus")
         .enable_all()
         .build()
         .expect("a runtime");
-    let workers = Workers::start(Some(1), Some(quiet.handle().clone()));
+    let workers = Workers::start(Some(1), Some(consensus.handle().clone()));
     let workers = workers.expect("workers");
     let limit = Arc::new(Semaphore::new(10));
     let listeners = vec![listen("http://127.0.0.1:0")];
     let services = services(&Gate::default());
     let serving = start(listeners, &services, Options::default(), &workers, &limit).expect("start");
-    let (address, runtime) = (serving.addresses()[0], quiet.handle().clone());
+    let (address, runtime) = (serving.addresses()[0], consensus.handle().clone());
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
@@ -67,7 +67,7 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
             }
         };
         for _ in 0..2 {
-            ask_until("quiet");
+            ask_until("consensus");
             let work = runtime.spawn(std::future::poll_fn(|context| {
                 context.waker().wake_by_ref();
                 std::task::Poll::<()>::Pending
@@ -78,7 +78,7 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
     })
     .await;
     serving.stop(PATIENCE).await;
-    quiet.shutdown_background();
+    consensus.shutdown_background();
 }
 
 #[tokio::test(flavor = "multi_thread")]
