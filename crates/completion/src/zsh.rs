@@ -7,6 +7,8 @@ pub(crate) const SCRIPT: &str = r#"#compdef PROGRAM
 _clap_complete_PROGRAM() {
     local -a lines folders others
     lines=(${(f)"$(_CLAP_COMPLETE_INDEX=$((CURRENT - 1)) VARIABLE=zsh PROGRAM -- "${words[@]}" 2>/dev/null)"})
+    # zsh would quote the tilde of the home directory.
+    if [[ $words[CURRENT] == '~/'* ]] && compset -P '\~/'; then lines=(${lines#\~/}); fi
     folders=(${(M)lines:#*/})
     others=(${lines:#*/})
     (( $#folders )) && _describe -V values folders -S ''
