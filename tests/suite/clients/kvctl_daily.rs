@@ -601,6 +601,16 @@ async fn a_snapshot_is_fetched_over_http() -> Result<()> {
     restore.arg(folder.path().join("restored")).arg(&file);
     let restored = kvd_tests::process::run_with(&mut restore, "")?;
     ensure!(restored.status.success(), "{restored:?}");
+    let mut hash = Command::new(binary("kvutl")?);
+    let hash = hash
+        .arg("hashkv")
+        .arg(folder.path().join("restored"))
+        .output()?;
+    let served = member.hash_kv(0).await?.hash;
+    assert_eq!(
+        String::from_utf8(hash.stdout)?,
+        format!("{served}, 2, -1\n")
+    );
     Ok(())
 }
 
