@@ -19,7 +19,7 @@ use std::io::Write;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::error::{Error, Result};
-use crate::key::Key;
+use crate::key::{KeyId, Keyring};
 
 const MAGIC: &[u8; 7] = b"KVDBACK";
 const VERSION: u8 = 1;
@@ -183,7 +183,8 @@ fn checksum(name: &str, entries: &[u8]) -> u32 {
 }
 
 /// Makes the object `name` from encoded entries.
-pub(crate) fn seal(name: &str, entries: &[u8], key: Option<&Key>) -> Result<Bytes> {
+pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> {
+    let key = keys.first();
     let mut body = checksum(name, entries).to_be_bytes().to_vec();
     // Writing to memory cannot fail, but the library may.
     let packed = zstd::Encoder::new(&mut body, LEVEL).and_then(|mut encoder| {
@@ -205,10 +206,15 @@ pub(crate) fn seal(name: &str, entries: &[u8], key: Option<&Key>) -> Result<Byte
     Ok(object.freeze())
 }
 
-/// Reads the entries of the object `name`.
+/// Reads the entries of the object `name`. `named` is the key that its segment names.
 ///
-/// Errors: [`Error::Damaged`], [`Error::WrongKey`], [`Error::NewerFormat`].
-pub(crate) fn open(name: &str, mut object: Bytes, key: Option<&Key>) -> Result<Vec<Entry>> {
+/// Errors: [`Error::Damaged`], [`Error::NewerFormat`], and the errors about keys.
+pub(crate) fn open(
+    name: &str,
+    mut object: Bytes,
+    keys: &Keyring,
+    named: Option<KeyId>,
+) -> Result<Vec<Entry>> {
     let damaged = |problem: &str| Error::Damaged {
         name: name.to_owned(),
         problem: problem.to_owned(),
@@ -221,15 +227,21 @@ pub(crate) fn open(name: &str, mut object: Bytes, key: Option<&Key>) -> Result<V
         let name = name.to_owned();
         return Err(Error::NewerFormat { name, version });
     }
-    let body = match (flags & ENCRYPTED != 0, key) {
-        (false, _) => object.to_vec(),
-        (true, Some(key)) => key.open(name, &object).ok_or_else(|| Error::WrongKey {
-            name: name.to_owned(),
-        })?,
-        (true, None) => {
-            let name = name.to_owned();
-            return Err(Error::WrongKey { name });
+    let is_encrypted = flags & ENCRYPTED != 0;
+    let body = match named {
+        Some(key) if is_encrypted == (key == KeyId::NONE) => {
+            return Err(damaged("its header contradicts its name"));
         }
+        _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
+        _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
+        _ => keys.open(name, &object).ok_or_else(|| match named {
+            Some(key) if keys.accepts(key) => damaged("it is cut short or changed"),
+            Some(key) => Error::WrongKey {
+                name: name.to_owned(),
+                key,
+            },
+            None => Error::Undecryptable(name.to_owned()),
+        })?,
     };
     let Some((crc, packed)) = body.split_first_chunk::<4>() else {
         return Err(damaged("it is cut short"));
@@ -288,37 +300,40 @@ mod tests {
         ]
     }
 
-    fn sealed(key: Option<&Key>) -> Bytes {
+    fn sealed(keys: &Keyring) -> Bytes {
         let mut encoded = BytesMut::new();
         for entry in entries() {
             encode(&entry, &mut encoded);
         }
-        seal("part/1", &encoded, key).unwrap()
+        seal("part/1", &encoded, keys).unwrap()
     }
 
-    fn key(digit: &str) -> Key {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), digit.repeat(64) + "\n").unwrap();
-        Key::read(file.path()).unwrap()
+    /// Returns a key for each digit.
+    fn keys(digits: &str) -> Keyring {
+        let lines = digits
+            .chars()
+            .map(|digit| digit.to_string().repeat(64) + "\n");
+        Keyring::parse(&lines.collect::<String>()).unwrap_or_default()
     }
 
     #[test]
     fn entries_come_back_whole_or_not_at_all() {
-        let key = key("a");
-        for key in [None, Some(&key)] {
-            let object = sealed(key);
-            assert_eq!(open("part/1", object.clone(), key).unwrap(), entries());
-            assert!(open("part/2", object.clone(), key).is_err(), "another name");
+        for keys in [keys(""), keys("a")] {
+            let object = sealed(&keys);
+            let read = |name, object| open(name, object, &keys, Some(keys.current()));
+            assert_eq!(read("part/1", object.clone()).unwrap(), entries());
+            assert!(read("part/2", object.clone()).is_err(), "another name");
             for at in 0..object.len() {
                 let mut changed = object.to_vec();
                 changed[at] ^= 1;
                 // A few bits of the compressed form have no effect.
-                if let Ok(read) = open("part/1", changed.into(), key) {
+                if let Ok(read) = read("part/1", changed.into()) {
                     assert_eq!(read, entries(), "byte {at}");
                 }
+                let cut = read("part/1", object.slice(..at));
                 assert!(
-                    open("part/1", object.slice(..at), key).is_err(),
-                    "cut at {at}"
+                    matches!(cut, Err(Error::Damaged { .. })),
+                    "cut at {at}: {cut:?}"
                 );
             }
         }
@@ -326,20 +341,39 @@ mod tests {
 
     #[test]
     fn an_encrypted_chunk_needs_its_key() {
-        let object = sealed(Some(&key("a")));
+        let (object, key) = (sealed(&keys("ab")), keys("a").current());
         assert!(!object.windows(5).any(|bytes| bytes == b"lease"));
-        for other in [None, Some(&key("b"))] {
-            let read = open("part/1", object.clone(), other);
-            assert!(matches!(read, Err(Error::WrongKey { .. })), "{read:?}");
+        let read = |digits, named| open("part/1", object.clone(), &keys(digits), named);
+        for other in ["", "b"] {
+            let name = "part/1".to_owned();
+            assert_eq!(read(other, None), Err(Error::Undecryptable(name.clone())));
+            assert_eq!(read(other, Some(key)), Err(Error::WrongKey { name, key }));
         }
+        assert_eq!(read("ba", Some(key)), Ok(entries()));
+    }
+
+    #[test]
+    fn an_unencrypted_chunk_is_refused_with_a_key_unless_it_is_allowed() {
+        let read = |keys| open("part/1", sealed(&Keyring::default()), &keys, None);
+        assert_eq!(
+            read(keys("a")),
+            Err(Error::Unencrypted("part/1".to_owned()))
+        );
+        assert_eq!(read(keys("a").allow_unencrypted(true)), Ok(entries()));
     }
 
     #[test]
     fn a_malformed_key_file_is_refused_without_its_content() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for text in ["", "secret", &"a".repeat(62), &"g".repeat(64)] {
+        for text in [
+            "",
+            "secret",
+            &"a".repeat(62),
+            &"g".repeat(64),
+            &("a".repeat(64) + "\nb"),
+        ] {
             std::fs::write(file.path(), text).unwrap();
-            let error = Key::read(file.path()).unwrap_err().to_string();
+            let error = Keyring::read([file.path()]).unwrap_err().to_string();
             assert!(error.contains("openssl rand -hex 32"), "{error}");
             assert!(text.is_empty() || !error.contains(text), "{error}");
         }

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryStreamExt};
-use object_store::aws::AmazonS3Builder;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use crate::error::{Error, Result};
 use crate::objects::{ListedObject, Objects};
@@ -28,6 +28,8 @@ const CONNECT: Duration = Duration::from_secs(10);
 const ANSWER: Duration = Duration::from_secs(10);
 /// Bytes a second that a write has in addition.
 const WRITE_RATE: u64 = 100_000;
+/// The removal of an object has the time of a write of this size.
+const DELETE_BYTES: usize = 10_000;
 /// Number of tries after the first, and the time for all of them. The caller tries again later anyway.
 const RETRIES: usize = 3;
 const RETRY_FOR: Duration = Duration::from_secs(30);
@@ -61,26 +63,32 @@ impl Cloud {
             retry_timeout: RETRY_FOR,
             ..RetryConfig::default()
         };
-        let options = ClientOptions::new()
-            .with_timeout(REQUEST)
-            .with_connect_timeout(CONNECT);
         let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
             let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-            let builder = profile::apply(AmazonS3Builder::from_env())
-                .with_client_options(options.with_allow_http(is_plain(&endpoint)))
+            let options = with_ca_bundle(client_options("AWS_", &endpoint), url)?;
+            let mut builder = profile::apply(AmazonS3Builder::from_env());
+            // A bucket with Object Lock refuses puts without a checksum.
+            if builder
+                .get_config_value(&AmazonS3ConfigKey::Checksum)
+                .is_none()
+            {
+                builder = builder.with_checksum_algorithm(Checksum::SHA256);
+            }
+            let builder = builder
+                .with_client_options(options)
                 .with_retry(retry)
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
         } else if url.starts_with("gs://") {
             let builder = GoogleCloudStorageBuilder::from_env()
-                .with_client_options(options.with_allow_http(is_plain(&["GOOGLE_BASE_URL"])))
+                .with_client_options(client_options("GOOGLE_", &["GOOGLE_BASE_URL"]))
                 .with_retry(retry)
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
         } else {
             let endpoint = ["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"];
             let builder = MicrosoftAzureBuilder::from_env()
-                .with_client_options(options.with_allow_http(is_plain(&endpoint)))
+                .with_client_options(client_options("AZURE_", &endpoint))
                 .with_retry(retry)
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
@@ -185,19 +193,71 @@ impl Objects for Cloud {
         .boxed()
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
         async move {
-            let path = self.path(name);
+            let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
             let delete = async {
-                match self.store.delete(&path).await {
-                    Err(object_store::Error::NotFound { .. }) => Ok(()),
-                    done => done,
+                let mut answers = self.store.delete_stream(stream::iter(paths).boxed());
+                let mut outcome = Ok(());
+                while let Some(answer) = answers.next().await {
+                    match answer {
+                        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                        Err(error) => outcome = Err(error),
+                    }
                 }
+                outcome
             };
-            self.within(format!("delete {name}"), 0, delete).await
+            let action = "delete objects".to_owned();
+            self.within(action, names.len() * DELETE_BYTES, delete)
+                .await
         }
         .boxed()
     }
+}
+
+/// Returns kvd's defaults with the library's own variables, such as `AWS_PROXY_URL`. A builder forgets those
+/// when it gets options. `endpoint` are the variables that name the server.
+fn client_options(prefix: &str, endpoint: &[&str]) -> ClientOptions {
+    let defaults = ClientOptions::new()
+        .with_timeout(REQUEST)
+        .with_connect_timeout(CONNECT)
+        .with_allow_http(is_plain(endpoint));
+    let settings = std::env::vars_os().filter_map(|(name, value)| {
+        let key = name
+            .to_str()?
+            .strip_prefix(prefix)?
+            .to_ascii_lowercase()
+            .parse()
+            .ok()?;
+        Some((
+            key,
+            value.into_string().ok().filter(|value| !value.is_empty())?,
+        ))
+    });
+    settings.fold(defaults, |options, (key, value)| {
+        options.with_config(key, value)
+    })
+}
+
+/// Adds the CAs in the file `AWS_CA_BUNDLE` to those of the system.
+fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
+    let Some(path) = std::env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else {
+        return Ok(options);
+    };
+    let wrong = |problem: String| Error::Store {
+        destination: url.to_owned(),
+        action: format!("use AWS_CA_BUNDLE {path:?}"),
+        problem,
+    };
+    let pem = kvd_api::text_file::read(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
+    let certificates =
+        Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| wrong(describe(&error)))?;
+    if certificates.is_empty() {
+        return Err(wrong("it has no certificate in PEM format".to_owned()));
+    }
+    Ok(certificates
+        .into_iter()
+        .fold(options, ClientOptions::with_root_certificate))
 }
 
 /// Returns true if the first of these variables that is set names an endpoint without TLS, which the user has
@@ -222,9 +282,15 @@ async fn caught<T>(
     })
 }
 
-/// Describes an error without what the store repeats of the request.
+/// Describes an error with its causes, and without what the store repeats of the request.
 fn describe(error: &object_store::Error) -> String {
-    let text = error.to_string();
+    let mut text = error.to_string();
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    for cause in causes.map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
     let (before, body) = text.split_once('<').unwrap_or((&text, ""));
     // The URL of an endpoint may have a password, and that of a request a signature.
     let before = kvd_api::secret::hide_credentials_in(before);
@@ -240,8 +306,17 @@ fn describe(error: &object_store::Error) -> String {
     }
 }
 
-/// Adds a remedy if the library has asked the machine for its identity, which is its last resort.
+/// Adds a remedy for an unknown CA, and if the library has asked the machine for its identity, which is its
+/// last resort.
 fn with_remedy(url: &str, problem: String) -> String {
+    if problem.contains("UnknownIssuer") {
+        let variable = if url.starts_with("s3://") {
+            "AWS_CA_BUNDLE"
+        } else {
+            "SSL_CERT_FILE"
+        };
+        return format!("{problem}; name the file with the server's CA in {variable}");
+    }
     let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
         .iter()
         .any(|host| problem.contains(host));

@@ -1,5 +1,8 @@
 //! The errors of a backup.
 
+use crate::key::KeyId;
+use crate::segment::{Kind, Segment};
+
 /// The result of an operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -38,12 +41,22 @@ pub enum Error {
         /// The fault.
         problem: String,
     },
-    /// An object is encrypted, and no key was given, or another one.
-    #[error("{name} is encrypted with another key: name the right one with --backup-key-file")]
+    /// An object is encrypted with a key that was not given.
+    #[error("{name} is encrypted with the key {key}: give that key with --backup-key-file")]
     WrongKey {
         /// The object.
         name: String,
+        /// The key that it names.
+        key: KeyId,
     },
+    /// An object of an earlier version, which names no key, cannot be decrypted.
+    #[error("{0} cannot be decrypted: it is damaged, or --backup-key-file lacks its key")]
+    Undecryptable(String),
+    /// An object is not encrypted, although a key was given.
+    #[error(
+        "{0} is not encrypted, although a key was given: if it is older than the key, add --allow-unencrypted"
+    )]
+    Unencrypted(String),
     /// The key file cannot be used.
     #[error("backup key file {path}: {problem}")]
     KeyFile {
@@ -63,4 +76,24 @@ pub enum Error {
     /// The wanted point cannot be restored. The text says what is missing and what can be restored.
     #[error("{0}")]
     Unreachable(String),
+}
+
+impl Error {
+    /// Returns the segment that cannot be used, or `None` if the error is not about one object.
+    pub fn segment(&self) -> Option<Segment> {
+        let (Error::Missing(name)
+        | Error::Undecryptable(name)
+        | Error::Unencrypted(name)
+        | Error::Damaged { name, .. }
+        | Error::WrongKey { name, .. }
+        | Error::NewerFormat { name, .. }) = self
+        else {
+            return None;
+        };
+        let (folder, name) = name.rsplit_once('/')?;
+        let kind = [Kind::Full, Kind::Delta]
+            .into_iter()
+            .find(|kind| folder.ends_with(kind.folder()))?;
+        Segment::parse(kind, name).map(|(segment, ..)| segment)
+    }
 }

@@ -17,10 +17,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use crate::error::{Error, Result};
-use crate::objects::{ListedObject, Objects};
-
-/// The end of temporary names. A listing leaves them out.
-const UNFINISHED: &str = ".unfinished";
+use crate::objects::{ListedObject, Objects, UNFINISHED};
 
 /// A folder that exists.
 #[derive(Clone, Debug)]
@@ -106,7 +103,8 @@ impl Objects for Folder {
             let mut names = Vec::new();
             for entry in fs::read_dir(root)? {
                 let entry = entry?;
-                if entry.file_type()?.is_dir() {
+                // As in a bucket, a folder without objects does not count.
+                if entry.file_type()?.is_dir() && has_files(&entry.path()) {
                     names.extend(entry.file_name().into_string());
                 }
             }
@@ -115,15 +113,31 @@ impl Objects for Folder {
         })
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        let relative = name.to_owned();
-        self.blocking(format!("delete {name}"), move |root| match fs::remove_file(
-            root.join(relative),
-        ) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        let names = names.to_vec();
+        self.blocking("delete objects".to_owned(), move |root| {
+            let mut outcome = Ok(());
+            for name in names {
+                match fs::remove_file(root.join(name)) {
+                    Err(error) if error.kind() != ErrorKind::NotFound => outcome = Err(error),
+                    _ => {}
+                }
+            }
+            outcome
         })
     }
+}
+
+/// Returns false if `folder` has only empty folders. One that cannot be read may have files.
+fn has_files(folder: &Path) -> bool {
+    let Ok(mut entries) = fs::read_dir(folder) else {
+        return true;
+    };
+    entries.any(|entry| {
+        entry.map_or(true, |entry| {
+            !entry.file_type().is_ok_and(|kind| kind.is_dir()) || has_files(&entry.path())
+        })
+    })
 }
 
 fn write(path: &Path, body: &[u8]) -> io::Result<()> {
@@ -164,7 +178,7 @@ fn visit(folder: &Path, prefix: &str, objects: &mut Vec<ListedObject>) -> io::Re
         };
         if metadata.is_dir() {
             visit(&entry.path(), &name, objects)?;
-        } else if !name.ends_with(UNFINISHED) {
+        } else {
             let written = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
             objects.push(ListedObject {
                 name,

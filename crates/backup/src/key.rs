@@ -1,50 +1,61 @@
-//! The user's key, with which chunks are encrypted: AES-256-GCM with a random nonce for each chunk.
+//! The user's keys, with which chunks are encrypted: AES-256-GCM with a random nonce for each chunk.
 
 use std::fmt;
 use std::path::Path;
+use std::sync::Arc;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::{BufMut, BytesMut};
 
 use crate::error::{Error, Result};
 
-/// Length of the key in bytes.
+/// Length of a key in bytes.
 const KEY_LEN: usize = 32;
 
+/// The public name of a key: the first four digits of the SHA-256 of its bytes, or 0001 instead of 0000.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyId(pub(crate) u16);
+
+impl KeyId {
+    /// Stands for no encryption.
+    pub const NONE: KeyId = KeyId(0);
+}
+
+impl fmt::Display for KeyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:04x}", self.0)
+    }
+}
+
 /// A key for encryption.
-pub struct Key(RandomizedNonceKey);
+pub(crate) struct Key {
+    id: KeyId,
+    cipher: RandomizedNonceKey,
+}
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key")
+        write!(f, "Key({})", self.id)
     }
 }
 
 impl Key {
-    /// Reads a key file: 64 hexadecimal digits.
-    ///
-    /// Errors: [`Error::KeyFile`], which does not repeat the content.
-    pub fn read(path: &Path) -> Result<Key> {
-        let wrong = |problem: String| Error::KeyFile {
-            path: path.display().to_string(),
-            problem,
-        };
-        let text = kvd_api::text_file::read(path).map_err(|error| wrong(error.to_string()))?;
-        let malformed = || {
-            wrong("it needs 64 hexadecimal digits; make one with: openssl rand -hex 32".to_owned())
-        };
-        let bytes = hex::decode(text.trim()).map_err(|_| malformed())?;
-        if bytes.len() != KEY_LEN {
-            return Err(malformed());
-        }
-        let key = RandomizedNonceKey::new(&AES_256_GCM, &bytes);
-        key.map(Key).map_err(|_| malformed())
+    fn parse(digits: &str) -> Option<Key> {
+        let bytes = hex::decode(digits)
+            .ok()
+            .filter(|bytes| bytes.len() == KEY_LEN)?;
+        let id = u16::from_be_bytes(*digest(&SHA256, &bytes).as_ref().first_chunk()?);
+        Some(Key {
+            id: KeyId(id.max(1)),
+            cipher: RandomizedNonceKey::new(&AES_256_GCM, &bytes).ok()?,
+        })
     }
 
     /// Appends the nonce and the encrypted `body` to `out`. `name` must be the same for [`open`](Key::open).
     pub(crate) fn seal(&self, name: &str, mut body: Vec<u8>, out: &mut BytesMut) -> Result<()> {
         let sealed = self
-            .0
+            .cipher
             .seal_in_place_append_tag(Aad::from(name), &mut body)
             .map_err(|_| Error::Damaged {
                 name: name.to_owned(),
@@ -57,16 +68,93 @@ impl Key {
 
     /// Decrypts what [`seal`](Key::seal) has appended. Returns `None` with another key, another name, or
     /// damaged bytes.
-    pub(crate) fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+    fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, body) = sealed.split_first_chunk::<NONCE_LEN>()?;
         let mut body = body.to_vec();
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        let length = self
-            .0
-            .open_in_place(nonce, Aad::from(name), &mut body)
-            .ok()?
-            .len();
+        let opened = self.cipher.open_in_place(nonce, Aad::from(name), &mut body);
+        let length = opened.ok()?.len();
         body.truncate(length);
         Some(body)
+    }
+}
+
+/// The keys of a backup. The first one encrypts, and all decrypt. The default has none.
+#[derive(Clone, Debug, Default)]
+pub struct Keyring {
+    keys: Vec<Arc<Key>>,
+    allows_unencrypted: bool,
+}
+
+impl Keyring {
+    /// Reads key files. Each has one or more lines of 64 hexadecimal digits.
+    ///
+    /// Errors: [`Error::KeyFile`], which does not repeat the content.
+    pub fn read<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> Result<Keyring> {
+        let mut keyring = Keyring::default();
+        for path in paths {
+            let wrong = |problem: String| Error::KeyFile {
+                path: path.as_ref().display().to_string(),
+                problem,
+            };
+            let text = kvd_api::text_file::read(path.as_ref());
+            let text = text.map_err(|error| wrong(error.to_string()))?;
+            let advice =
+                "each line needs 64 hexadecimal digits; make one with: openssl rand -hex 32";
+            let parsed = Keyring::parse(&text).ok_or_else(|| wrong(advice.to_owned()))?;
+            keyring.keys.extend(parsed.keys);
+        }
+        Ok(keyring)
+    }
+
+    /// Reads the text of a key file. Returns `None` if it has no key, or something else.
+    pub fn parse(text: &str) -> Option<Keyring> {
+        let keys = text
+            .split_whitespace()
+            .map(|digits| Key::parse(digits).map(Arc::new));
+        let keys: Vec<_> = keys.collect::<Option<_>>()?;
+        (!keys.is_empty()).then_some(Keyring {
+            keys,
+            allows_unencrypted: false,
+        })
+    }
+
+    /// Accepts or refuses unencrypted chunks beside encrypted ones. They are refused by default, because
+    /// everybody who can write to the destination can forge them.
+    pub fn allow_unencrypted(self, allows_unencrypted: bool) -> Keyring {
+        Keyring {
+            allows_unencrypted,
+            ..self
+        }
+    }
+
+    /// Returns a keyring that reads only what this one writes.
+    pub fn first_only(&self) -> Keyring {
+        Keyring {
+            keys: self.keys.iter().take(1).cloned().collect(),
+            allows_unencrypted: false,
+        }
+    }
+
+    /// The ID of the key that encrypts.
+    pub fn current(&self) -> KeyId {
+        self.first().map_or(KeyId::NONE, |key| key.id)
+    }
+
+    /// Returns true if chunks with this key can be read.
+    pub(crate) fn accepts(&self, id: KeyId) -> bool {
+        match id {
+            KeyId::NONE => self.keys.is_empty() || self.allows_unencrypted,
+            _ => self.keys.iter().any(|key| key.id == id),
+        }
+    }
+
+    pub(crate) fn first(&self) -> Option<&Key> {
+        self.keys.first().map(|key| &**key)
+    }
+
+    /// Decrypts with the key that fits. Returns `None` if none does.
+    pub(crate) fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+        self.keys.iter().find_map(|key| key.open(name, sealed))
     }
 }

@@ -6,10 +6,12 @@
 //! URL/HISTORY/full/NAME.000000             a whole backup, in chunks of some MiB
 //!             full/NAME.000001.last        the last chunk: without it, the backup does not count
 //!             part/NAME.000000.last        the changes since the segment before
+//!             damaged/INDEX-ID             a note that a verification found a segment lost or damaged
 //!
-//! NAME = INDEX-REVISION-SINCE-SECONDS-AFTER-LINK
+//! NAME = INDEX-REVISION-SINCE-SECONDS-PARENT-ID
 //!        log index and revision at its end; the revision that it begins after;
-//!        time of its last revision; the link of the segment before it; its own link, a random number
+//!        time of its last revision; the ID of the segment before it;
+//!        its own ID, which is random and names the key
 //! ```
 //!
 //! Full backups and deltas are the *segments* of a history. Each names the segment before it, so a listing
@@ -23,14 +25,19 @@
 //!
 //! # Several writers
 //!
-//! Every name is used once, because the link in it is random. So no writer can replace what another one has
+//! Every name is used once, because the ID in it is random. So no writer can replace what another one has
 //! written, and the store needs no conditional puts. Two members that upload at once add two segments after
 //! the same one. The cluster's log decides which of them the next segment follows, and the other one is a
 //! dead end.
 //!
 //! A *history* belongs to one cluster. Its name is in the replicated state, and a restored cluster begins
 //! another one. If a data directory was copied and both clusters run, both continue the same history, each
-//! with segments of its own. A restore then asks which of the [branches](Catalog::branches) is meant.
+//! with segments of its own. A restore then asks which of the [branches](Planner::branches) is meant.
+//!
+//! # One planner
+//!
+//! A listing gives a [`Catalog`], and the [`Planner`] computes from it what can be restored. A restore
+//! ([`History`]), the status and the verification ([`Auditor`]), and the cleanup ([`Retention`]) all ask it.
 //!
 //! # Content
 //!
@@ -42,12 +49,13 @@
 //!
 //! If a compaction removes records before they are uploaded, the chain ends, and a new full backup begins
 //! another one. A full backup has all revisions since the compacted one, so only those between the end of the
-//! chain and that revision are lost. [`Catalog::plan`] names them.
+//! chain and that revision are lost. [`Planner::plan`] names them.
 //!
 //! This crate does not know the store. `kvd_server::features::backup` fills and reads it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod audit;
 mod catalog;
 mod chunk;
 mod cloud;
@@ -56,25 +64,33 @@ mod error;
 mod folder;
 mod history;
 mod key;
+mod lineage;
 mod objects;
+mod planner;
 mod profile;
 mod reader;
+mod replay;
 mod repository;
 mod retention;
 mod segment;
 mod stored;
+mod timeline;
 mod writer;
 
-pub use catalog::{Branch, Catalog, Plan, Target};
+pub use audit::{Audit, Auditor, Head};
+pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
 pub use dates::{read_date, time};
 pub use error::{Error, Result};
-pub use history::History;
-pub use key::Key;
+pub use history::{Choice, History, Restored, Target, describe};
+pub use key::{KeyId, Keyring};
+pub use lineage::Branch;
 pub use objects::{ListedObject, Objects};
+pub use planner::{Plan, Planner, RestorableRange};
 pub use reader::Pages;
-pub use repository::{Location, Repository};
-pub use retention::expired;
+pub use replay::{Replay, Tables};
+pub use repository::{Location, Repository, is_history};
+pub use retention::{Expired, Retention};
 pub use segment::{Kind, Segment};
 pub use stored::StoredSegment;
 pub use writer::SegmentWriter;

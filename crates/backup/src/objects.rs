@@ -7,6 +7,9 @@ use futures_util::future::BoxFuture;
 
 use crate::error::Result;
 
+/// The end of the temporary names in a folder. A listing has them, so that a cleanup can remove old ones.
+pub(crate) const UNFINISHED: &str = ".unfinished";
+
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedObject {
@@ -36,6 +39,6 @@ pub trait Objects: Send + Sync + Debug {
     /// Lists the names of the folders at the top.
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>>;
 
-    /// Removes an object. Succeeds if there is none.
-    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>>;
+    /// Removes objects. Succeeds for those that do not exist. A failure for one does not stop the others.
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>>;
 }

@@ -1,8 +1,9 @@
 //! Reads segments in order. A few chunks are fetched ahead.
 
+use std::sync::Arc;
+
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use tokio::runtime::Handle;
 
 use crate::chunk::{self, Entry};
 use crate::error::Result;
@@ -13,46 +14,43 @@ use crate::stored::StoredSegment;
 const AHEAD: usize = 8;
 
 /// The entries of some segments, chunk by chunk.
-pub struct Pages {
-    runtime: Handle,
-    chunks: BoxStream<'static, Result<Vec<Entry>>>,
-}
+pub struct Pages(BoxStream<'static, Result<Vec<Entry>>>);
 
 impl Pages {
-    /// Reads `segments` of a history in this order. `runtime` does the requests.
-    pub fn new(
-        repository: &Repository,
-        history: &str,
-        segments: Vec<StoredSegment>,
-        runtime: Handle,
-    ) -> Pages {
+    /// Reads `segments` of a history in this order.
+    pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
         let (repository, history) = (repository.clone(), history.to_owned());
-        let names = segments.into_iter().flat_map(|segment| segment.chunks());
-        let chunks = stream::iter(names).map(move |name| {
+        let mut names = Vec::new();
+        for stored in segments {
+            names.extend(
+                stored
+                    .chunks()
+                    .into_iter()
+                    .map(|name| (name, stored.segment.key())),
+            );
+        }
+        let chunks = stream::iter(names).map(move |(name, key)| {
             let (repository, path) = (repository.clone(), format!("{history}/{name}"));
             async move {
                 let object = repository.objects.get(&path).await?;
-                chunk::open(&name, object, repository.key.as_deref())
+                chunk::open(&name, object, repository.keys(), key)
             }
         });
-        Pages {
-            runtime,
-            chunks: chunks.buffered(AHEAD).boxed(),
-        }
+        Pages(chunks.buffered(AHEAD).boxed())
     }
 
     /// Returns the entries of the next chunk, or `None` after the last.
     ///
-    /// Errors: those of [`next_page`](Pages::next_page).
+    /// Errors: a chunk is missing or damaged, its key was not given, or the destination does not answer.
     pub async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
-        self.chunks.try_next().await
+        self.0.try_next().await
     }
 
-    /// The same as [`next`](Pages::next). Blocks, so async threads must not
-    /// call it.
+    /// Reads all chunks for their checksums.
     ///
-    /// Errors: a chunk is missing or damaged, or the store does not answer.
-    pub fn next_page(&mut self) -> Result<Option<Vec<Entry>>> {
-        self.runtime.block_on(self.chunks.try_next())
+    /// Errors: those of [`Pages::next`].
+    pub async fn check(mut self) -> Result<()> {
+        while self.next().await?.is_some() {}
+        Ok(())
     }
 }

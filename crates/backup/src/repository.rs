@@ -5,13 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
+use crate::catalog::{Catalog, DamageMark};
 use crate::cloud::Cloud;
 use crate::error::{Error, Result};
 use crate::folder::Folder;
-use crate::key::Key;
+use crate::key::Keyring;
 use crate::objects::Objects;
+
+/// Number of objects in one request that removes them. It is the limit of S3.
+const DELETE_BATCH: usize = 1000;
 
 /// A checked URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,24 +88,31 @@ impl fmt::Display for Location {
 #[derive(Clone, Debug)]
 pub struct Repository {
     pub(crate) objects: Arc<dyn Objects>,
-    pub(crate) key: Option<Arc<Key>>,
+    keys: Keyring,
 }
 
 impl Repository {
     /// Uses `objects`. Chunks are encrypted if there is a key.
-    pub fn new(objects: Arc<dyn Objects>, key: Option<Key>) -> Repository {
-        Repository {
-            objects,
-            key: key.map(Arc::new),
-        }
+    pub fn new(objects: Arc<dyn Objects>, keys: Keyring) -> Repository {
+        Repository { objects, keys }
     }
 
     /// Returns the same destination, with `wrap` around its objects.
     pub fn through(&self, wrap: impl FnOnce(Arc<dyn Objects>) -> Arc<dyn Objects>) -> Repository {
         Repository {
             objects: wrap(Arc::clone(&self.objects)),
-            key: self.key.clone(),
+            keys: self.keys.clone(),
         }
+    }
+
+    /// The keys.
+    pub fn keys(&self) -> &Keyring {
+        &self.keys
+    }
+
+    /// Returns the same destination with other keys.
+    pub fn with_keys(&self, keys: Keyring) -> Repository {
+        Repository::new(Arc::clone(&self.objects), keys)
     }
 
     /// Returns a name for a new history: the time, so that names sort, and a random number.
@@ -120,16 +132,41 @@ impl Repository {
         Ok(names)
     }
 
-    /// Removes an object of a history.
+    /// Notes in a history that a segment is lost or damaged.
     ///
-    /// Errors: [`Error::Store`], for example if the bucket keeps objects for a time.
-    pub async fn delete(&self, history: &str, object: &str) -> Result<()> {
-        self.objects.delete(&format!("{history}/{object}")).await
+    /// Errors: [`Error::Store`].
+    pub async fn mark(&self, history: &str, mark: DamageMark) -> Result<()> {
+        let name = format!("{history}/{}", mark.name());
+        self.objects.put(&name, Bytes::new()).await
+    }
+
+    /// Removes objects of a history, in batches.
+    ///
+    /// Errors: [`Error::Store`], for example if the bucket keeps objects for a time. Later batches are then
+    /// left alone.
+    pub async fn delete(&self, history: &str, names: &[String]) -> Result<()> {
+        for batch in names.chunks(DELETE_BATCH) {
+            let paths: Vec<String> = batch
+                .iter()
+                .map(|name| format!("{history}/{name}"))
+                .collect();
+            self.objects.delete(&paths).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes all objects in the catalog of a history. Returns their number.
+    ///
+    /// Errors: those of [`Repository::delete`].
+    pub async fn delete_history(&self, history: &str, catalog: &Catalog) -> Result<usize> {
+        let names = catalog.names();
+        self.delete(history, &names).await?;
+        Ok(names.len())
     }
 }
 
 /// Returns true for a name of [`Repository::new_history`].
-fn is_history(name: &str) -> bool {
+pub fn is_history(name: &str) -> bool {
     let pattern = "0000-00-00T00-00-00Z-";
     name.len() == pattern.len() + 8
         && name

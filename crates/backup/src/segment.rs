@@ -2,6 +2,13 @@
 
 use std::fmt;
 
+use crate::key::KeyId;
+
+/// The bits of an ID: 20 random ones, 16 with the ID of the key, and 28 with a checksum of the name. Earlier
+/// versions chose all bits at random. The checksum tells their IDs apart.
+const CHECKSUM_BITS: u32 = 28;
+const CHECKSUM_MASK: u64 = (1 << CHECKSUM_BITS) - 1;
+
 /// The kind of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {
@@ -35,16 +42,30 @@ pub struct Segment {
     pub since: i64,
     /// The time of its last revision, in seconds since 1970.
     pub seconds: i64,
-    /// The link of the segment before, or 0 if there is none.
-    pub after: u64,
-    /// Its own link, which no other segment has.
-    pub link: u64,
+    /// The ID of the segment before, or 0 if there is none.
+    pub parent: u64,
+    /// Its own ID, which no other segment has.
+    pub id: u64,
 }
 
 impl Segment {
-    /// Returns a random link.
-    pub fn new_link() -> u64 {
-        rand::random::<u64>().max(1)
+    /// Returns the segment with a new ID, which names the key of its chunks.
+    pub fn with_new_id(self, key: KeyId) -> Segment {
+        let random = rand::random_range(1..1_u64 << 20);
+        let id = (random << 16 | u64::from(key.0)) << CHECKSUM_BITS;
+        let id = id | Segment { id, ..self }.checksum();
+        Segment { id, ..self }
+    }
+
+    /// Returns the key of its chunks, or `None` if it names none, as those of earlier versions.
+    pub fn key(&self) -> Option<KeyId> {
+        (self.id & CHECKSUM_MASK == self.checksum())
+            .then_some(KeyId((self.id >> CHECKSUM_BITS) as u16))
+    }
+
+    fn checksum(&self) -> u64 {
+        let fields = [self.index, self.parent, self.id >> CHECKSUM_BITS].map(u64::to_be_bytes);
+        u64::from(crc32c::crc32c(fields.as_flattened())) & CHECKSUM_MASK
     }
 
     /// Reads the name of a chunk. Returns the segment, the number of the chunk, and true if it is the last.
@@ -62,10 +83,15 @@ impl Segment {
             revision: next()?.parse().ok()?,
             since: next()?.parse().ok()?,
             seconds: next()?.parse().ok()?,
-            after: u64::from_str_radix(next()?, 16).ok()?,
-            link: u64::from_str_radix(next()?, 16).ok()?,
+            parent: u64::from_str_radix(next()?, 16).ok()?,
+            id: u64::from_str_radix(next()?, 16).ok()?,
         };
-        next().is_none().then_some(())?;
+        let numbers = [segment.revision, segment.since, segment.seconds];
+        // Larger numbers are not kvd's, and sums of them would overflow.
+        (next().is_none()
+            && numbers.iter().all(|number| *number < i64::MAX)
+            && segment.seconds < 1 << 40)
+            .then_some(())?;
         Some((segment, chunk.parse().ok()?, is_last))
     }
 
@@ -84,13 +110,13 @@ impl fmt::Display for Segment {
             revision,
             since,
             seconds,
-            after,
-            link,
+            parent,
+            id,
         } = self;
         let folder = kind.folder();
         write!(
             f,
-            "{folder}/{index:016}-{revision:016}-{since:016}-{seconds:011}-{after:016x}-{link:016x}"
+            "{folder}/{index:016}-{revision:016}-{since:016}-{seconds:011}-{parent:016x}-{id:016x}"
         )
     }
 }
@@ -107,8 +133,8 @@ mod tests {
             revision: 800,
             since: 700,
             seconds: 1_766_577_600,
-            after: 5,
-            link: 0xabc,
+            parent: 5,
+            id: 0xabc,
         };
         let name = segment.chunk(3, true);
         let file_name = name.strip_prefix("part/").unwrap();

@@ -2,8 +2,8 @@
 
 use crate::segment::Segment;
 
-/// Seconds by which the clock of the store may differ from those of the members.
-const CLOCKS_DIFFER: i64 = 3600;
+/// Seconds by which the clocks of members and of the destination may differ.
+pub(crate) const CLOCKS_DIFFER: i64 = 60;
 
 /// A segment with the objects that a listing had of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,13 +27,26 @@ impl StoredSegment {
         }
     }
 
+    /// Returns true if its upload has ended.
+    pub fn is_finished(&self) -> bool {
+        self.chunks.last().is_some_and(|(_, is_last)| *is_last)
+    }
+
+    /// Returns the segment with its last chunk alone, which is the smallest.
+    pub fn last_chunk(&self) -> StoredSegment {
+        StoredSegment {
+            chunks: Vec::from_iter(self.chunks.last().copied()),
+            ..self.clone()
+        }
+    }
+
     /// Returns true if no object is missing.
     pub fn is_whole(&self) -> bool {
         let numbers = self.chunks.iter().enumerate();
         let is_complete = numbers
             .clone()
             .all(|(at, (number, _))| at == *number as usize);
-        is_complete && self.chunks.last().is_some_and(|(_, is_last)| *is_last)
+        is_complete && self.is_finished()
     }
 
     /// Returns the names of its objects.

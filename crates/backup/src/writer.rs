@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use crate::chunk::{self, Entry};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
-use crate::segment::Segment;
+use crate::segment::{Kind, Segment};
 
 /// Size of the entries after which a chunk ends.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -23,6 +23,8 @@ pub struct SegmentWriter {
     /// Bytes of the chunks so far.
     written: u64,
     is_closed: bool,
+    /// The chunks that are in the destination.
+    uploaded: Vec<String>,
     waiting: Option<Waiting>,
 }
 
@@ -50,6 +52,7 @@ impl SegmentWriter {
             chunks: 0,
             written: 0,
             is_closed: false,
+            uploaded: Vec::new(),
             waiting: file.map(|file| Waiting {
                 file,
                 chunks: Vec::new(),
@@ -81,14 +84,14 @@ impl SegmentWriter {
     /// Errors: [`Error::Store`]. The segment may count even so.
     pub async fn finish(mut self) -> Result<u64> {
         if !self.is_closed {
-            self.put(true).await?;
+            self.close().await?;
         }
         if let Some(mut waiting) = self.waiting.take() {
             waiting.file.rewind().map_err(unreadable)?;
-            for (path, length) in waiting.chunks {
+            for (name, length) in waiting.chunks {
                 let mut object = vec![0; length];
                 waiting.file.read_exact(&mut object).map_err(unreadable)?;
-                self.repository.objects.put(&path, object.into()).await?;
+                self.upload(name, object.into()).await?;
             }
         }
         Ok(self.written)
@@ -96,21 +99,31 @@ impl SegmentWriter {
 
     async fn put(&mut self, is_last: bool) -> Result<()> {
         let name = self.segment.chunk(self.chunks, is_last);
-        let object = chunk::seal(&name, &self.entries, self.repository.key.as_deref())?;
+        let object = chunk::seal(&name, &self.entries, self.repository.keys())?;
         self.entries.clear();
         self.chunks += 1;
         self.written += object.len() as u64;
-        let path = format!("{}/{name}", self.history);
-        self.send(path, object).await
-    }
-
-    async fn send(&mut self, path: String, object: Bytes) -> Result<()> {
         let Some(waiting) = &mut self.waiting else {
-            return self.repository.objects.put(&path, object).await;
+            return self.upload(name, object).await;
         };
         waiting.file.write_all(&object).map_err(unreadable)?;
-        waiting.chunks.push((path, object.len()));
+        waiting.chunks.push((name, object.len()));
         Ok(())
+    }
+
+    /// Uploads a chunk. If that fails, it removes the earlier ones, which could fill the destination.
+    async fn upload(&mut self, name: String, object: Bytes) -> Result<()> {
+        let path = format!("{}/{name}", self.history);
+        let Err(error) = self.repository.objects.put(&path, object).await else {
+            self.uploaded.push(name);
+            return Ok(());
+        };
+        // The last chunk may arrive after all, and the delta must then be whole.
+        if self.segment.kind == Kind::Full || !self.is_closed {
+            // The first error is the one to report, and a cleanup removes what stays.
+            let _ = self.repository.delete(&self.history, &self.uploaded).await;
+        }
+        Err(error)
     }
 }
 

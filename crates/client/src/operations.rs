@@ -101,6 +101,31 @@ impl Client {
         Ok(lines.lines().filter_map(two_numbers).collect())
     }
 
+    /// Makes a member upload a full backup, and waits until that can be restored. Returns the text of
+    /// [`Subject::Backup`].
+    pub async fn backup_now(&self) -> Result<String> {
+        let reply = self.unary(
+            Rule::AtMostOnce,
+            ReportRequest {},
+            |channel, request| async { OperationsClient::new(channel).backup_now(request).await },
+        );
+        Ok(reply.await?.text)
+    }
+
+    /// Makes a member verify the continuous backup. Returns the text of [`Subject::Backup`].
+    ///
+    /// Errors: the backup is damaged, differs from the member's data, or cannot be read.
+    pub async fn verify_backup(&self) -> Result<String> {
+        let reply = self.unary(
+            Rule::AtMostOnce,
+            ReportRequest {},
+            |channel, request| async {
+                OperationsClient::new(channel).verify_backup(request).await
+            },
+        );
+        Ok(reply.await?.text)
+    }
+
     /// Makes a cluster that follows another one take over from it. `force` leaves out the checks, and
     /// `is_old_lost` does without the other cluster. Returns its last revision.
     pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {

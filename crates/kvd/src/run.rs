@@ -502,6 +502,7 @@ async fn stop(
         tokio::time::sleep(AFTER_HANDOVER).await;
     }
     if in_order {
+        server.features().backup.flush().await;
         // Autopilot decides about leaving after the last request, when the wanted number of members
         // is final.
         autopilot::leave(&server.features().autopilot).await;

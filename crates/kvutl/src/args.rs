@@ -54,6 +54,9 @@ pub(crate) enum Command {
     Snapshot(SnapshotCommand),
     /// Restores any moment of a continuous backup (kvd --backup-to) to a kvd data directory or a file
     Restore(FromBackup),
+    /// Lists and deletes the histories of a continuous backup
+    #[command(subcommand)]
+    Backup(BackupCommand),
     /// Makes a kvd data directory from that of a stopped etcd, including its newest writes
     Migrate(Migrate),
     /// Prints the KV history hash of a snapshot file or a data directory
@@ -124,12 +127,32 @@ pub(crate) struct Save {
     pub(crate) wal_dir: Option<PathBuf>,
 }
 
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackupCommand {
+    /// Lists the histories in a destination, one for each cluster
+    List {
+        /// The destination, as in kvd --backup-to
+        url: String,
+    },
+    /// Deletes a history with all its objects
+    Delete {
+        /// The destination, as in kvd --backup-to
+        url: String,
+        /// The history to delete
+        #[arg(long, value_name = "NAME")]
+        history: String,
+        /// Delete it even if it has an upload of the last day
+        #[arg(long)]
+        force: bool,
+    },
+}
+
 /// A continuous backup, and the point to restore.
 #[derive(Debug, Args)]
 pub(crate) struct FromBackup {
-    /// The place of the backup, as in kvd --backup-to: s3://BUCKET/PATH, gs://…, az://… or file:///FOLDER
+    /// The destination, as in kvd --backup-to: s3://BUCKET/PATH, gs://…, az://… or file:///FOLDER
     pub(crate) url: String,
-    /// Restore the state at this time, in UTC: 2026-12-24 11:59, or 10m for ten minutes ago
+    /// Restore the state at this time, in UTC: 2026-12-24 11:59, or 10m ago
     #[arg(long, value_name = "TIME", conflicts_with = "revision")]
     pub(crate) at: Option<String>,
     /// Restore the state at this revision (default: the newest state)
@@ -139,11 +162,14 @@ pub(crate) struct FromBackup {
     #[arg(long, value_name = "NAME")]
     pub(crate) history: Option<String>,
     /// The end of the history to restore, if two clusters have written to it
-    #[arg(long, value_name = "LINK")]
+    #[arg(long, value_name = "ID")]
     pub(crate) branch: Option<String>,
-    /// File with the key of an encrypted backup
+    /// File with the keys of an encrypted backup; may be repeated
     #[arg(long, value_name = "FILE")]
-    pub(crate) backup_key_file: Option<PathBuf>,
+    pub(crate) backup_key_file: Vec<PathBuf>,
+    /// Accept unencrypted objects although a key is given
+    #[arg(long)]
+    pub(crate) allow_unencrypted: bool,
     /// Write a snapshot file for kvutl or etcdutl snapshot restore, and no data directory
     #[arg(long, value_name = "FILE")]
     pub(crate) to_file: Option<PathBuf>,

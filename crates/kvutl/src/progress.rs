@@ -22,6 +22,7 @@ pub(crate) fn of(command: &Command) -> ProgressBar {
         }
         Command::Snapshot(SnapshotCommand::Save(_)) => ("saving the store", None),
         Command::Restore(restore) => ("restoring the backup", Some(data_dir(&restore.member))),
+        Command::Backup(_) => ("asking the destination", None),
         Command::Migrate(migrate) => ("migrating", Some(data_dir(&migrate.member))),
         Command::Hashkv { .. } => ("hashing", None),
         Command::Defrag { .. } => ("defragmenting", None),

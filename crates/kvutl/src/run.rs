@@ -104,6 +104,7 @@ fn execute(cli: &Cli, out: &mut dyn Write) -> Outcome {
             commands::save::run(save, cli.timeout, out)
         }
         Command::Restore(restore) => commands::from_backup::run(restore, out),
+        Command::Backup(command) => commands::histories::run(command, out),
         Command::Migrate(migrate) => commands::migrate::run(migrate, cli.timeout, out),
         Command::Hashkv { filename, rev } => {
             let hash = commands::hashkv::hash(filename, *rev, cli.timeout)?;

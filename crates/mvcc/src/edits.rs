@@ -95,7 +95,7 @@ impl Kept {
         let is_new = revision > self.current;
         self.current = revision;
         let last = self.times.back().map_or(0, |(_, last)| *last);
-        if is_new && self.latest_seconds > last {
+        if is_new && self.latest_seconds > 0 && self.latest_seconds != last {
             self.times.push_back((revision, self.latest_seconds));
         }
         if self.times.len() > TIMES_MAX {
@@ -147,8 +147,8 @@ impl Edits {
     /// Notes the time of a command, which may change nothing. The next revision has it, too.
     pub(crate) fn tell_time(&self, seconds: i64) {
         if self.is_on {
-            let mut state = self.state.lock();
-            state.latest_seconds = state.latest_seconds.max(seconds);
+            // Not the maximum, so that one clock that is ahead does not date all later revisions.
+            self.state.lock().latest_seconds = seconds;
         }
     }
 
@@ -213,7 +213,10 @@ impl Edits {
         while let Some(edit) = state.closed.front()
             && edit.index <= index
         {
-            state.bytes -= edit.size();
+            let (size, index) = (edit.size(), edit.index);
+            state.bytes -= size;
+            // An upload that began from an earlier state must not miss this edit without noticing.
+            state.complete_after = state.complete_after.max(index);
             state.closed.pop_front();
         }
     }

@@ -296,10 +296,7 @@ impl Store {
         let records = parts.records.clone();
         let content =
             Content::new(records, hold, installs, tables, current, position)?.after(revision);
-        // After a restart only the tables know the times of older revisions.
-        let mut times = self.revision_times();
-        times.retain(|(noted, _)| (revision + 1..=current).contains(noted));
-        times.extend(parts.edits.times_after(revision));
+        let mut times = self.times_after(revision);
         times.retain(|(noted, _)| *noted <= current);
         Ok(Changes {
             content,
@@ -314,13 +311,16 @@ impl Store {
         parts.index.current() > revision || parts.edits.has_after(index)
     }
 
-    /// Returns the time of the first revision after one, in seconds since 1970, as far as it is known.
-    pub fn time_after(&self, revision: i64) -> Option<i64> {
-        let noted = self.revision_times().into_iter();
-        let all = noted.chain(self.parts().edits.times_after(revision));
-        all.filter(|(noted, _)| *noted > revision)
-            .map(|(_, seconds)| seconds)
-            .min()
+    /// Returns revisions after one with their times in seconds since 1970, as far as they are known. The
+    /// revisions ascend.
+    pub fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
+        // After a restart only the tables know the times of older revisions.
+        let mut times = self.revision_times();
+        times.retain(|(noted, _)| *noted > revision);
+        times.extend(self.parts().edits.times_after(revision));
+        times.sort_unstable();
+        times.dedup();
+        times
     }
 
     /// Notes that a backup has everything up to a log index and a revision.

@@ -396,13 +396,14 @@ function showConditions(panel, all) {
 }
 
 /** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */
-function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, restorable_since: since, proof, failure }) {
+function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, restorable_since: since, gaps = [], problem, proof, failure }) {
   const when = (seconds) => new Date(seconds * 1_000).toLocaleString();
   const lag = whole ? 'complete' : `${duration(age)} behind`;
   const rows = [
-    ['Place', to, ''],
+    ['Destination', to, ''],
     ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing so far', age > BACKUP_AGE_MAX ? 'bad' : ''],
-    ['Restorable', since ? `since ${when(since)}` : 'nothing so far', ''],
+    ['Restorable', since ? `since ${when(since)}` : `nothing: ${problem ?? 'not checked so far'}`, problem ? 'bad' : ''],
+    ...gaps.map((gap) => ['Gap', `${when(gap.from)} to ${when(gap.until)}`, 'bad']),
     ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'equal' : proof.error}` : 'none so far', proof?.ok === false ? 'bad' : ''],
   ];
   if (failure) rows.push(['Failure', `cannot ${failure.action}: ${failure.error}`, 'bad']);

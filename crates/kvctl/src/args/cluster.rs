@@ -24,6 +24,10 @@ pub(crate) enum AutopilotCommand {
 pub(crate) enum BackupCommand {
     /// Prints how much the continuous backup has, and if it works
     Status(Ignored),
+    /// Uploads a full backup, and waits until it can be restored
+    Now(Ignored),
+    /// Reads the whole backup, compares it with the member's data, and waits for the result
+    Verify(Ignored),
 }
 
 #[derive(Subcommand, Clone, Debug)]

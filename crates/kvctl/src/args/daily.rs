@@ -24,12 +24,18 @@ pub(crate) struct HistoryArgs {
     /// Read a continuous backup (kvd --backup-to) and no server: s3://BUCKET/PATH or another URL
     #[arg(long, value_name = "URL")]
     pub(crate) from_backup: Option<String>,
-    /// File with the key of an encrypted backup
+    /// File with the keys of an encrypted backup
     #[arg(long, value_name = "file", requires = "from_backup")]
     pub(crate) backup_key_file: Option<PathBuf>,
     /// The history to read, if the backup has several
     #[arg(long, value_name = "name", requires = "from_backup")]
     pub(crate) backup_history: Option<String>,
+    /// The end of the history to read, if two clusters have written to it
+    #[arg(long, value_name = "id", requires = "from_backup")]
+    pub(crate) backup_branch: Option<String>,
+    /// Accept unencrypted objects of the backup although a key is given
+    #[arg(long, requires = "from_backup")]
+    pub(crate) allow_unencrypted: bool,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -39,7 +39,9 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         Command::Lease(LeaseCommand::List(args))
         | Command::Downgrade(DowngradeCommand::Cancel(args))
         | Command::Autopilot(AutopilotCommand::Status(args))
-        | Command::Backup(BackupCommand::Status(args))
+        | Command::Backup(
+            BackupCommand::Status(args) | BackupCommand::Now(args) | BackupCommand::Verify(args),
+        )
         | Command::Follow(FollowCommand::Status(args) | FollowCommand::GiveBack(args))
         | Command::Version(args)
         | Command::Options(args) => after(0, &args.words, NOTHING),

@@ -7,9 +7,7 @@ use std::pin::Pin;
 use kvd_api::ETCD_VERSION;
 use tokio::runtime::Runtime;
 
-use crate::args::{
-    AlarmCommand, AutopilotCommand, BackupCommand, CheckCommand, Command, Globals, help,
-};
+use crate::args::{AlarmCommand, AutopilotCommand, CheckCommand, Command, Globals, help};
 use crate::failure::{Failure, Outcome};
 use crate::print::{Escaping, Streams};
 
@@ -114,7 +112,7 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Elect(args) => Box::pin(elect::run(globals, args, to)),
         Command::Auth(command) => Box::pin(auth::auth(globals, command, to)),
         Command::Autopilot(AutopilotCommand::Status(_)) => Box::pin(autopilot::status(globals, to)),
-        Command::Backup(BackupCommand::Status(_)) => Box::pin(daily::backup_status(globals, to)),
+        Command::Backup(command) => Box::pin(daily::backup(globals, command, to)),
         Command::Follow(command) => Box::pin(migration::run(globals, command, to)),
         Command::History(args) => Box::pin(daily::history(globals, args, to)),
         Command::Diff(args) => Box::pin(daily::diff(globals, args, to)),

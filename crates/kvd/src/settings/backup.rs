@@ -1,6 +1,6 @@
 //! The flags of the continuous backup.
 
-use kvd_backup::{Key, Location, Repository};
+use kvd_backup::{Keyring, Location, Repository};
 use kvd_server::features::backup::Settings;
 
 use super::reader::Reader;
@@ -15,9 +15,8 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     };
     let wrong = |error: kvd_backup::Error| unusable(format!("--backup-to: {error}"));
     let to = Location::parse(&url).map_err(wrong)?;
-    let key = read.path("backup-key-file");
-    let key = key.as_deref().map(Key::read).transpose().map_err(wrong)?;
-    let repository = Repository::new(to.open().map_err(wrong)?, key);
+    let keys = Keyring::read(read.path("backup-key-file")).map_err(wrong)?;
+    let repository = Repository::new(to.open().map_err(wrong)?, keys);
     Ok(Some(Settings {
         to,
         repository,

@@ -7,9 +7,11 @@ use std::io::Write;
 use std::path::Path;
 use std::time::SystemTime;
 
-use kvd_backup::{History, Key, Location, Plan, Repository, Target, read_date, time};
+use kvd_backup::{
+    Choice, History, Keyring, Location, Repository, Restored, Target, read_date, time,
+};
 use kvd_server::datadir::snapshot::Restore;
-use kvd_server::features::backup::{Notes, Point};
+use kvd_server::features::backup;
 use tokio::runtime::Runtime;
 
 use super::restore::{bump, new_member};
@@ -17,95 +19,80 @@ use super::save;
 use crate::args::{FromBackup, NewMember};
 use crate::failure::{BAD_ARGS, Failure, Outcome};
 
-pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+/// Makes the runtime for the requests to a destination.
+pub(super) fn runtime() -> Outcome<Runtime> {
+    Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
-        .build()?;
+        .build()?)
+}
+
+pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
+    let runtime = runtime()?;
     let target = match (&args.at, args.revision) {
         (Some(text), _) => Target::Time(seconds(text, SystemTime::now())?),
         // As in every request, 0 is the newest revision.
         (None, None | Some(0)) => Target::Newest,
         (None, Some(revision)) => Target::Revision(revision),
     };
-    let key = args.backup_key_file.as_deref().map(Key::read).transpose()?;
-    let repository = Repository::new(Location::parse(&args.url)?.open()?, key);
-    let opening = History::open(&repository, args.history.as_deref(), args.branch.as_deref());
-    let history = runtime.block_on(opening)?;
-    let plan = history.plan(target, runtime.handle())?;
-    let revision = plan.revision;
-    let notes = match &args.to_file {
-        Some(file) => to_file(args, &history, plan, &runtime, file)?,
-        None => to_directory(args, &args.member, &history, plan, &runtime)?,
+    let keys = Keyring::read(&args.backup_key_file)?.allow_unencrypted(args.allow_unencrypted);
+    let repository = Repository::new(Location::parse(&args.url)?.open()?, keys);
+    let choice = Choice {
+        history: args.history.as_deref(),
+        branch: args.branch.as_deref(),
+        flag_prefix: "",
     };
-    tell(&history, revision, notes, out)
-}
-
-fn to_directory(
-    args: &FromBackup,
-    member: &NewMember,
-    history: &History,
-    plan: Plan,
-    runtime: &Runtime,
-) -> Outcome<Notes> {
-    let restore = Restore {
-        bump_revision: bump(&args.bump)?,
-        ..new_member(Path::new(&args.url), member)?
+    let history = runtime.block_on(History::open(&repository, choice))?;
+    let to_directory = |member: &NewMember| {
+        let restore = Restore {
+            bump_revision: bump(&args.bump)?,
+            ..new_member(Path::new(&args.url), member)?
+        };
+        Ok(backup::restore(
+            &history,
+            target,
+            &restore,
+            runtime.handle(),
+        )?)
     };
-    let mut notes = Notes::default();
-    restore.run_from(
-        |_, _| Ok(()),
-        || {
-            let runtime = runtime.handle().clone();
-            Ok(Point::new(
-                &history.repository,
-                &history.name,
-                plan,
-                runtime,
-                &mut notes,
-            ))
-        },
-    )?;
-    Ok(notes)
+    let restored = match &args.to_file {
+        Some(file) => to_file(&args.member, file, to_directory)?,
+        None => to_directory(&args.member)?,
+    };
+    print(&history, &restored, out)
 }
 
 /// Restores to a temporary directory beside the file, and saves a snapshot from there.
 fn to_file(
-    args: &FromBackup,
-    history: &History,
-    plan: Plan,
-    runtime: &Runtime,
+    member: &NewMember,
     file: &Path,
-) -> Outcome<Notes> {
+    to_directory: impl Fn(&NewMember) -> Outcome<Restored<()>>,
+) -> Outcome<Restored<()>> {
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
     let scratch = tempfile::tempdir_in(folder.unwrap_or(Path::new(".")))?;
-    let member = NewMember {
+    let restored = to_directory(&NewMember {
         data_dir: Some(scratch.path().join("data")),
         wal_dir: None,
-        ..args.member.clone()
-    };
-    let notes = to_directory(args, &member, history, plan, runtime)?;
+        ..member.clone()
+    })?;
     save::from_directory(&scratch.path().join("data"), file)?;
-    Ok(notes)
+    Ok(restored)
 }
 
-fn tell(history: &History, revision: i64, notes: Notes, out: &mut dyn Write) -> Outcome {
+fn print(history: &History, restored: &Restored<()>, out: &mut dyn Write) -> Outcome {
     writeln!(
         out,
-        "Restored revision {revision} of history {}",
-        history.name
+        "Restored revision {} of history {}",
+        restored.revision, history.name
     )?;
-    if let Some(newest) = history.catalog.newest().map(|newest| newest.segment) {
+    if let Some(newest) = history.planner.newest().map(|newest| newest.segment) {
         let (last, time) = (newest.revision, time(newest.seconds));
         writeln!(out, "The backup ends with revision {last} of {time}")?;
     }
-    if let Some(tables) = notes.tables_of {
-        writeln!(
-            out,
-            "Note: leases, users and roles are those of revision {tables}, the nearest that the backup has"
-        )?;
+    for warning in &restored.warnings {
+        writeln!(out, "Note: {warning}")?;
     }
     Ok(())
 }
@@ -116,7 +103,8 @@ fn seconds(text: &str, now: SystemTime) -> Outcome<i64> {
         return Ok(seconds);
     }
     let ago = || {
-        let time = now.checked_sub(humantime::parse_duration(text).ok()?)?;
+        let age = text.trim_end().trim_end_matches("ago").trim_end();
+        let time = now.checked_sub(humantime::parse_duration(age).ok()?)?;
         i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
     };
     read_date(text).or_else(ago).ok_or_else(|| {
@@ -139,6 +127,7 @@ mod tests {
         assert_eq!(read("1970-01-02 00:01"), Ok(86_460));
         assert_eq!(read("1970-01-02T00:01:02Z"), Ok(86_462));
         assert_eq!(read("10m"), Ok(999_400));
+        assert_eq!(read("10m ago"), Ok(999_400));
         assert_eq!(read("@77"), Ok(77));
         for wrong in ["", "yesterday", "11:59", "1969-01-01", "100y"] {
             let error = read(wrong).expect_err(wrong);

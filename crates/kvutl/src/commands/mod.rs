@@ -5,6 +5,7 @@ pub(crate) mod defrag;
 pub(crate) mod dump;
 pub(crate) mod from_backup;
 pub(crate) mod hashkv;
+pub(crate) mod histories;
 pub(crate) mod migrate;
 pub(crate) mod restore;
 pub(crate) mod save;

@@ -122,6 +122,8 @@ rpcs! {
         unary::handler "Conditions" User All operations::conditions;
         unary::handler "Backup" User All operations::backup;
         unary::handler "Follow" AdminIfKnown Voters operations::follow;
+        unary::handler "BackupNow" Admin Voters operations::backup_now;
+        unary::handler "VerifyBackup" Admin Voters operations::verify_backup;
         unary::handler "TakeOver" Admin Voters operations::take_over;
         unary::handler "GiveBack" Admin Voters operations::give_back;
     }

@@ -53,6 +53,18 @@ pub(crate) async fn backup(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&call.features.backup.report()))
 }
 
+/// Answers BackupNow.
+pub(crate) async fn backup_now(call: Call, request: ReportRequest) -> Result<Report> {
+    call.features.backup.upload_now().await?;
+    backup(call, request).await
+}
+
+/// Answers VerifyBackup.
+pub(crate) async fn verify_backup(call: Call, request: ReportRequest) -> Result<Report> {
+    call.features.backup.verify_now().await?;
+    backup(call, request).await
+}
+
 /// Answers Follow.
 pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!(

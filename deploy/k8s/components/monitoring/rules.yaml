@@ -201,6 +201,33 @@ spec:
             summary: The continuous backup lacks recent changes.
             description: >-
               {{ $labels.instance }} has changes of the last {{ $value }} s that are not in the backup: kvctl backup status tells why.
+        - alert: kvdBackupNotRestorable
+          expr: kvd_backup_restorable{job=~".*etcd.*"} == 0 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: The newest state cannot be restored from the continuous backup.
+            description: >-
+              {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status tells which.
+        - alert: kvdBackupFullOld
+          expr: time() - kvd_backup_last_full_timestamp_seconds{job=~".*etcd.*"} > 2 * 86400 and kvd_backup_enabled{job=~".*etcd.*"} == 1
+          for: 1h
+          labels:
+            severity: warning
+          annotations:
+            summary: The continuous backup has no recent full backup.
+            description: >-
+              Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} tells why.
+        - alert: kvdBackupNotVerified
+          expr: time() - kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 2 * (kvd_backup_verify_interval_seconds{job=~".*etcd.*"} > 0)
+          for: 1h
+          labels:
+            severity: warning
+          annotations:
+            summary: The verification of the continuous backup is old or absent.
+            description: >-
+              {{ $labels.instance }} knows of no verification within twice the interval: kvctl backup verify tells why.
         - alert: kvdBackupProofFailed
           expr: kvd_backup_last_proof_ok{job=~".*etcd.*"} == 0 and kvd_backup_last_proof_timestamp_seconds{job=~".*etcd.*"} > 0
           for: 5m

@@ -32,7 +32,11 @@ pub enum Behavior {
     Slow(Duration),
     /// No request gets an answer.
     Silent,
-    /// Objects cannot be removed, as in a bucket with a time of retention.
+    /// Puts with more bytes are refused, as by a proxy.
+    RefusesAbove(usize),
+    /// Objects cannot be read.
+    RefusesReads,
+    /// Puts need a checksum, and objects cannot be removed, as with Object Lock.
     Retains,
     /// Listings lack what was written in the last so many seconds.
     ListsLate(Duration),
@@ -161,16 +165,22 @@ async fn answer(
     };
     let behavior = content.lock().behavior;
     match behavior {
-        Behavior::Works | Behavior::Retains | Behavior::ListsLate(_) => {}
-        Behavior::Silent => std::future::pending().await,
-        Behavior::Fails(status, code) => {
-            let secret = "<AWSAccessKeyId>test</AWSAccessKeyId>";
-            return Ok(reply(
-                status,
-                format!("<Error><Code>{code}</Code>{secret}</Error>"),
-            ));
+        Behavior::RefusesAbove(bytes) if head.method == Method::PUT && body.len() > bytes => {
+            return Ok(refusal(413, "EntityTooLarge"));
         }
+        Behavior::RefusesReads if head.method == Method::GET && head.uri.query().is_none() => {
+            return Ok(refusal(403, "AccessDenied"));
+        }
+        Behavior::Retains
+            if head.method == Method::PUT
+                && !head.headers.contains_key("x-amz-checksum-sha256") =>
+        {
+            return Ok(refusal(400, "InvalidRequest"));
+        }
+        Behavior::Silent => std::future::pending().await,
+        Behavior::Fails(status, code) => return Ok(refusal(status, code)),
         Behavior::Slow(time) => tokio::time::sleep(time).await,
+        _ => {}
     }
     let mut content = content.lock();
     let content = &mut *content;
@@ -193,21 +203,28 @@ async fn answer(
             let text = String::from_utf8_lossy(&body).into_owned();
             let names = text.split("<Key>").skip(1);
             let names = names.filter_map(|part| part.split('<').next());
-            let mut refused = String::new();
+            let mut results = String::new();
             for name in names {
                 if behavior == Behavior::Retains {
-                    refused += &format!(
+                    results += &format!(
                         "<Error><Key>{name}</Key><Code>AccessDenied</Code>\
                          <Message>The object is locked</Message></Error>"
                     );
                 } else {
                     content.objects.remove(name);
+                    results += &format!("<Deleted><Key>{name}</Key></Deleted>");
                 }
             }
-            reply(200, format!("<DeleteResult>{refused}</DeleteResult>"))
+            reply(200, format!("<DeleteResult>{results}</DeleteResult>"))
         }
         _ => reply(405, String::new()),
     })
+}
+
+/// Returns an error that repeats the ID of the credentials, as those of S3 do.
+fn refusal(status: u16, code: &str) -> Response<Full<Bytes>> {
+    let id = "<AWSAccessKeyId>test</AWSAccessKeyId>";
+    reply(status, format!("<Error><Code>{code}</Code>{id}</Error>"))
 }
 
 fn with_dates(mut response: Response<Full<Bytes>>) -> Response<Full<Bytes>> {

@@ -10,7 +10,8 @@ use kvd_tests::member::Member;
 use kvd_tests::{shim, wait};
 
 use super::bucket::{Behavior, Bucket};
-use super::{SOON, URL, put, read, restore, status, wait_fresh, wait_verification};
+use super::restores::quiet_moment;
+use super::{SOON, URL, put, read, refused, restore, status, wait_fresh, wait_verification};
 
 const DAY: i64 = 24 * 3600;
 
@@ -46,6 +47,14 @@ async fn wait_full(member: &Member, revision: i64) -> Result<()> {
         let status = status(member)?;
         let copied = status["full_copy"]["revision"].as_i64();
         ensure!(copied.is_some_and(|copied| copied >= revision), "{status}");
+        Ok(())
+    })
+    .await
+}
+
+async fn wait_until(is_reached: impl Fn() -> bool) -> Result<()> {
+    wait::until("a cleanup", SOON, || async {
+        ensure!(is_reached());
         Ok(())
     })
     .await
@@ -102,7 +111,7 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
             "{restored}: {value:?}"
         );
     }
-    // The times of revisions stand still until the clock has caught up, but those of the bucket go on.
+    // The wrong times are before this one, by the clock of the bucket.
     let (time, dir) = (format!("@{}", now.as_secs()), cluster.folder().join("time"));
     let said = restore(URL, &["--at", &time], &dir, &variables)?;
     let last = format!("Restored revision {} ", revisions[revisions.len() - 1]);
@@ -136,11 +145,11 @@ async fn old_objects_go_as_soon_as_the_bucket_lets_them() -> Result<()> {
         }
         wait_full(member, revisions[day]).await?;
         if behavior == Behavior::Retains {
-            ensure!(member.log().contains("cannot be removed"));
+            wait_until(|| member.log().contains("cannot be removed")).await?;
             ensure!(first.iter().all(|name| bucket.names().contains(name)));
         }
     }
-    ensure!(!first.iter().any(|name| bucket.names().contains(name)));
+    wait_until(|| !first.iter().any(|name| bucket.names().contains(name))).await?;
     wait_fresh(member).await?;
     cluster.members[0].kill()?;
     let variables = bucket.variables();
@@ -173,7 +182,7 @@ async fn old_objects_go_soon_if_they_are_kept_for_less_than_a_day() -> Result<()
         set_both_ahead(&bucket, &clock, hours)?;
         wait_full(member, put(member, "a", "1", 0).await?).await?;
     }
-    ensure!(!first.iter().any(|name| bucket.names().contains(name)));
+    wait_until(|| !first.iter().any(|name| bucket.names().contains(name))).await?;
     Ok(())
 }
 
@@ -198,5 +207,57 @@ async fn a_verification_finds_damage_from_before_the_newest_full_backup() -> Res
         error.contains("part/") && error.contains("damaged"),
         "{status}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_write_with_a_wrong_clock_spoils_no_later_time_and_is_reported() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let (cluster, clock) = start(&bucket).await?;
+    let member = &cluster.members[0];
+    put(member, "a", "first", 0).await?;
+    wait_fresh(member).await?;
+    for error in [1800, -1800] {
+        let before = quiet_moment().await?;
+        clock.set_ahead(error)?;
+        put(member, "a", "wrong", 0).await?;
+        wait_fresh(member).await?;
+        clock.set_ahead(0)?;
+        quiet_moment().await?;
+        let revision = put(member, "a", "right", 0).await?;
+        let after = quiet_moment().await?;
+        put(member, "a", "later", 0).await?;
+        wait_fresh(member).await?;
+        let dir = cluster.folder().join(error.to_string());
+        let said = refused(URL, &[&before], &dir, &bucket.variables())?;
+        ensure!(said.contains("clocks disagree"), "{said}");
+        restore(URL, &[&after], &dir, &bucket.variables())?;
+        ensure!(read(&dir, "a")? == (revision, Some("right".to_owned())));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let (cluster, clock) = start(&bucket).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    let first = bucket.names();
+    let revision = put(member, "a", "quiet", 0).await?;
+    wait_fresh(member).await?;
+    super::kvctl(member, &["backup", "now"])?;
+    let at = format!(
+        "--at=@{}",
+        SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + 5400
+    );
+    // A member stamps one write a second.
+    quiet_moment().await?;
+    set_both_ahead(&bucket, &clock, 2)?;
+    put(member, "a", "later", 0).await?;
+    wait_until(|| !first.iter().any(|name| bucket.names().contains(name))).await?;
+    let dir = cluster.folder().join("restored");
+    restore(URL, &[&at], &dir, &bucket.variables())?;
+    ensure!(read(&dir, "a")? == (revision, Some("quiet".to_owned())));
     Ok(())
 }

@@ -1,12 +1,18 @@
 //! The continuous backup: any moment comes back, whatever happens to members and to the destination.
 
+mod audits;
 mod bucket;
 mod clocks;
+mod connections;
 mod destinations;
 mod handover;
+mod keys;
 mod moments;
 mod outages;
+mod released;
+mod restores;
 mod servers;
+mod turns;
 mod update;
 
 use std::path::Path;
@@ -40,6 +46,39 @@ fn restore(url: &str, point: &[&str], dir: &Path, variables: &[(&str, String)]) 
     let dir = dir.display().to_string();
     let arguments = [&["restore", url, "--data-dir", &dir], point].concat();
     let output = kvutl(&arguments, variables)?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Restores a point into the data directory of a member that has not run.
+fn restore_member(
+    cluster: &Cluster,
+    index: usize,
+    url: &str,
+    point: &[&str],
+    variables: &[(&str, String)],
+) -> Result<String> {
+    let member = &cluster.members[index];
+    let peer = format!("--initial-advertise-peer-urls={}", member.peer_url());
+    let flags = [
+        "--name",
+        member.name(),
+        &peer,
+        "--initial-cluster",
+        cluster.initial_cluster(),
+        "--initial-cluster-token=test",
+    ];
+    restore(
+        url,
+        &[&flags, point].concat(),
+        &member.data_dir(),
+        variables,
+    )
+}
+
+/// Runs kvctl, which must succeed. Returns what it printed.
+fn kvctl(member: &Member, arguments: &[&str]) -> Result<String> {
+    let output = member.kvctl(arguments)?;
     ensure!(output.status.success(), "{output:?}");
     Ok(String::from_utf8(output.stdout)?)
 }
@@ -96,25 +135,26 @@ fn status(member: &Member) -> Result<Value> {
     http::get(&member.client_address(), "/v1/backup")?.json()
 }
 
+async fn wait_status(member: &Member, is_wanted: impl Fn(&Value) -> bool) -> Result<Value> {
+    wait::until("a status of the backup", SOON, || async {
+        let status = status(member)?;
+        ensure!(is_wanted(&status), "{status}");
+        Ok(status)
+    })
+    .await
+}
+
 /// Waits until the backup has everything.
 async fn wait_fresh(member: &Member) -> Result<Value> {
-    wait::until("a fresh backup", SOON, || async {
-        let status = status(member)?;
-        let is_fresh = status["is_complete"] == true && !status["full_copy"].is_null();
-        ensure!(is_fresh, "{status}");
-        Ok(status)
+    wait_status(member, |status| {
+        status["is_complete"] == true && !status["full_copy"].is_null()
     })
     .await
 }
 
 /// Waits until the last verification has passed, or has failed.
 async fn wait_verification(member: &Member, has_passed: bool) -> Result<Value> {
-    wait::until("a verification", SOON, || async {
-        let status = status(member)?;
-        ensure!(status["proof"]["ok"] == has_passed, "{status}");
-        Ok(status)
-    })
-    .await
+    wait_status(member, |status| status["proof"]["ok"] == has_passed).await
 }
 
 /// Waits for the first full backup. Returns the place of the member that uploads.

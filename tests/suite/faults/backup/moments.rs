@@ -226,23 +226,13 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     old.members[0].kill()?;
 
     let mut new = Cluster::prepare(1, &arguments)?;
-    let member = &new.members[0];
-    let peer = member.peer_url();
-    let cluster = new.initial_cluster().to_owned();
-    let point = [
-        "--name",
-        member.name(),
-        "--initial-advertise-peer-urls",
-        &peer,
-        "--initial-cluster",
-        &cluster,
-        "--initial-cluster-token",
-        "test",
-        "--bump-revision",
-        "1000",
-        "--mark-compacted",
-    ];
-    restore(&url, &point, &member.data_dir(), &[])?;
+    super::restore_member(
+        &new,
+        0,
+        &url,
+        &["--bump-revision=1000", "--mark-compacted"],
+        &[],
+    )?;
     new.start_all().await?;
     let read = new.members[0].kvctl(&["get", "a", "--print-value-only"])?;
     ensure!(read.stdout == b"1\n", "{read:?}");

@@ -45,7 +45,9 @@ async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()
     }
     wait_failure(&cluster.members[0], "no answer within").await?;
     // A request that waits does not hold up a stop.
-    let ended = cluster.members[0].terminate(Duration::from_secs(8)).await?;
+    let ended = cluster.members[0]
+        .terminate(Duration::from_secs(25))
+        .await?;
     ensure!(ended.success(), "{ended}");
     bucket.refuse().await;
     cluster.start_all().await?;
@@ -57,7 +59,7 @@ async fn a_destination_that_was_silent_or_gone_is_used_again_soon() -> Result<()
     compare(&mut cluster, URL, &bucket.variables()).await
 }
 
-async fn put_random(member: &Member, bytes: usize) -> Result<()> {
+pub async fn put_random(member: &Member, bytes: usize) -> Result<()> {
     let mut value = vec![0; bytes];
     rand::rng().fill_bytes(&mut value);
     let request = PutRequest {

@@ -1,21 +1,42 @@
-//! backup status: how much the continuous backup has, and if it works.
+//! backup status, backup now, backup verify.
 
 use chrono::Utc;
 use kvd_backup::time;
-use kvd_client::Subject;
+use kvd_client::{Code, Subject};
 use serde_json::Value;
 
 use super::{Session, wants_json};
-use crate::args::Globals;
+use crate::args::{BackupCommand, Globals};
+use crate::commands::progress;
 use crate::commands::session::read_report;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-/// Prints the state as the member knows it.
-pub(in super::super) async fn backup_status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
+/// Runs a command, and prints the state as the member knows it afterwards.
+pub(in super::super) async fn backup(
+    globals: &Globals,
+    command: &BackupCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
-    let status: Value = read_report(&session.client.report(Subject::Backup).await?)?;
+    let patient = session.without_default_timeout(globals);
+    let report = match command {
+        BackupCommand::Status(_) => Ok(session.client.report(Subject::Backup).await?),
+        BackupCommand::Now(_) => {
+            progress::during("uploading a full backup", patient.backup_now()).await
+        }
+        BackupCommand::Verify(_) => {
+            progress::during("verifying the backup", patient.verify_backup()).await
+        }
+    };
+    let report = report.map_err(|error| match error.code() {
+        Some(Code::Unimplemented) => {
+            Failure::error("this member does not know the command: it needs a newer kvd")
+        }
+        _ => error.into(),
+    })?;
+    let status: Value = read_report(&report)?;
     if json {
         return Ok(writeln!(to.out, "{status}")?);
     }
@@ -44,6 +65,15 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
             }
             (true, _) => format!("nothing so far, {age} s after the start"),
             (_, true) => format!("revision {revision}, complete"),
+            _ if status["problem"].is_string() => {
+                format!(
+                    "revision {revision}, NOT RESTORABLE: {}",
+                    text(&status["problem"])
+                )
+            }
+            _ if age == 0 && status["is_checked"] == false => {
+                format!("revision {revision}, being checked")
+            }
             _ => format!("revision {revision}, {age} s behind"),
         },
     ));
@@ -58,6 +88,10 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
     ));
     if let Some(since) = since {
         rows.push(("restorable", format!("since {}", time(since))));
+    }
+    rows.extend(ranges(status));
+    if let Some(key) = status["key"].as_str() {
+        rows.push(("key", key.to_owned()));
     }
     let verification = &status["proof"];
     rows.push((
@@ -77,6 +111,25 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
         ));
     }
     rows
+}
+
+/// Returns a line for each restorable range, and for each gap between them.
+fn ranges(status: &Value) -> Vec<(&'static str, String)> {
+    let mut spans = Vec::new();
+    for (name, field) in [("range", "ranges"), ("gap", "gaps")] {
+        let all = status[field].as_array().into_iter().flatten();
+        spans.extend(all.map(|span| (name, span)));
+    }
+    spans.sort_by_key(|(_, span)| span["first_revision"].as_i64());
+    let line = |(name, span): (&'static str, &Value)| {
+        let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
+        let (first, last) = (&span["first_revision"], &span["last_revision"]);
+        (
+            name,
+            format!("revisions {first} to {last}, {from} to {until}"),
+        )
+    };
+    spans.into_iter().map(line).collect()
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! The changes of keys in a continuous backup, without a server.
 
-use kvd_backup::{Entry, History, Key, Location, Pages, Repository};
+use kvd_backup::{Choice, Entry, History, Keyring, Location, Pages, Repository};
 use kvd_client::{Event, EventType, KeyValue};
 use prost::Message;
-use tokio::runtime::Handle;
 
 use super::notify;
 use super::times::Times;
@@ -32,20 +31,22 @@ pub(super) async fn changes(
     to: &mut Streams<'_>,
 ) -> Result<Changes, Failure> {
     let failed = |error: kvd_backup::Error| Failure::error(error.to_string());
-    let key = args
-        .backup_key_file
-        .as_deref()
-        .map(Key::read)
-        .transpose()
-        .map_err(failed)?;
+    let keys = Keyring::read(&args.backup_key_file).map_err(failed)?;
     let destination = Location::parse(url).and_then(|destination| destination.open());
-    let repository = Repository::new(destination.map_err(failed)?, key);
-    let name = args.backup_history.as_deref();
-    let listing = History::open(&repository, name, None);
+    let repository = Repository::new(
+        destination.map_err(failed)?,
+        keys.allow_unencrypted(args.allow_unencrypted),
+    );
+    let choice = Choice {
+        history: args.backup_history.as_deref(),
+        branch: args.backup_branch.as_deref(),
+        flag_prefix: "backup-",
+    };
+    let listing = History::open(&repository, choice);
     let history = progress::during("listing the backup", listing)
         .await
         .map_err(failed)?;
-    let ranges = history.catalog.restorable();
+    let ranges = history.planner.record_ranges();
     for pair in ranges.windows(2) {
         let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
         notify(
@@ -53,8 +54,8 @@ pub(super) async fn changes(
             &format!("The backup lacks revisions {from} to {until}."),
         )?;
     }
-    let segments = history.catalog.all_records();
-    let mut pages = Pages::new(&repository, &history.name, segments, Handle::current());
+    let segments = history.planner.all_records();
+    let mut pages = Pages::new(&repository, &history.name, segments);
     let (mut events, mut times, mut last) = (Vec::new(), Vec::new(), Vec::new());
     let _sign = progress::busy("reading the backup".to_owned());
     while let Some(entries) = pages.next().await.map_err(failed)? {

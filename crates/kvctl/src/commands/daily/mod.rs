@@ -40,7 +40,7 @@ use crate::failure::{Failure, Outcome};
 use crate::go_text::quote::quote;
 use crate::print::Streams;
 
-pub(super) use backup::backup_status;
+pub(super) use backup::backup;
 pub(super) use changes::{diff, write_events};
 pub(super) use copy::copy;
 pub(super) use doctor::doctor;

@@ -30,7 +30,7 @@ mod restore;
 
 pub use export::export;
 pub use restore::{Copied, Entries, Import, Restore, Source};
-pub(crate) use restore::{check, check_pair};
+pub(crate) use restore::{RESTORED_FROM, check, decode_pair};
 
 /// etcd's buckets in the order of a database.
 pub const BUCKETS: [&str; 10] = [

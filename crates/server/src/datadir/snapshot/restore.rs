@@ -21,6 +21,8 @@ use crate::error::{Error, Result};
 const CACHE_BYTES: usize = 32 << 20;
 const SCHEDULED: &str = "scheduledCompactRev";
 const FINISHED: &str = "finishedCompactRev";
+/// Prefix of the keys in [`Table::Meta`] that name the backup histories from which the store was restored.
+pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 /// The buckets that need no conversion.
 const TABLES: [(&str, Table); 5] = [
     ("alarm", Table::Alarm),
@@ -245,7 +247,10 @@ impl Source for Reader {
             })?;
         }
         each(self, "meta", |key, value| {
-            copied.take(&key, &value).map(drop)
+            if !copied.take(&key, &value)? && key.starts_with(RESTORED_FROM) {
+                entries.push((Table::Meta, key, value));
+            }
+            Ok(())
         })?;
         Ok(copied)
     }
@@ -274,17 +279,17 @@ fn records(source: &Reader, builder: &mut Builder) -> Result<i64> {
     }
     each(source, "key", |key, value| {
         let key = RevKey::decode(&key)?;
-        check_pair(key, &value)?;
+        decode_pair(key, &value)?;
         newest = key.revision().main;
         Ok(builder.record(key, &value)?)
     })?;
     Ok(newest)
 }
 
-/// Checks that a member can decode a record.
-pub(crate) fn check_pair(key: RevKey, value: &Bytes) -> Result<()> {
-    let checked = KeyValue::decode(value.clone()).map(drop);
-    checked.map_err(|error| damaged(&format!("the record of {key:?}"), &error))
+/// Decodes a record, as a member will.
+pub(crate) fn decode_pair(key: RevKey, value: &Bytes) -> Result<KeyValue> {
+    KeyValue::decode(value.clone())
+        .map_err(|error| damaged(&format!("the record of {key:?}"), &error))
 }
 
 /// Calls `each` with the pairs of a bucket. A missing bucket has none.

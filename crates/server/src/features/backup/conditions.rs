@@ -1,48 +1,117 @@
 //! The backup's part in the member's reports.
 
+use std::time::Duration;
+
 use kvd_api::health::Condition;
+use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 
-use super::Backup;
+use super::feature::{Backup, Settings};
+use super::schedule::{FULL_AGE, age};
+use super::status::Verdict;
 use crate::replica::health::Reporter;
-use crate::state::apply;
 
 /// Age in seconds of a change that is not in the backup, above which the backup does not work.
-const AGE_MAX: i64 = 300;
-const REMEDY: &str = "`kvctl backup status` on each member tells the last failure. Check credentials, space \
-                      and network of the destination in --backup-to.";
+const AGE_MAX: u64 = 300;
+/// Time for which a backup may be unrestorable before that is a fault. Its first full backup needs a moment.
+const GRACE: Duration = Duration::from_secs(10);
+/// Seconds that a full backup or a verification may take beyond twice its interval.
+const OVERDUE: u64 = 3600;
+const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. Check credentials, space and network \
+                                 of the destination in --backup-to.";
+
+impl Backup {
+    fn restorable(&self, state: &BackupState) -> Condition {
+        const NAME: &str = "backup_restorable";
+        match self.status.verdict(state) {
+            Verdict::Restorable => Condition::good(NAME),
+            Verdict::Unknown => Condition::unknown(NAME, "the destination was not checked so far"),
+            Verdict::Broken { cause, since } if since.elapsed() < GRACE => {
+                Condition::unknown(NAME, cause)
+            }
+            Verdict::Broken { cause, .. } => Condition::bad(
+                NAME,
+                format!("the newest state cannot be restored from the backup: {cause}"),
+                format!("This lasts until a new full backup is uploaded. {CHECK_DESTINATION}"),
+            ),
+        }
+    }
+
+    fn verified(&self, state: &BackupState, interval: Duration) -> Condition {
+        const NAME: &str = "backup_verification";
+        let remedy = "`kvctl backup verify` tries again, and `kvctl backup status` lists what can be restored.";
+        let waited = match state.proved {
+            0 => self.status.started().elapsed().as_secs(),
+            verified => age(verified).saturating_sub(interval.as_secs().saturating_mul(2)),
+        };
+        match state.proof_failure.as_str() {
+            "" if waited > OVERDUE => {
+                Condition::bad(NAME, "the verification of the backup is overdue", remedy)
+            }
+            "" if state.proved == 0 => {
+                Condition::unknown(NAME, "the backup was not verified so far")
+            }
+            "" => Condition::good(NAME),
+            failure => Condition::bad(
+                NAME,
+                format!("the last verification of the backup failed: {failure}"),
+                remedy,
+            ),
+        }
+    }
+
+    fn running_conditions(&self, settings: &Settings) -> Vec<Condition> {
+        let state = self.state();
+        let lag = self.lag(&state).unsigned_abs();
+        let is_behind = lag > AGE_MAX.max(settings.interval.as_secs().saturating_mul(2));
+        // In whole minutes, so that all members report the same cause.
+        let behind = is_behind.then(|| {
+            format!(
+                "the backup lacks the changes of the last {} s",
+                lag - lag % 60
+            )
+        });
+        let is_overdue =
+            state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
+        let overdue = is_overdue.then(|| {
+            format!(
+                "the last full backup is of {}",
+                kvd_backup::time(state.full_uploaded)
+            )
+        });
+        let branches = self
+            .status
+            .current_audit(&state)
+            .map_or(0, |audit| audit.branches);
+        let mut conditions = vec![
+            self.restorable(&state),
+            Condition::checked("backup_age", behind, CHECK_DESTINATION),
+            Condition::checked("backup_full", overdue, CHECK_DESTINATION),
+            Condition::checked(
+                "backup_writers",
+                (branches > 0).then(|| "a clone of this cluster writes to its backup".to_owned()),
+                "Give the clone another --backup-to. A restore asks for --branch.",
+            ),
+        ];
+        conditions.extend(
+            settings
+                .verify_interval
+                .map(|interval| self.verified(&state, interval)),
+        );
+        conditions
+    }
+}
 
 impl Reporter for Backup {
     fn conditions(&self) -> Vec<Condition> {
-        if self.settings.is_none() {
-            return Vec::new();
+        match &self.settings {
+            None => Vec::new(),
+            Some(settings) if self.member.owns_data() => self.running_conditions(settings),
+            Some(_) => vec![Condition::unknown(
+                "backup_age",
+                "the backup waits for the cutover",
+            )],
         }
-        let state = match apply::backup(&self.member.store) {
-            Ok(state) => state,
-            Err(error) => return vec![Condition::bad("backup_age", error.to_string(), REMEDY)],
-        };
-        let age = match self.age(&state) {
-            _ if !self.member.owns_data() => {
-                Condition::unknown("backup_age", "the backup waits for the cutover")
-            }
-            age if age > AGE_MAX => {
-                // In whole minutes, so that all members report the same cause.
-                let age = age - age % 60;
-                let cause = format!("the backup lacks the changes of the last {age} s");
-                Condition::bad("backup_age", cause, REMEDY)
-            }
-            _ if state.number == 0 => {
-                Condition::unknown("backup_age", "the first upload is missing")
-            }
-            _ => Condition::good("backup_age"),
-        };
-        let failed = "the last verification of the backup failed: some moments may not come back";
-        let verification = match (state.proved, state.proof_failure.is_empty()) {
-            (0, _) => Condition::unknown("backup_verification", "the backup was never verified"),
-            (_, true) => Condition::good("backup_verification"),
-            (_, false) => Condition::bad("backup_verification", failed, REMEDY),
-        };
-        vec![age, verification]
     }
 
     fn collect_metrics(&self) {
@@ -51,8 +120,7 @@ impl Reporter for Backup {
 
     fn add_standing(&self, reply: &mut StandingReply) {
         if self.settings.is_some() {
-            // An unreadable state is the same as one that is missed.
-            let state = apply::backup(&self.member.store).unwrap_or_default();
+            let state = self.state();
             reply.backup_is_stuck = self.status.is_stuck(&state);
             reply.backup = Some(state);
         }

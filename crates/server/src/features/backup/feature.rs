@@ -1,11 +1,12 @@
 //! The continuous backup as the server sees it: its settings, its status and its task.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kvd_backup::{Location, Repository};
+use parking_lot::Mutex;
 
-use super::report::Status;
+use super::status::Status;
 use super::threads::Threads;
 use super::uploader::Uploader;
 use crate::replica::context::MemberContext;
@@ -33,6 +34,8 @@ pub struct Backup {
     /// `None` if the member takes no part in a backup.
     pub(super) settings: Option<Settings>,
     pub(super) status: Status,
+    /// The uploader of the running task.
+    uploader: Mutex<Weak<Uploader>>,
     /// Locked from the start of [`Backup::run`] until its last thread has ended.
     running: Arc<tokio::sync::Mutex<()>>,
 }
@@ -44,8 +47,17 @@ impl Backup {
             member,
             settings,
             status: Status::default(),
+            uploader: Mutex::default(),
             running: Arc::default(),
         })
+    }
+
+    /// Returns the uploader, or `None` if the task does not run.
+    pub(super) fn uploader(&self) -> Option<Arc<Uploader>> {
+        self.uploader
+            .lock()
+            .upgrade()
+            .filter(|uploader| !uploader.stop.is_cancelled())
     }
 
     /// Uploads until the task is aborted. Waits for ever without settings, and returns only if no thread can
@@ -63,7 +75,9 @@ impl Backup {
             Ok(threads) => threads,
             Err(error) => return tracing::error!(%error, "cannot start the threads of the backup"),
         };
-        let uploader = Uploader::new(self, settings, threads.stop.clone());
+        self.status.note_start();
+        let uploader = Arc::new(Uploader::new(Arc::clone(&self), settings, &threads));
+        *self.uploader.lock() = Arc::downgrade(&uploader);
         threads.run(async move { uploader.run().await }).await;
     }
 }

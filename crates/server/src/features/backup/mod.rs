@@ -8,16 +8,23 @@
 //! | `uploader` | uploads it, and notes that in the log |
 //! | `turns` | decides which member uploads |
 //! | `upload` | writes full backups and deltas |
-//! | `verification` | rebuilds the newest point beside the data and compares it |
+//! | `monitor` | audits the destination, and removes expired objects |
+//! | `verification` | rebuilds the current state beside the data and compares it |
+//! | `requests` | uploads or verifies at once, for an operator or a stop |
 //! | `throttle` | limits the rate of uploads |
 //! | `threads` | runs all of this at a low priority |
+//! | `status` | keeps the last audit and the last failure |
 //! | `report` | tells the state, as JSON and metrics |
+//! | `conditions` | judges it for the list of health conditions |
 
 mod conditions;
 mod feature;
+mod monitor;
 mod point;
 mod report;
+mod requests;
 mod schedule;
+mod status;
 mod threads;
 mod throttle;
 mod turns;
@@ -26,4 +33,4 @@ mod uploader;
 mod verification;
 
 pub use feature::{Backup, Settings};
-pub use point::{Notes, Point};
+pub use point::restore;

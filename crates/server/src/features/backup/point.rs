@@ -1,153 +1,173 @@
 //! A point of the continuous backup, as the source of a restore.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
-use kvd_backup::{Entry, Pages, Plan, Repository};
-use kvd_mvcc::{Builder, RevKey, Revision, Table};
+use kvd_api::pb::kvdcommandpb::LeaseRecord;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Target};
+use kvd_mvcc::{Builder, RevKey, Table};
+use prost::Message;
 use tokio::runtime::Handle;
 
-use crate::datadir::snapshot::{Copied, Entries, Source, check, check_pair};
+use crate::datadir::snapshot::{
+    Copied, Entries, RESTORED_FROM, Restore, Source, check, decode_pair,
+};
 use crate::error::{Error, Result};
 
 /// Prefix of the times of revisions in [`Table::Meta`].
 const TIME: &[u8] = b"time";
+/// Seconds to live of a lease that a key has and the backup lacks.
+const UNKNOWN_TTL: i64 = 10;
 
-/// The facts about a restored point that its user wants to know.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Notes {
-    /// The revision whose leases, users and roles were restored, if it is not the restored one.
-    pub tables_of: Option<i64>,
+/// Restores a point of `history` to the directory that `restore` names. `runtime` does the requests. Blocks.
+///
+/// Errors: those of [`History::restore`] and [`Restore::run_from`].
+pub fn restore(
+    history: &History,
+    target: Target,
+    restore: &Restore,
+    runtime: &Handle,
+) -> Result<Restored<()>> {
+    let restored = history.restore(target, runtime, cause, |plan| {
+        let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
+        restore.run_from(|_, _| Ok(()), || Ok(&mut point))?;
+        Ok(point.warnings())
+    })?;
+    Ok(Restored {
+        output: (),
+        revision: restored.revision,
+        warnings: [restored.warnings, restored.output].concat(),
+    })
+}
+
+fn cause(error: &Error) -> Option<&kvd_backup::Error> {
+    match error {
+        Error::Repository(error) => Some(error),
+        _ => None,
+    }
 }
 
 /// A point that is read while it is restored.
-pub struct Point<'a> {
+pub(super) struct Point {
+    history: String,
     pages: Pages,
-    plan: Plan,
-    notes: &'a mut Notes,
-    tables: BTreeMap<(Table, Bytes), Bytes>,
-    /// The log index whose tables are complete.
-    covered: u64,
-    /// The log index of the block of all tables that is being read.
-    block: Option<u64>,
-    /// True from a block of all tables on that is newer than the restored revision.
-    is_later: bool,
+    runtime: Handle,
+    revision: i64,
+    pub(super) replay: Replay,
+    /// The number of leases that keys have and the point's tables lack.
+    added_leases: usize,
 }
 
-impl<'a> Point<'a> {
-    /// Reads the segments of `plan`. `runtime` does the requests. Writes what the caller should know into
-    /// `notes`.
-    pub fn new(
+impl Point {
+    /// Reads the segments of `plan`. `runtime` does the requests.
+    pub(super) fn new(
         repository: &Repository,
         history: &str,
-        plan: Plan,
+        plan: &Plan,
         runtime: Handle,
-        notes: &'a mut Notes,
-    ) -> Point<'a> {
+    ) -> Point {
         Point {
-            pages: Pages::new(repository, history, plan.segments.clone(), runtime),
-            plan,
-            notes,
-            tables: BTreeMap::new(),
-            covered: 0,
-            block: None,
-            is_later: false,
+            history: history.to_owned(),
+            pages: Pages::new(repository, history, plan.segments.clone()),
+            runtime,
+            revision: plan.revision,
+            replay: Replay::new(plan),
+            added_leases: 0,
         }
     }
 
-    /// Takes the beginning of a block with all tables.
-    fn begin_tables(&mut self, index: u64, revision: i64) {
-        let is_first = self.covered == 0;
-        if revision <= self.plan.revision || is_first {
-            self.tables.clear();
-            (self.covered, self.block) = (index, Some(index));
-        } else {
-            self.is_later = true;
-        }
-        if revision > self.plan.revision {
-            let mut segments = self.plan.segments.iter().map(|stored| stored.segment);
-            let before = segments
-                .find(|segment| segment.index == index)
-                .map(|segment| segment.since);
-            self.notes.tables_of = before.filter(|_| !is_first).or(Some(revision));
-        }
-    }
-
-    fn edit(
-        &mut self,
-        index: u64,
-        revision: i64,
-        table: u8,
-        key: Bytes,
-        value: Option<Bytes>,
-    ) -> Result<()> {
-        let is_in_block = self.block == Some(index);
-        let is_wanted = revision <= self.plan.revision && index >= self.covered;
-        if self.is_later || !(is_in_block || is_wanted) {
-            return Ok(());
-        }
-        let table = Table::from_number(table).ok_or_else(|| {
-            Error::Backup(format!(
-                "the backup has table {table}, which this release does not know"
-            ))
-        })?;
-        match value {
-            Some(value) => self.tables.insert((table, key), value),
-            None => self.tables.remove(&(table, key)),
-        };
-        Ok(())
+    fn warnings(&self) -> Vec<String> {
+        let tables = self.replay.tables_of.map(|revision| {
+            format!("leases, users and roles are those of revision {revision}, the nearest that the backup has")
+        });
+        let leases = (self.added_leases > 0).then(|| {
+            format!("leases that keys have and the backup lacks at this revision were granted again: {}", self.added_leases)
+        });
+        tables.into_iter().chain(leases).collect()
     }
 
     /// Adds the entries of the tables that belong to a restored cluster.
-    fn take_tables(&mut self, copied: &mut Copied, entries: &mut Entries) -> Result<()> {
-        for ((table, key), value) in std::mem::take(&mut self.tables) {
+    fn add_tables(&self, copied: &mut Copied, entries: &mut Entries) -> Result<()> {
+        for ((table, key), value) in &self.replay.tables {
+            let table = Table::from_number(*table).ok_or_else(|| {
+                Error::Backup(format!(
+                    "the backup has table {table}, which this release does not know"
+                ))
+            })?;
             let is_restored = match table {
-                Table::Meta => !copied.take(&key, &value)? && key.starts_with(TIME),
+                Table::Meta => {
+                    !copied.take(key, value)?
+                        && (self.is_past_time(key) || key.starts_with(RESTORED_FROM))
+                }
                 Table::Members | Table::MembersRemoved | Table::Cluster => false,
                 _ => {
-                    check(table, &key, &value)?;
+                    check(table, key, value)?;
                     true
                 }
             };
             if is_restored {
-                entries.push((table, key, value));
+                entries.push((table, key.clone(), value.clone()));
             }
         }
+        let origin = [RESTORED_FROM, self.history.as_bytes()].concat();
+        entries.push((Table::Meta, origin.into(), Bytes::new()));
         Ok(())
+    }
+
+    /// Returns true for the key of the time of a restored revision.
+    fn is_past_time(&self, key: &[u8]) -> bool {
+        key.strip_prefix(TIME)
+            .is_some_and(|revision| revision <= &self.revision.to_be_bytes()[..])
+    }
+
+    /// Adds those of `leases` that the tables lack, because their keys would never expire.
+    fn add_leases(&mut self, leases: BTreeSet<i64>, entries: &mut Entries) {
+        for id in leases {
+            let key = (
+                Table::Lease as u8,
+                Bytes::copy_from_slice(&id.to_be_bytes()),
+            );
+            if self.replay.tables.contains_key(&key) {
+                continue;
+            }
+            let unknown = LeaseRecord {
+                id,
+                ttl: UNKNOWN_TTL,
+                remaining_ttl: 0,
+            };
+            let later = self.replay.later_tables.get(&key).cloned();
+            entries.push((
+                Table::Lease,
+                key.1,
+                later.unwrap_or_else(|| unknown.encode_to_vec().into()),
+            ));
+            self.added_leases += 1;
+        }
     }
 }
 
-impl Source for Point<'_> {
+impl Source for &mut Point {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
-        let (mut copied, mut last) = (Copied::default(), Revision::default());
-        while let Some(page) = self.pages.next_page()? {
-            for entry in page {
-                match entry {
-                    Entry::Record { key, value } => {
-                        let key = RevKey::decode(&key)?;
-                        let revision = key.revision();
-                        // A delta may begin before the end of the full backup.
-                        if revision.main > self.plan.revision || revision <= last {
-                            continue;
-                        }
-                        check_pair(key, &value)?;
-                        builder.record(key, &value)?;
-                        last = revision;
-                    }
-                    Entry::AllTables { index, revision } => self.begin_tables(index, revision),
-                    Entry::Edit {
-                        index,
-                        revision,
-                        table,
-                        key,
-                        value,
-                    } => self.edit(index, revision, table, key, value)?,
-                    Entry::Time { .. } | Entry::Hash(_) => {}
-                }
+        let mut copied = Copied::default();
+        let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
+        while let Some(page) = self.runtime.block_on(self.pages.next())? {
+            for (key, value) in page
+                .into_iter()
+                .filter_map(|entry| self.replay.apply(entry))
+            {
+                let key = RevKey::decode(&key)?;
+                // The record of a deletion has no lease.
+                match decode_pair(key, &value)? {
+                    KeyValue { key, lease: 0, .. } => leases_by_key.remove(&key[..]),
+                    KeyValue { key, lease, .. } => leases_by_key.insert(key.to_vec(), lease),
+                };
+                builder.record(key, &value)?;
+                copied.newest = key.revision().main;
             }
         }
-        copied.newest = last.main;
-        self.take_tables(&mut copied, entries)?;
+        self.add_tables(&mut copied, entries)?;
+        self.add_leases(leases_by_key.into_values().collect(), entries);
         Ok(copied)
     }
 }

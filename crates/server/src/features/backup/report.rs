@@ -1,149 +1,91 @@
 //! The state of the continuous backup, for `/v1/backup` and the metrics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
-use parking_lot::Mutex;
+use kvd_backup::{KeyId, RestorableRange};
 use serde_json::{Value, json};
 
 use super::feature::Backup;
-use crate::error::Result;
+use super::status::Verdict;
 use crate::replica::clock::unix_seconds;
-use crate::replica::context::MemberContext;
 use crate::state::apply;
 
-/// Time between two warnings about the same fault.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The last events of the backup on this member.
-pub(super) struct Status {
-    started: Instant,
-    failure: Mutex<Option<Failure>>,
-    /// The number of the state that lacks changes, and when this member saw that.
-    lacking: Mutex<Option<(u64, Instant)>>,
-    /// The number of the state after which this member could upload nothing, or 0.
-    stuck: AtomicU64,
+fn seconds_since(since: Instant) -> i64 {
+    i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)
 }
 
-struct Failure {
-    text: String,
-    action: &'static str,
-    seconds: i64,
-    logged_at: Instant,
+fn span(range: &RestorableRange) -> Value {
+    json!({ "first_revision": range.first, "last_revision": range.last, "from": range.from, "until": range.until })
 }
 
-impl Default for Status {
-    fn default() -> Status {
-        Status {
-            started: Instant::now(),
-            failure: Mutex::default(),
-            lacking: Mutex::default(),
-            stuck: AtomicU64::new(0),
-        }
-    }
-}
-
-impl Status {
-    /// Notes if the state with this number lacks changes.
-    pub(super) fn note_changes(&self, has_changed: bool, number: u64) {
-        let mut lacking = self.lacking.lock();
-        let same = lacking.filter(|(noted, _)| *noted == number);
-        *lacking = has_changed.then(|| same.unwrap_or((number, Instant::now())));
-    }
-
-    /// Notes that this member cannot upload what follows `state`, so that another one does.
-    pub(super) fn note_stuck(&self, state: &BackupState) {
-        self.stuck.store(state.number, Ordering::Relaxed);
-    }
-
-    /// Returns true if this member could upload nothing after `state`.
-    pub(crate) fn is_stuck(&self, state: &BackupState) -> bool {
-        state.number > 0 && self.stuck.load(Ordering::Relaxed) == state.number
-    }
-
-    /// Notes the outcome of an action.
-    pub(super) fn note(&self, member: &MemberContext, action: &'static str, done: Result<()>) {
-        let mut failure = self.failure.lock();
-        let same = failure.take_if(|failure| failure.action == action);
-        let Err(error) = done else {
-            if same.is_some() {
-                tracing::info!(action, "the backup works again");
-            }
-            return;
-        };
-        member.metrics.backup_failures.inc();
-        let text = error.to_string();
-        let logged_at = same
-            .map(|same| same.logged_at)
-            .filter(|at| at.elapsed() < LOG_INTERVAL);
-        if logged_at.is_none() {
-            tracing::warn!(action, error = text, "the backup failed; trying again");
-        }
-        *failure = Some(Failure {
-            text,
-            action,
-            seconds: unix_seconds(),
-            logged_at: logged_at.unwrap_or_else(Instant::now),
-        });
+/// Returns the revisions between two ranges.
+fn gap(pair: &[RestorableRange]) -> RestorableRange {
+    RestorableRange {
+        first: pair[0].last + 1,
+        last: pair[1].first - 1,
+        from: pair[0].until,
+        until: pair[1].from,
     }
 }
 
 impl Backup {
-    /// Returns the age in seconds of the oldest change that may be missing in the backup.
-    pub(super) fn age(&self, state: &BackupState) -> i64 {
-        let member = &self.member;
-        let elapsed = |since: Instant| i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX);
-        if state.number == 0 {
-            return elapsed(self.status.started);
-        }
-        if !member.store.has_changed(state.revision, state.index) {
+    /// Returns the replicated state. An unreadable one counts as missing, and uploads report the error.
+    pub(super) fn state(&self) -> BackupState {
+        apply::backup(&self.member.store).unwrap_or_default()
+    }
+
+    /// Returns the age in seconds of the oldest change that is not uploaded.
+    pub(super) fn lag(&self, state: &BackupState) -> i64 {
+        let store = &self.member.store;
+        if state.number == 0 || !store.has_changed(state.revision, state.index) {
             return 0;
         }
         // A change of leases or users has no revision, and so no time. Other times are wrong if a clock was.
-        let lacking = self.status.lacking.lock();
-        let lacking = lacking.map_or(0, |(_, since)| elapsed(since));
-        let written = member.store.time_after(state.revision);
-        let written = written.map_or(0, |written| unix_seconds().saturating_sub(written));
-        lacking.max(written)
+        let lacking = self.status.lacking_since().map_or(0, seconds_since);
+        let times = store.times_after(state.revision);
+        lacking.max(
+            times
+                .first()
+                .map_or(0, |(_, written)| unix_seconds().saturating_sub(*written)),
+        )
     }
 
-    /// Sets the metrics of the backup.
-    pub(super) fn set_gauges(&self) {
-        let member = &self.member;
-        let metrics = &member.metrics;
-        if self.settings.is_none() {
-            return;
+    /// Returns the age in seconds of the oldest change that may be missing in a restore.
+    fn age(&self, state: &BackupState) -> i64 {
+        match self.status.verdict(state) {
+            Verdict::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
+            _ => self.lag(state),
         }
-        metrics.backup_enabled.set(1);
-        let Ok(state) = apply::backup(&member.store) else {
-            return; // uploads fail for the same reason, and are counted
-        };
-        metrics.backup_age.set(self.age(&state));
-        metrics.backup_proved.set(state.proved);
-        let is_verified = state.proved > 0 && state.proof_failure.is_empty();
-        metrics.backup_proof_ok.set(i64::from(is_verified));
     }
 
     /// Returns the JSON of `/v1/backup`. Times are seconds since 1970.
     pub fn report(&self) -> Value {
-        let member = &self.member;
         let Some(settings) = &self.settings else {
             return json!({ "enabled": false });
         };
-        let state = apply::backup(&member.store).unwrap_or_default();
+        let state = self.state();
         let unless_zero = |seconds: i64| Some(seconds).filter(|seconds| *seconds > 0);
-        let failure = self.status.failure.lock();
-        let failure = failure.as_ref().map(|failure| {
-        json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
-    });
+        let failure = self.status.failure().map(|failure| {
+            json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
+        });
+        let audit = self.status.current_audit(&state);
+        let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
+        let problem = match self.status.verdict(&state) {
+            Verdict::Broken { cause, .. } => Some(cause),
+            _ => None,
+        };
+        let ranges = self.status.ranges(&state);
+        let key = settings.repository.keys().current();
         json!({
             "enabled": true,
             "to": settings.to.to_string(),
             "history": Some(&state.history).filter(|name| !name.is_empty()),
-            "waits_for_take_over": !member.owns_data(),
+            "key": (key != KeyId::NONE).then(|| key.to_string()),
+            "waits_for_take_over": !self.member.owns_data(),
             "age_seconds": self.age(&state),
-            "is_complete": state.number > 0 && !member.store.has_changed(state.revision, state.index),
+            "is_checked": is_checked,
+            "is_complete": is_checked && !self.member.store.has_changed(state.revision, state.index),
             "newest": unless_zero(state.uploaded).map(|time| json!({
                 "time": time,
                 "revision": state.revision,
@@ -154,7 +96,10 @@ impl Backup {
                 "revision": state.full_revision,
                 "bytes": state.full_bytes,
             })),
-            "restorable_since": unless_zero(state.oldest),
+            "restorable_since": ranges.last().filter(|_| problem.is_none()).map(|range| range.from),
+            "ranges": Value::from_iter(ranges.iter().map(span)),
+            "gaps": Value::from_iter(ranges.windows(2).map(|pair| span(&gap(pair)))),
+            "problem": problem,
             "proof": unless_zero(state.proved).map(|time| json!({
                 "time": time,
                 "revision": state.proved_revision,
@@ -163,5 +108,32 @@ impl Backup {
             })),
             "failure": failure,
         })
+    }
+
+    /// Sets the metrics of the backup.
+    pub(super) fn set_gauges(&self) {
+        let Some(settings) = &self.settings else {
+            return;
+        };
+        let (metrics, state) = (&self.member.metrics, self.state());
+        metrics.backup_enabled.set(1);
+        metrics.backup_age.set(self.age(&state));
+        metrics
+            .backup_restorable
+            .set((self.status.verdict(&state) == Verdict::Restorable).into());
+        metrics
+            .backup_gaps
+            .set(self.status.ranges(&state).windows(2).len() as i64);
+        metrics.backup_full.set(state.full_uploaded);
+        let interval = settings
+            .verify_interval
+            .map_or(0, |interval| interval.as_secs());
+        metrics
+            .backup_verify_interval
+            .set(i64::try_from(interval).unwrap_or(i64::MAX));
+        metrics.backup_proved.set(state.proved);
+        metrics
+            .backup_proof_ok
+            .set((state.proved > 0 && state.proof_failure.is_empty()).into());
     }
 }

@@ -7,7 +7,7 @@ use kvd_api::pb::kvdcommandpb::BackupState;
 use tokio::time::Instant;
 
 use super::uploader::Uploader;
-use super::verification;
+use super::verification::{self, Scope};
 use crate::replica::clock::unix_seconds;
 use crate::state::apply;
 
@@ -15,8 +15,8 @@ use crate::state::apply;
 const POLL: Duration = Duration::from_millis(500);
 /// Shortest time between two polls.
 const POLL_MIN: Duration = Duration::from_millis(10);
-/// Longest time between two full backups, if there were changes.
-const FULL_AGE: u64 = 24 * 3600;
+/// Longest time between two full backups.
+pub(super) const FULL_AGE: u64 = 24 * 3600;
 /// Shortest time between two full backups, and the bytes of deltas that are worth one.
 const FULL_AGE_MIN: u64 = 3600;
 const FULL_BYTES_MIN: u64 = 256 << 20;
@@ -27,14 +27,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(120);
 
 /// Work that takes long.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Work {
+pub(super) enum Work {
     Begin,
     Full,
     Verify,
 }
 
 impl Work {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Work::Begin => "begin a backup",
             Work::Full => "upload a full backup",
@@ -45,36 +45,39 @@ impl Work {
 
 /// Returns the seconds between a time and now. A time in the future counts, too: a clock that was ahead for a
 /// while must not stop full backups and verifications for as long.
-fn age(seconds: i64) -> u64 {
+pub(super) fn age(seconds: i64) -> u64 {
     unix_seconds().abs_diff(seconds)
 }
 
 impl Uploader {
     /// Does this member's share of the backup. Never returns.
     pub(super) async fn run(&self) {
-        tokio::join!(self.upload_deltas(), self.run_full_backups());
+        tokio::join!(
+            self.upload_deltas(),
+            self.run_full_backups(),
+            self.monitor()
+        );
     }
 
-    /// Returns true if the state is about another destination than that of this member.
-    fn is_elsewhere(&self, state: &BackupState) -> bool {
-        state.place != self.settings.to.to_string()
+    /// The time between two polls of the state.
+    pub(super) fn poll(&self) -> Duration {
+        (self.settings.interval / 10).clamp(POLL_MIN, POLL)
     }
 
     /// Uploads the changes every interval, when it is this member's turn.
     async fn upload_deltas(&self) {
         let store = &self.member.store;
-        let poll = (self.settings.interval / 10).clamp(POLL_MIN, POLL);
         let mut last_try: Option<Instant> = None;
         let mut waiting: Option<(u64, Instant)> = None;
         loop {
-            tokio::time::sleep(poll).await;
+            tokio::time::sleep(self.poll()).await;
             let Ok(state) = self.state() else { continue };
-            if state.number == 0 || self.is_elsewhere(&state) {
+            if !self.has_begun(&state) {
                 continue; // a full backup begins the history
             }
             store.note_backup(state.index, state.revision);
             let has_changed = store.has_changed(state.revision, state.index);
-            self.backup.status.note_changes(has_changed, state.number);
+            self.backup.status.note_changes(has_changed, state.index);
             if !has_changed {
                 waiting = None;
                 continue;
@@ -99,14 +102,13 @@ impl Uploader {
             }
             self.backup
                 .status
-                .note(&self.member, "upload changes", uploaded);
+                .note(&self.member, "upload changes", &uploaded);
         }
     }
 
-    /// Makes full backups, removes what is too old, and verifies the backup, when it is this member's turn.
+    /// Makes full backups and verifies the backup, when it is this member's turn.
     async fn run_full_backups(&self) {
         let (started, mut pause) = (Instant::now(), self.settings.interval);
-        let mut is_split = self.member.config.force_new_cluster;
         loop {
             tokio::time::sleep(POLL).await;
             let Ok(state) = self.state() else { continue };
@@ -114,7 +116,7 @@ impl Uploader {
             let Some(before) = self.before(&state).filter(|_| has_version) else {
                 continue;
             };
-            let work = if state.number == 0 || is_split || self.is_elsewhere(&state) {
+            let work = if !self.has_begun(&state) {
                 Work::Begin
             } else if self.full_is_due(&state) {
                 Work::Full
@@ -130,16 +132,15 @@ impl Uploader {
             }
             let done = match work {
                 Work::Begin => self.begin(&state).await,
-                Work::Full => self.upload_full(&state).await,
-                Work::Verify => verification::verify(self).await,
+                Work::Full => self.upload_full(Some(&state)).await,
+                Work::Verify => verification::verify(self, Scope::Share).await,
             };
             let failed = done.is_err();
-            self.backup.status.note(&self.member, work.name(), done);
+            self.backup.status.note(&self.member, work.name(), &done);
             if failed {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             } else {
-                is_split &= work != Work::Begin;
                 pause = self.settings.interval;
             }
         }
@@ -147,7 +148,7 @@ impl Uploader {
 
     fn full_is_due(&self, state: &BackupState) -> bool {
         let age = age(state.full_uploaded);
-        let has_changed = state.revision > state.full_revision;
+        let has_changed = state.revision > state.full_revision || state.part_bytes > 0;
         let is_worth_it = state.part_bytes > state.full_bytes.max(FULL_BYTES_MIN);
         // Nothing can be removed before a later full backup is old enough.
         let age_max = self
@@ -155,6 +156,8 @@ impl Uploader {
             .keep
             .map_or(FULL_AGE, |keep| keep.as_secs().min(FULL_AGE));
         state.full_uploaded == 0
+            || age >= FULL_AGE
+            || self.backup.status.needs_full(state)
             || has_changed && (age >= age_max || is_worth_it && age >= FULL_AGE_MIN)
     }
 
@@ -166,6 +169,8 @@ impl Uploader {
         if !state.proof_failure.is_empty() {
             interval = interval.min(VERIFICATION_RETRY);
         }
-        age(state.proved) >= interval
+        // A backup that the audit has found broken is repaired first.
+        let audit = self.backup.status.current_audit(state);
+        age(state.proved) >= interval && audit.is_some_and(|audit| audit.problem.is_none())
     }
 }

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
@@ -40,9 +40,16 @@ impl Threads {
         })
     }
 
+    pub(super) fn handle(&self) -> &Handle {
+        self.runtime
+            .as_ref()
+            .expect("it is there until the drop")
+            .handle()
+    }
+
     /// Runs `work` on the threads. Its panic continues in the caller.
     pub(super) async fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let runtime = self.runtime.as_ref().expect("it is there until the drop");
+        let runtime = self.handle();
         let work = self.stop.clone().run_until_cancelled_owned(work);
         if let Err(Ok(panic)) = runtime
             .spawn(work)

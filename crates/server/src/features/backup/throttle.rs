@@ -91,7 +91,7 @@ impl Objects for ThrottledStore {
         self.until_stopped(self.objects.folders())
     }
 
-    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<()>> {
-        self.until_stopped(self.objects.delete(name))
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        self.until_stopped(self.objects.delete(names))
     }
 }

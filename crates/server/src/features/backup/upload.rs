@@ -4,7 +4,7 @@ use std::fs::File;
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Entry, Hash, Kind, Repository, Segment, SegmentWriter};
+use kvd_backup::{Entry, Hash, KeyId, Kind, Repository, Segment, SegmentWriter};
 use kvd_mvcc::{Content, HashKv, Store};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -38,41 +38,54 @@ pub(super) struct FullBackup {
     pub(super) segment: Segment,
 }
 
+/// Returns the store's current content with its hash.
+///
+/// Errors: those of the store.
+pub(super) fn hashed_content(store: &Store) -> Result<(Content, HashKv)> {
+    for _ in 0..ATTEMPTS {
+        let compacted = store.compacted_revision();
+        let content = store.content()?;
+        match store.hash_history(content.revision()) {
+            Ok(hash) if hash.compact_revision == compacted => return Ok((content, hash)),
+            Ok(_) | Err(kvd_mvcc::Error::Compacted { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(Error::Unknown(
+        "compactions follow each other too fast to read the whole store".to_owned(),
+    ))
+}
+
 impl FullBackup {
-    /// Reads the current state after the segment with the link `after`.
+    /// Reads the current state. `parent` is the ID of the segment before it.
     ///
     /// Errors: those of the store.
-    pub(super) fn begin(store: &Store, after: u64, seconds: i64) -> Result<FullBackup> {
-        for _ in 0..ATTEMPTS {
-            let compacted = store.compacted_revision();
-            let content = store.content()?;
-            let times = store.revision_times();
-            let hash = match store.hash_history(content.revision()) {
-                Err(kvd_mvcc::Error::Compacted { .. }) => continue,
-                hash => hash?,
-            };
-            if hash.compact_revision != compacted {
-                continue;
-            }
-            let segment = Segment {
-                kind: Kind::Full,
-                index: content.position().index,
-                revision: content.revision(),
-                since: compacted.max(0),
-                seconds: last_time(&times, content.revision(), seconds),
-                after,
-                link: Segment::new_link(),
-            };
-            return Ok(FullBackup {
-                content,
-                hash,
-                times,
-                segment,
-            });
-        }
-        Err(Error::Backup(
-            "compactions follow each other too fast for a full backup".to_owned(),
-        ))
+    pub(super) fn begin(
+        store: &Store,
+        before: &BackupState,
+        parent: u64,
+        key: KeyId,
+    ) -> Result<FullBackup> {
+        // The store forgets exact times as soon as a delta has them, and hashing takes long.
+        let mut times = store.times_after(0);
+        let (content, hash) = hashed_content(store)?;
+        times.extend(store.times_after(times.last().map_or(0, |(revision, _)| *revision)));
+        times.retain(|(revision, _)| *revision <= content.revision());
+        let segment = Segment {
+            kind: Kind::Full,
+            index: content.position().index,
+            revision: content.revision(),
+            since: hash.compact_revision.max(0),
+            seconds: last_time(&times, before),
+            parent,
+            id: 0,
+        };
+        Ok(FullBackup {
+            content,
+            hash,
+            times,
+            segment: segment.with_new_id(key),
+        })
     }
 
     /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions
@@ -81,7 +94,7 @@ impl FullBackup {
         let (runtime, mut writer) = (&sink.runtime, sink.writer(self.segment, file));
         records(&mut self.content, &mut writer, sink)?;
         all_tables(&self.content, &mut writer, runtime)?;
-        times(&self.times, self.segment.revision, &mut writer, runtime)?;
+        times(&self.times, &mut writer, runtime)?;
         let hash = Hash {
             revision: self.hash.revision,
             compacted: self.hash.compact_revision,
@@ -104,10 +117,11 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
         index: changes.content.position().index,
         revision: changes.content.revision(),
         since: before.revision,
-        seconds: last_time(&changes.times, i64::MAX, before.seconds),
-        after: before.link,
-        link: Segment::new_link(),
+        seconds: last_time(&changes.times, before),
+        parent: before.link,
+        id: 0,
     };
+    let segment = segment.with_new_id(sink.repository.keys().current());
     let (runtime, mut writer) = (&sink.runtime, sink.writer(segment, None));
     records(&mut changes.content, &mut writer, sink)?;
     match changes.edits {
@@ -125,17 +139,17 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
             }
         }
     }
-    times(&changes.times, i64::MAX, &mut writer, runtime)?;
+    times(&changes.times, &mut writer, runtime)?;
     Ok((segment, runtime.block_on(writer.finish())?))
 }
 
-/// Returns the time of the newest revision. Times only grow.
-fn last_time(times: &[(i64, i64)], revision: i64, before: i64) -> i64 {
-    let times = times.iter().filter(|(noted, _)| *noted <= revision);
-    let last = times.map(|(_, seconds)| *seconds).max();
-    match last.unwrap_or(0).max(before) {
-        0 => unix_seconds(),
-        last => last,
+/// Returns the time of the newest revision, as its member's clock had it. The latest of all times would let
+/// one clock that was ahead spoil the later ones.
+fn last_time(times: &[(i64, i64)], before: &BackupState) -> i64 {
+    match times.last() {
+        Some((revision, seconds)) if *revision > before.revision => *seconds,
+        _ if before.seconds > 0 => before.seconds,
+        _ => unix_seconds(),
     }
 }
 
@@ -144,7 +158,7 @@ fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Re
     loop {
         // A writer with a file makes no request that would notice the stop.
         if sink.stop.is_cancelled() {
-            return Err(Error::Backup(
+            return Err(Error::Unknown(
                 "the task of the backup has stopped".to_owned(),
             ));
         }
@@ -175,13 +189,8 @@ fn all_tables(content: &Content, writer: &mut SegmentWriter, runtime: &Handle) -
     Ok(())
 }
 
-fn times(
-    times: &[(i64, i64)],
-    until: i64,
-    writer: &mut SegmentWriter,
-    runtime: &Handle,
-) -> Result<()> {
-    for (revision, seconds) in times.iter().copied().filter(|(noted, _)| *noted <= until) {
+fn times(times: &[(i64, i64)], writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
+    for &(revision, seconds) in times {
         runtime.block_on(writer.add(&Entry::Time { revision, seconds }))?;
     }
     Ok(())

@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
-use kvd_backup::{Catalog, Repository, Segment, expired};
+use kvd_backup::{Head, Repository, Segment};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::feature::{Backup, Settings};
+use super::threads::Threads;
 use super::throttle::ThrottledStore;
 use super::upload::{self, FullBackup, Sink};
 use crate::cluster::members;
@@ -29,6 +30,8 @@ use crate::state::apply::{self, Applied, commands};
 
 /// Number of tries to change the state while other members do so, too.
 const ATTEMPTS: usize = 5;
+/// Time for which a stopping member tries to note its last delta. The others may have stopped.
+const LAST_NOTE: Duration = Duration::from_millis(500);
 /// Pauses between looks for an object that the destination may list late.
 pub(super) const LISTED_LATE: [Duration; 4] = [
     Duration::from_secs(1),
@@ -44,15 +47,28 @@ pub(super) struct Uploader {
     pub(super) settings: Settings,
     /// The destination, with the limits of [`ThrottledStore`].
     pub(super) repository: Repository,
-    stop: CancellationToken,
-    /// Locked while this member makes a full backup.
-    full_upload: Mutex<()>,
+    pub(super) runtime: Handle,
+    pub(super) stop: CancellationToken,
+    /// The history from before `--force-new-cluster`. The expelled members may continue it.
+    split_from: Option<String>,
+    /// Locked while this member uploads a delta, uploads a full backup, or verifies.
+    delta_upload: Mutex<()>,
+    pub(super) full_upload: Mutex<()>,
+    pub(super) verification: Mutex<()>,
+}
+
+/// Returns the last segment of `state`.
+pub(super) fn head(state: &BackupState) -> Head {
+    Head {
+        id: state.link,
+        index: state.index,
+    }
 }
 
 /// Returns the state after `member` has added `segment`.
 fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState {
     BackupState {
-        link: segment.link,
+        link: segment.id,
         index: segment.index,
         revision: segment.revision,
         seconds: segment.seconds,
@@ -63,12 +79,13 @@ fn continued(state: &BackupState, segment: &Segment, member: u64) -> BackupState
 }
 
 impl Uploader {
-    /// Makes an uploader whose requests end with `stop`.
-    pub(super) fn new(
-        backup: Arc<Backup>,
-        settings: Settings,
-        stop: CancellationToken,
-    ) -> Uploader {
+    /// Makes an uploader whose requests end with `threads`.
+    pub(super) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
+        let stop = threads.stop.clone();
+        let state = apply::backup(&backup.member.store).ok();
+        let split_from = state
+            .filter(|_| backup.member.config.force_new_cluster)
+            .map(|state| state.history);
         let (repository, rate) = (&settings.repository, settings.rate);
         Uploader {
             repository: repository
@@ -77,7 +94,11 @@ impl Uploader {
             backup,
             settings,
             stop,
+            runtime: threads.handle().clone(),
+            split_from,
+            delta_upload: Mutex::new(()),
             full_upload: Mutex::new(()),
+            verification: Mutex::new(()),
         }
     }
 
@@ -86,11 +107,25 @@ impl Uploader {
         apply::backup(&self.member.store)
     }
 
+    /// Returns true if `state` is about this cluster's history in this member's destination.
+    pub(super) fn has_begun(&self, state: &BackupState) -> bool {
+        state.number > 0
+            && state.place == self.settings.to.to_string()
+            && self.split_from.as_ref() != Some(&state.history)
+    }
+
+    /// The length of the window in seconds. `None` keeps everything.
+    pub(super) fn keep(&self) -> Option<i64> {
+        self.settings
+            .keep
+            .map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
+    }
+
     pub(super) fn sink(&self, history: &str) -> Sink {
         Sink {
             repository: self.repository.clone(),
             history: history.to_owned(),
-            runtime: Handle::current(),
+            runtime: self.runtime.clone(),
             stop: self.stop.clone(),
         }
     }
@@ -98,6 +133,10 @@ impl Uploader {
     /// Uploads the changes since `state`. If a compaction has removed some of them here, another member may
     /// still have them, because its compaction began later. So only the last one leaves a gap.
     pub(super) async fn upload_delta(&self, state: &BackupState, is_last: bool) -> Result<()> {
+        let _only = self.delta_upload.lock().await;
+        if self.state()?.link != state.link {
+            return Ok(()); // another upload was faster
+        }
         // A folder may be a disk of each member. Then the deltas would go to different ones.
         if state.member != self.member.member_id && !self.has_history(&state.history).await? {
             tracing::warn!(
@@ -108,10 +147,7 @@ impl Uploader {
             );
             return self.begin_chain(state, true).await;
         }
-        let (store, before) = (self.member.store.clone(), state.clone());
-        let sink = self.sink(&state.history);
-        let written = blocking(move || upload::delta(&store, &before, &sink)).await;
-        let (segment, bytes) = match written {
+        let (segment, bytes) = match self.write_delta(state).await {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
                 tracing::debug!(after = state.revision, compacted, "another member uploads");
                 self.backup.status.note_stuck(state);
@@ -128,13 +164,69 @@ impl Uploader {
             }
             written => written?,
         };
+        self.note_delta(&segment, bytes).await
+    }
+
+    /// Uploads deltas until the backup has every change up to a log index. Returns that state.
+    pub(super) async fn upload_through(&self, index: u64) -> Result<BackupState> {
+        for _ in 0..ATTEMPTS {
+            let state = self.state()?;
+            if state.index >= index || !self.member.store.has_changed(state.revision, state.index) {
+                return Ok(state);
+            }
+            self.upload_delta(&state, false).await?;
+        }
+        Err(Error::Unverified(
+            "this member cannot upload its last changes".to_owned(),
+        ))
+    }
+
+    /// Uploads the changes that the backup lacks. A restore finds them even if the log does not note them.
+    pub(super) async fn upload_last_delta(&self) -> Result<()> {
+        let _only = self.delta_upload.lock().await;
+        let state = self.state()?;
+        if !self.has_begun(&state) {
+            return Err(Error::Backup(
+                "the first full backup has not begun".to_owned(),
+            ));
+        }
+        if !self.member.store.has_changed(state.revision, state.index) {
+            return Ok(());
+        }
+        if state.member != self.member.member_id
+            && !self.repository.histories().await?.contains(&state.history)
+        {
+            return Err(Error::Backup(format!(
+                "the destination of this member lacks the history {}",
+                state.history
+            )));
+        }
+        let (segment, bytes) = self.write_delta(&state).await?;
+        let noted = tokio::time::timeout(LAST_NOTE, self.note_delta(&segment, bytes)).await;
+        let is_noted = matches!(noted, Ok(Ok(())));
+        tracing::info!(
+            revision = segment.revision,
+            is_noted,
+            "uploaded the last changes to the backup"
+        );
+        Ok(())
+    }
+
+    async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
+        let (store, before) = (self.member.store.clone(), state.clone());
+        let sink = self.sink(&state.history);
+        let (segment, bytes) = blocking(move || upload::delta(&store, &before, &sink)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
+        Ok((segment, bytes))
+    }
+
+    async fn note_delta(&self, segment: &Segment, bytes: u64) -> Result<()> {
         let own_id = self.member.member_id;
         self.change(|state| {
             // Another member may have uploaded the same changes first.
-            (state.link == segment.after).then(|| BackupState {
+            (state.link == segment.parent).then(|| BackupState {
                 part_bytes: state.part_bytes + bytes,
-                ..continued(state, &segment, own_id)
+                ..continued(state, segment, own_id)
             })
         })
         .await
@@ -175,15 +267,15 @@ impl Uploader {
     /// can be uploaded at once.
     async fn begin_chain(&self, before: &BackupState, is_new: bool) -> Result<()> {
         let _turn = self.full_upload.lock().await;
-        // Asks first, because reading the whole store is expensive.
-        self.repository.histories().await?;
+        if self.state()?.link != before.link {
+            return Ok(()); // another upload was faster
+        }
         // The others of a cluster that was split may go on with the old history.
-        let (history, after) = match is_new {
+        let (history, parent) = match is_new {
             true => (Repository::new_history(), 0),
             false => (before.history.clone(), before.link),
         };
-        let (store, seconds) = (self.member.store.clone(), before.seconds);
-        let full = blocking(move || FullBackup::begin(&store, after, seconds)).await?;
+        let full = self.begin_full(before, parent).await?;
         let (segment, own_id) = (full.segment, self.member.member_id);
         let begun = history.clone();
         let begins = self.change(|state| {
@@ -209,17 +301,23 @@ impl Uploader {
         self.finish_full(full, &history).await
     }
 
-    /// Uploads a full backup beside the chain, unless one has come since `before`.
-    pub(super) async fn upload_full(&self, before: &BackupState) -> Result<()> {
+    /// Uploads a full backup beside the chain, unless one has come since the state `unless_after`.
+    pub(super) async fn upload_full(&self, unless_after: Option<&BackupState>) -> Result<()> {
         let _turn = self.full_upload.lock().await;
         let state = self.state()?;
-        if state.full_uploaded != before.full_uploaded {
-            return Ok(()); // the end of a gap has brought one
+        if unless_after.is_some_and(|before| state.full_uploaded != before.full_uploaded) {
+            return Ok(());
         }
-        self.repository.histories().await?;
-        let (store, after, seconds) = (self.member.store.clone(), state.link, state.seconds);
-        let full = blocking(move || FullBackup::begin(&store, after, seconds)).await?;
+        let full = self.begin_full(&state, state.link).await?;
         self.finish_full(full, &state.history).await
+    }
+
+    async fn begin_full(&self, before: &BackupState, parent: u64) -> Result<FullBackup> {
+        // Asks first, because reading the whole store is expensive.
+        self.repository.histories().await?;
+        let (store, before) = (self.member.store.clone(), before.clone());
+        let key = self.repository.keys().current();
+        blocking(move || FullBackup::begin(&store, &before, parent, key)).await
     }
 
     async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
@@ -234,57 +332,21 @@ impl Uploader {
         let _room = file.as_ref().map(|_| space.copying(size));
         let bytes = blocking(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
-        tracing::info!(
-            revision = segment.revision,
-            bytes,
-            "uploaded a full backup to the backup"
-        );
-        // The full backup counts even if cleaning up fails, so that it is not made again.
-        let cleaned = self.clean_up(history).await;
+        tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
         let noted = self.change(|state| {
+            let (ranges, now) = (self.backup.status.ranges(state), unix_seconds());
             (state.history == history).then(|| BackupState {
                 full_revision: segment.revision,
-                full_uploaded: unix_seconds(),
+                // Two full backups within a second are two epochs.
+                full_uploaded: now + i64::from(now == state.full_uploaded),
                 full_bytes: bytes,
                 part_bytes: 0,
-                oldest: match cleaned {
-                    Ok(Some(oldest)) => oldest,
-                    // The destination may list this full backup later.
-                    _ if state.oldest == 0 => segment.seconds,
-                    _ => state.oldest,
-                },
+                // Members of earlier versions report this time.
+                oldest: ranges.last().map_or(segment.seconds, |range| range.from),
                 ..state.clone()
             })
         });
-        noted.await?;
-        cleaned.map(drop)
-    }
-
-    /// Removes what is older than the time to keep. Returns the time since which every moment can be
-    /// restored, or `None` if no full backup is listed.
-    async fn clean_up(&self, history: &str) -> Result<Option<i64>> {
-        let repository = &self.repository;
-        let mut catalog = Catalog::read(repository, history, None).await?;
-        if let Some(keep) = self.settings.keep {
-            let keep = i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
-            let gone = expired(&catalog, unix_seconds(), keep);
-            for (at, object) in gone.iter().enumerate() {
-                // A bucket may keep objects for a time. The next full backup tries again.
-                if let Err(error) = repository.delete(history, object).await {
-                    let left = gone.len() - at;
-                    tracing::warn!(%error, left, "old objects of the backup cannot be removed so far");
-                    break;
-                }
-            }
-            if !gone.is_empty() {
-                tracing::info!(
-                    objects = gone.len(),
-                    "removed what the backup keeps no longer"
-                );
-                catalog = Catalog::read(repository, history, None).await?;
-            }
-        }
-        Ok(catalog.oldest())
+        noted.await.map(drop)
     }
 
     /// Changes the state on all members. Returns false if `next` returns `None`, because the change does not
@@ -307,7 +369,7 @@ impl Uploader {
                 return Ok(true);
             }
         }
-        Err(Error::Backup(
+        Err(Error::Unknown(
             "other members change the state of the backup all the time".to_owned(),
         ))
     }

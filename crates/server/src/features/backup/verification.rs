@@ -1,70 +1,98 @@
-//! Verifies the continuous backup: reads everything back, rebuilds the newest point in a folder beside the
-//! data, and compares its hash with that of this member's own history.
+//! Verifies the continuous backup.
 //!
-//! The newest point needs nothing from before its full backup. The objects from the last verification up to
-//! that one are read for their checksums, so that every object is read back once.
+//! A verification rebuilds this member's current state from the backup, in a folder beside the data, and
+//! compares its `HashKV` and its leases, users, roles and alarms. Then it reads the other segments for their
+//! checksums: all that are new since the last verification, and a share of the older ones.
 
+use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Catalog, Pages, Plan};
-use kvd_mvcc::{EngineKind, HashKv, Position, Store};
+use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
+use kvd_mvcc::{EngineKind, HashKv, Position, Store, Table};
 
-use super::point::{Notes, Point};
-use super::upload::Sink;
-use super::uploader::{LISTED_LATE, Uploader, blocking};
+use super::point::Point;
+use super::upload::{self, Sink};
+use super::uploader::{LISTED_LATE, Uploader, blocking, head};
 use crate::datadir::snapshot::Import;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 
-/// Time until the next try if a compaction came in between.
-const AGAIN: Duration = Duration::from_secs(15);
+/// Number of tries to find a state that can be compared.
+const ATTEMPTS: usize = 3;
 /// The folder in the member's directory. It exists only during a verification.
 const FOLDER: &str = "proof";
+/// The tables that are compared.
+const TABLES: [Table; 5] = [
+    Table::Alarm,
+    Table::Lease,
+    Table::Auth,
+    Table::AuthUsers,
+    Table::AuthRoles,
+];
+/// The bytes and the number of old segments that a scheduled verification reads, unless the window would
+/// then need more than [`SHARES_MAX`] verifications.
+const SHARE: (u64, u64) = (1 << 30, 10_000);
+const SHARES_MAX: u64 = 7;
 
-/// The result of a comparison.
-enum Outcome {
-    Equal,
-    /// The member has compacted its history since, so the hashes cannot be compared.
-    Overtaken,
+/// The part of the window that a verification reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// The new segments, and a share of the old ones.
+    Share,
+    /// All segments.
+    Window,
 }
 
-/// Verifies the newest point, and tells all members the result.
+/// This member's state at one log index.
+#[derive(Clone)]
+struct Checkpoint {
+    index: u64,
+    revision: i64,
+    hash: HashKv,
+    tables: Tables,
+}
+
+impl Checkpoint {
+    fn take(store: &Store) -> Result<Checkpoint> {
+        let (content, hash) = upload::hashed_content(store)?;
+        let entries = content.tables().iter().cloned();
+        Ok(Checkpoint {
+            index: content.position().index,
+            revision: content.revision(),
+            hash,
+            tables: entries
+                .map(|(table, key, value)| ((table as u8, key), value))
+                .collect(),
+        })
+    }
+}
+
+/// Verifies the backup, and tells all members the result.
 ///
 /// Errors: the backup is damaged or differs, or could not be read.
-pub(super) async fn verify(uploader: &Uploader) -> Result<()> {
-    let state = uploader.state()?;
-    let mut compared = rebuild(uploader, &state).await;
-    for pause in LISTED_LATE {
-        if !is_lacking(&compared) {
-            break;
-        }
-        tokio::time::sleep(pause).await;
-        compared = rebuild(uploader, &state).await;
-    }
-    let failure = match &compared {
-        Ok(Outcome::Overtaken) => {
-            tokio::time::sleep(AGAIN).await;
-            return Ok(());
-        }
-        Ok(Outcome::Equal) => String::new(),
-        // The destination does not answer, or the disk has no room, which says nothing about the backup.
-        Err(
-            Error::Repository(kvd_backup::Error::Store { .. })
-            | Error::Unverified(_)
-            | Error::Io { .. },
-        ) => {
-            return compared.map(drop);
-        }
-        Err(error) => error.to_string(),
+pub(super) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
+    let _only = uploader.verification.lock().await;
+    let (compared, mut failures) = match compare_current(uploader).await {
+        Ok(plan) => (Some(plan), Vec::new()),
+        Err(error) if is_inconclusive(&error) => return Err(error),
+        Err(error) => (None, vec![error.to_string()]),
     };
-    tracing::info!(revision = state.revision, failure, "verified the backup");
+    let state = uploader.state()?;
+    failures.extend(scrub(uploader, &state, scope, compared.as_ref()).await?);
+    failures.dedup();
+    let failure = match &failures[..] {
+        [] => String::new(),
+        [only] => only.clone(),
+        [first, others @ ..] => format!("{first}; further faults: {}", others.len()),
+    };
+    let revision = compared.map_or(state.revision, |plan| plan.revision);
+    tracing::info!(revision, failure, "verified the backup");
     let verified = uploader.change(|current| {
         Some(BackupState {
             proved: unix_seconds(),
-            proved_revision: state.revision,
+            proved_revision: revision,
             proof_failure: failure.clone(),
             // After a failure a new full backup follows at once.
             full_uploaded: if failure.is_empty() {
@@ -76,23 +104,92 @@ pub(super) async fn verify(uploader: &Uploader) -> Result<()> {
         })
     });
     verified.await?;
-    compared.map(drop)
+    match failure.is_empty() {
+        true => Ok(()),
+        false => Err(Error::Backup(failure)),
+    }
 }
 
-fn is_lacking(compared: &Result<Outcome>) -> bool {
+/// Returns true for an error that says nothing about the backup, such as an outage or a full disk.
+fn is_inconclusive(error: &Error) -> bool {
+    match error {
+        Error::Repository(error) => matches!(error, kvd_backup::Error::Store { .. }),
+        Error::Backup(_) => false,
+        _ => true,
+    }
+}
+
+/// Reads the segments that `compared` has not read. Returns the faults that are new.
+async fn scrub(
+    uploader: &Uploader,
+    state: &BackupState,
+    scope: Scope,
+    compared: Option<&Plan>,
+) -> Result<Vec<String>> {
+    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
+    let count = catalog.segments().len() as u64;
+    let shares = match (scope, compared) {
+        (Scope::Share, Some(_)) => bytes
+            .div_ceil(SHARE.0)
+            .max(count.div_ceil(SHARE.1))
+            .clamp(1, SHARES_MAX),
+        _ => 1,
+    };
+    let interval = uploader
+        .settings
+        .verify_interval
+        .map_or(1, |interval| interval.as_secs().max(1));
+    let share = unix_seconds().unsigned_abs() / interval % shares;
+    let compared = compared.iter().flat_map(|plan| &plan.segments);
+    let compared: HashSet<u64> = compared.map(|stored| stored.segment.id).collect();
+    let is_due = |stored: &StoredSegment| {
+        let segment = stored.segment;
+        !compared.contains(&segment.id)
+            && (segment.revision > state.proved_revision || segment.id % shares == share)
+    };
+    let start = uploader.keep().map_or(0, |keep| {
+        catalog.last_written().unwrap_or(0).saturating_sub(keep)
+    });
+    let auditor = Auditor::new(&uploader.repository, &state.history);
+    Ok(auditor.scrub(&catalog, head(state), start, is_due).await?)
+}
+
+/// Compares this member's current state with the backup. Returns the plan that has rebuilt it.
+async fn compare_current(uploader: &Uploader) -> Result<Plan> {
     use kvd_backup::Error::{Missing, Unreachable};
-    matches!(
-        compared,
-        Err(Error::Repository(Missing(_) | Unreachable(_)))
-    )
+    for _ in 0..ATTEMPTS {
+        let store = uploader.member.store.clone();
+        let checkpoint = blocking(move || Checkpoint::take(&store)).await?;
+        let state = uploader.upload_through(checkpoint.index).await?;
+        let mut compared = rebuild(uploader, &state, &checkpoint).await;
+        for pause in LISTED_LATE {
+            if !matches!(
+                compared,
+                Err(Error::Repository(Missing(_) | Unreachable(_)))
+            ) {
+                break;
+            }
+            tokio::time::sleep(pause).await;
+            compared = rebuild(uploader, &state, &checkpoint).await;
+        }
+        if let Some(plan) = compared? {
+            return Ok(plan);
+        }
+    }
+    Err(Error::Unverified(
+        "the backup had no state that this member could compare; try again".to_owned(),
+    ))
 }
 
-/// Rebuilds the point that `state` describes, and compares it.
-async fn rebuild(uploader: &Uploader, state: &BackupState) -> Result<Outcome> {
+/// Rebuilds the state of `checkpoint`, and compares it. Returns `None` if the backup has only a later one.
+async fn rebuild(
+    uploader: &Uploader,
+    state: &BackupState,
+    checkpoint: &Checkpoint,
+) -> Result<Option<Plan>> {
     let member = &uploader.member;
-    let folder = member.config.member_dir().join(FOLDER);
-    let (store, sink) = (member.store.clone(), uploader.sink(&state.history));
-    let needed = store.size_in_use();
+    let needed = member.store.size_in_use();
     if let Some(room) = member.space.lacks_for_copy(needed) {
         return Err(Error::Unverified(format!(
             "a verification needs {needed} free bytes beside the data, and {} has {} and a reserve of {}",
@@ -101,14 +198,34 @@ async fn rebuild(uploader: &Uploader, state: &BackupState) -> Result<Outcome> {
             room.reserve
         )));
     }
-    let catalog = Catalog::read(&uploader.repository, &state.history, None).await?;
+    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
+    let index = state.index.min(checkpoint.index);
+    if planner.plan_through(index).is_none() {
+        let text = format!(
+            "the newest state, revision {}, cannot be restored: objects are missing or damaged",
+            state.revision
+        );
+        return Err(kvd_backup::Error::Unreachable(text).into());
+    }
+    let segments = catalog.segments().iter().map(|stored| stored.segment);
+    let later =
+        segments.filter(|segment| segment.kind == Kind::Full && segment.index > checkpoint.index);
+    let Some(mut plan) = planner
+        .without(later.map(|full| full.id))
+        .plan_through(index)
+    else {
+        return Ok(None);
+    };
+    plan.revision = checkpoint.revision;
     let _room = member.space.copying(needed);
-    let state = state.clone();
+    let folder = member.config.member_dir().join(FOLDER);
+    let (sink, checkpoint) = (uploader.sink(&state.history), checkpoint.clone());
     blocking(move || {
         remove(&folder)?;
-        let compared = compare(&store, &catalog, &sink, &state, &folder);
+        let compared = compare(&plan, &sink, &checkpoint, &folder);
         remove(&folder)?;
-        compared
+        Ok(compared?.then_some(plan))
     })
     .await
 }
@@ -123,57 +240,43 @@ fn remove(folder: &Path) -> Result<()> {
     })
 }
 
-fn compare(
-    store: &Store,
-    catalog: &Catalog,
-    sink: &Sink,
-    state: &BackupState,
-    folder: &Path,
-) -> Result<Outcome> {
-    let original = store.hash_history(state.revision);
-    let plan = catalog.plan(Some(state.revision))?;
-    read_earlier(catalog, &plan, sink, state.proved_revision)?;
-    let mut notes = Notes::default();
-    let runtime = sink.runtime.clone();
-    let mut point = Point::new(&sink.repository, &sink.history, plan, runtime, &mut notes);
+/// Returns true if `plan` restores the state of `checkpoint`, and false if it has another moment.
+///
+/// Errors: [`Error::Backup`] if they differ.
+fn compare(plan: &Plan, sink: &Sink, checkpoint: &Checkpoint, folder: &Path) -> Result<bool> {
+    let mut point = Point::new(&sink.repository, &sink.history, plan, sink.runtime.clone());
+    point.replay.stop_at(checkpoint.index);
     let import = Import {
         bump_revision: 0,
         engine: EngineKind::default(),
     };
-    import.run(&mut point, folder, Vec::new(), Position::default())?;
-    let hash = kvd_mvcc::hash_files(folder, state.revision);
-    let same =
-        |original: &HashKv, other: &HashKv| original.compact_revision == other.compact_revision;
-    match (original, hash?) {
-        (Ok(original), hash) if same(&original, &hash) && original.hash == hash.hash => {
-            Ok(Outcome::Equal)
-        }
-        (Ok(original), hash) if same(&original, &hash) => Err(Error::Backup(format!(
-            "the backup differs from this member: HashKV of revision {} is {:08x} instead of {:08x}",
-            state.revision, hash.hash, original.hash
-        ))),
-        (Ok(_) | Err(kvd_mvcc::Error::Compacted { .. }), _) => Ok(Outcome::Overtaken),
-        (Err(error), _) => Err(error.into()),
+    import.run(&mut &mut point, folder, Vec::new(), Position::default())?;
+    let hash = kvd_mvcc::hash_files(folder, checkpoint.revision)?;
+    if point.replay.tables_of.is_some() || hash.compact_revision != checkpoint.hash.compact_revision
+    {
+        return Ok(false);
     }
-}
-
-/// Reads the segments after the revision `verified` and before those of `plan`.
-///
-/// Errors: an object is damaged or cannot be read.
-fn read_earlier(catalog: &Catalog, plan: &Plan, sink: &Sink, verified: i64) -> Result<()> {
-    let earlier = catalog
-        .segments()
-        .iter()
-        .take_while(|stored| Some(*stored) != plan.segments.first())
-        .filter(|stored| stored.is_whole() && stored.segment.revision > verified)
-        .cloned()
-        .collect();
-    let mut pages = Pages::new(
-        &sink.repository,
-        &sink.history,
-        earlier,
-        sink.runtime.clone(),
-    );
-    while pages.next_page()?.is_some() {}
-    Ok(())
+    let differs = |what: String| {
+        Error::Backup(format!(
+            "the backup differs from this member at revision {}: {what}",
+            checkpoint.revision
+        ))
+    };
+    if hash.hash != checkpoint.hash.hash {
+        return Err(differs(format!(
+            "HashKV is {:08x} instead of {:08x}",
+            hash.hash, checkpoint.hash.hash
+        )));
+    }
+    for table in TABLES {
+        let [restored, own] = [&point.replay.tables, &checkpoint.tables].map(|tables| {
+            tables
+                .iter()
+                .filter(move |((number, _), _)| *number == table as u8)
+        });
+        if !restored.eq(own) {
+            return Err(differs(format!("the table {table:?} has other entries")));
+        }
+    }
+    Ok(true)
 }

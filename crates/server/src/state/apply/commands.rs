@@ -161,13 +161,13 @@ commands! {
         apply: lease::grant(writer, leases, &message),
     }
     LeaseRevoke {
-        name: "LeaseRevoke", level: 0, scope: Data, timed: false,
+        name: "LeaseRevoke", level: 0, scope: Data, timed: true,
         cost: 0, small: size::has_few_keys(leases, message.id),
         permit: view.lease(caller, message.id, leases),
         apply: lease::revoke(writer, leases, message.id),
     }
     LeaseExpire {
-        name: "LeaseRevoke", level: 0, scope: LocalData, timed: false,
+        name: "LeaseRevoke", level: 0, scope: LocalData, timed: true,
         cost: 0, small: size::has_few_keys(leases, message.id), permit: Ok(()),
         apply: lease::expire(writer, leases, &state.metrics, &message, entry.term),
     }
@@ -274,7 +274,7 @@ commands! {
     }
 
     V2 {
-        name: "V2", level: 0, scope: LocalData, timed: false,
+        name: "V2", level: 0, scope: LocalData, timed: true,
         // A change of a folder may reach all nodes below it.
         cost: quota::v2_cost(message), small: false, permit: view.admin(caller),
         apply: v2::apply_counted(writer, leases, &state.metrics, message),

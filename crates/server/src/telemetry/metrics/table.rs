@@ -305,6 +305,14 @@ metrics! {
     backup_enabled: IntGauge = "kvd_backup_enabled";
     /// The age in seconds of the oldest change that may be missing in the backup. 0 if it has everything.
     backup_age: IntGauge = "kvd_backup_age_seconds";
+    /// 1 if the last audit of the destination found the newest upload restorable, 0 otherwise.
+    backup_restorable: IntGauge = "kvd_backup_restorable";
+    /// The number of gaps between the restorable ranges of the backup.
+    backup_gaps: IntGauge = "kvd_backup_gaps";
+    /// The time of the last full backup in seconds since 1970. 0 if a new one is needed.
+    backup_full: IntGauge = "kvd_backup_last_full_timestamp_seconds";
+    /// The time between two verifications of the backup in seconds. 0 if they are disabled.
+    backup_verify_interval: IntGauge = "kvd_backup_verify_interval_seconds";
     /// The time of the last verification of the backup in seconds since 1970. 0 if there was none.
     backup_proved: IntGauge = "kvd_backup_last_proof_timestamp_seconds";
     /// 1 if the last verification of the backup succeeded, 0 if it failed or there was none.

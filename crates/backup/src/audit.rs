@@ -1,0 +1,281 @@
+//! Checks what a member's history can restore, and keeps it clean.
+//!
+//! An *audit* needs a listing and two small reads, so it runs every few minutes. A *scrub* reads whole
+//! segments, and marks those that are damaged. A *cleanup* removes what has expired.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use crate::catalog::{Catalog, DamageMark};
+use crate::error::{Error, Result};
+use crate::lineage::Branch;
+use crate::planner::{Planner, RestorableRange};
+use crate::reader::Pages;
+use crate::repository::Repository;
+use crate::retention::Retention;
+use crate::stored::StoredSegment;
+
+/// Seconds since its last upload for which a clone counts as active.
+const ACTIVE: i64 = 600;
+
+/// The last segment that the cluster's log has accepted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    /// Its ID.
+    pub id: u64,
+    /// Its log index.
+    pub index: u64,
+}
+
+/// The result of an audit.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audit {
+    /// The revisions that the member's keys restore.
+    pub ranges: Vec<RestorableRange>,
+    /// The reason why the head cannot be restored. A new full backup repairs that.
+    pub problem: Option<String>,
+    /// True if the head needs another key than the one that encrypts.
+    pub needs_old_key: bool,
+    /// The number of clones that write to this history.
+    pub branches: usize,
+}
+
+/// A member's view of its history.
+#[derive(Clone, Debug)]
+pub struct Auditor {
+    repository: Repository,
+    history: String,
+    /// The full backups whose last chunk the current key has opened.
+    opened: HashSet<u64>,
+    /// The segments that an audit could not read.
+    unreadable: HashSet<u64>,
+    /// The last full backup that a cleanup has read.
+    checked_base: Option<u64>,
+}
+
+impl Auditor {
+    /// Makes the auditor of a history.
+    pub fn new(repository: &Repository, history: &str) -> Auditor {
+        Auditor {
+            repository: repository.clone(),
+            history: history.to_owned(),
+            opened: HashSet::new(),
+            unreadable: HashSet::new(),
+            checked_base: None,
+        }
+    }
+
+    /// The name of the history.
+    pub fn history(&self) -> &str {
+        &self.history
+    }
+
+    /// Returns the planner of a restore with this member's keys.
+    pub fn planner(&self, catalog: &Catalog, head: Head) -> Planner {
+        let planner = Planner::new(catalog, Some(head.id)).without_marked(catalog);
+        planner
+            .with_keys(self.repository.keys())
+            .without(self.unreadable.iter().copied())
+    }
+
+    /// Finds out what `catalog` restores. Reads the ends of the head's plan, which tries the permission to
+    /// read and the keys.
+    ///
+    /// Errors: [`Error::Store`].
+    pub async fn audit(&mut self, catalog: &Catalog, head: Head) -> Result<Audit> {
+        let listed: HashSet<u64> = catalog
+            .segments
+            .iter()
+            .map(|stored| stored.segment.id)
+            .collect();
+        self.opened.retain(|id| listed.contains(id));
+        self.unreadable.retain(|id| listed.contains(id));
+        let mut cause = None;
+        let recent = catalog.last_written().unwrap_or(0) - ACTIVE;
+        let is_active = |branch: &&Branch| branch.end.written > recent;
+        loop {
+            let planner = self.planner(catalog, head);
+            let mut audit = Audit {
+                ranges: planner.ranges(),
+                branches: planner.branches().iter().filter(is_active).count(),
+                ..Audit::default()
+            };
+            let Some(plan) = planner.plan_through(head.index) else {
+                audit.problem = Some(cause.unwrap_or_else(|| self.problem(catalog, head)));
+                return Ok(audit);
+            };
+            match self.probe(&plan.segments).await {
+                Ok(is_current) => {
+                    let current = planner.with_keys(&self.repository.keys().first_only());
+                    audit.needs_old_key = !is_current || current.plan_through(head.index).is_none();
+                    return Ok(audit);
+                }
+                // A cleanup may have removed it since the listing. The next listing tells.
+                Err(error @ Error::Missing(_)) => return Err(error),
+                Err(error) => {
+                    self.unreadable
+                        .insert(error.segment().ok_or_else(|| error.clone())?.id);
+                    cause = Some(error.to_string());
+                }
+            }
+        }
+    }
+
+    /// Reads the last chunk of a plan, and once that of its full backup. Returns true if the full backup has
+    /// the current key.
+    async fn probe(&mut self, segments: &[Arc<StoredSegment>]) -> Result<bool> {
+        let [full, deltas @ ..] = segments else {
+            return Ok(true);
+        };
+        let read = |repository: &Repository, stored: &StoredSegment| {
+            Pages::new(
+                repository,
+                &self.history,
+                vec![Arc::new(stored.last_chunk())],
+            )
+            .check()
+        };
+        if let Some(last) = deltas.last() {
+            read(&self.repository, last).await?;
+        }
+        if self.opened.contains(&full.segment.id) {
+            return Ok(true);
+        }
+        let current = self
+            .repository
+            .with_keys(self.repository.keys().first_only());
+        if read(&current, full).await.is_err() {
+            return read(&self.repository, full).await.map(|()| false);
+        }
+        self.opened.insert(full.segment.id);
+        Ok(true)
+    }
+
+    fn problem(&self, catalog: &Catalog, head: Head) -> String {
+        let any_key = Planner::new(catalog, Some(head.id)).without_marked(catalog);
+        let text = match any_key.plan_through(head.index) {
+            Some(_) if self.unreadable.is_empty() => {
+                "it is not encrypted with the keys of this member"
+            }
+            Some(_) => "an object is damaged, or is not encrypted with the keys of this member",
+            None if any_key.ranges().is_empty() => "the destination has no usable full backup",
+            None => "a delta since the last usable full backup is missing or damaged",
+        };
+        text.to_owned()
+    }
+
+    /// Reads the segments for which `is_due` returns true, and those with a mark. Marks damaged and lost
+    /// segments, and removes the marks of sound ones. Ignores losses before `start`, the beginning of the
+    /// window. Returns a sentence for each new mark.
+    ///
+    /// Errors: [`Error::Store`].
+    pub async fn scrub(
+        &self,
+        catalog: &Catalog,
+        head: Head,
+        start: i64,
+        is_due: impl Fn(&StoredSegment) -> bool,
+    ) -> Result<Vec<String>> {
+        let planner = Planner::new(catalog, Some(head.id));
+        let is_marked = |id: u64| catalog.marks.iter().any(|mark| mark.id == id);
+        let mut findings = Vec::new();
+        for (mark, written) in planner.lost() {
+            if written >= start && !is_marked(mark.id) {
+                self.repository.mark(&self.history, mark).await?;
+                findings.push(format!(
+                    "objects of the segment {:016x} are missing",
+                    mark.id
+                ));
+            }
+        }
+        let mut due: Vec<Arc<StoredSegment>> = Vec::new();
+        for stored in planner.segments() {
+            if stored.is_whole() && (is_due(stored) || is_marked(stored.segment.id)) {
+                due.push(Arc::clone(stored));
+            }
+        }
+        let damaged = self.find_damage(due.clone()).await?;
+        for (mark, error) in &damaged {
+            let is_old = |stored: &Arc<StoredSegment>| {
+                stored.segment.id == mark.id && stored.written < start
+            };
+            // A cleanup may have removed it since the listing.
+            let has_expired = matches!(error, Error::Missing(_)) && due.iter().any(is_old);
+            if !is_marked(mark.id) && !has_expired {
+                self.repository.mark(&self.history, *mark).await?;
+                findings.push(error.to_string());
+            }
+        }
+        let is_sound = |mark: &&DamageMark| {
+            due.iter()
+                .any(|stored| stored.segment.id == mark.id && self.can_read(stored))
+                && !damaged.iter().any(|(other, _)| other.id == mark.id)
+        };
+        let stale: Vec<String> = catalog
+            .marks
+            .iter()
+            .filter(is_sound)
+            .map(DamageMark::name)
+            .collect();
+        self.repository.delete(&self.history, &stale).await?;
+        Ok(findings)
+    }
+
+    /// Returns false if a segment names a key that this member lacks.
+    fn can_read(&self, stored: &StoredSegment) -> bool {
+        let keys = self.repository.keys().clone().allow_unencrypted(true);
+        stored.segment.key().is_none_or(|key| keys.accepts(key))
+    }
+
+    /// Reads the segments whose keys this member has. Returns those that are unusable.
+    async fn find_damage(
+        &self,
+        mut segments: Vec<Arc<StoredSegment>>,
+    ) -> Result<Vec<(DamageMark, Error)>> {
+        segments.retain(|stored| self.can_read(stored));
+        let repository = self
+            .repository
+            .with_keys(self.repository.keys().clone().allow_unencrypted(true));
+        let mut damaged = Vec::new();
+        while let Err(error) = Pages::new(&repository, &self.history, segments.clone())
+            .check()
+            .await
+        {
+            let at = error
+                .segment()
+                .and_then(|bad| segments.iter().position(|stored| stored.segment == bad));
+            let at = at.ok_or_else(|| error.clone())?;
+            damaged.push((DamageMark::of(&segments[at].segment), error));
+            segments.drain(..=at);
+        }
+        Ok(damaged)
+    }
+
+    /// Removes the expired objects. Returns their number. A full backup is read before it replaces an older
+    /// one. If it is damaged, it gets a mark, and nothing is removed this time.
+    ///
+    /// Errors: [`Error::Store`], and that of the damaged full backup.
+    pub async fn clean_up(
+        &mut self,
+        catalog: &Catalog,
+        head: Head,
+        retention: Retention,
+    ) -> Result<usize> {
+        let expired = retention.expired(catalog, head.id, self.repository.keys());
+        if let Some(base) = expired
+            .new_base
+            .filter(|base| self.checked_base != Some(base.segment.id))
+        {
+            let id = base.segment.id;
+            if let Some((mark, error)) = self.find_damage(vec![base]).await?.pop() {
+                self.repository.mark(&self.history, mark).await?;
+                return Err(error);
+            }
+            self.checked_base = Some(id);
+        }
+        self.repository
+            .delete(&self.history, &expired.names)
+            .await?;
+        Ok(expired.names.len())
+    }
+}

@@ -1,0 +1,323 @@
+//! Finds the segments that restore a point. Restore, status, verification and retention all ask this planner.
+//!
+//! A *chain* is a full backup and the deltas after it, as far as none is missing. Its first delta may have
+//! begun before the full backup, and may have any parent that is not newer than it. So it does not matter
+//! which deltas were in flight when the full backup began.
+
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::catalog::{Catalog, DamageMark};
+use crate::error::{Error, Result};
+use crate::key::Keyring;
+use crate::lineage::{Branch, Lineage};
+use crate::segment::Segment;
+use crate::stored::StoredSegment;
+
+/// The segments that restore a point.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// A full backup, and the deltas to read after it.
+    pub segments: Vec<Arc<StoredSegment>>,
+    /// The revision to restore. Later records are left out.
+    pub revision: i64,
+    /// True if the delta after the full backup is gone. It had no revision that the full backup lacks, but it
+    /// may have had later changes of leases or users.
+    pub may_lack_edits: bool,
+}
+
+/// Revisions that can be restored with their leases, users and roles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestorableRange {
+    /// The first revision.
+    pub first: i64,
+    /// The last revision.
+    pub last: i64,
+    /// The time of the first revision, in seconds since 1970.
+    pub from: i64,
+    /// The time of the last revision.
+    pub until: i64,
+}
+
+/// A full backup and the deltas after it.
+pub(crate) struct Chain<'a> {
+    pub(crate) full: &'a Arc<StoredSegment>,
+    pub(crate) deltas: &'a [Arc<StoredSegment>],
+    may_lack_edits: bool,
+}
+
+impl<'a> Chain<'a> {
+    pub(crate) fn end(&self) -> &'a StoredSegment {
+        self.deltas.last().unwrap_or(self.full)
+    }
+
+    /// Returns the plan of a revision in this chain. Later deltas may change leases at the same revision.
+    fn plan(&self, revision: i64) -> Plan {
+        let deltas = self
+            .deltas
+            .iter()
+            .take_while(|delta| delta.segment.since <= revision);
+        Plan {
+            segments: std::iter::once(self.full).chain(deltas).cloned().collect(),
+            revision,
+            may_lack_edits: self.may_lack_edits,
+        }
+    }
+}
+
+/// The demand on the link between a full backup and its first delta.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Link {
+    /// Nothing is missing between them.
+    Exact,
+    /// No revision is missing between them.
+    Records,
+}
+
+/// Plans restores from the segments of one cluster.
+#[derive(Clone, Debug)]
+pub struct Planner {
+    pub(crate) lineage: Lineage,
+    /// The IDs of segments that cannot be read.
+    excluded: HashSet<u64>,
+}
+
+impl Planner {
+    /// Plans with the lineage through the segment `chosen`, or with the newest one.
+    pub fn new(catalog: &Catalog, chosen: Option<u64>) -> Planner {
+        Planner {
+            lineage: Lineage::select(catalog, chosen),
+            excluded: HashSet::new(),
+        }
+    }
+
+    /// Plans without the segments with these IDs.
+    pub fn without(mut self, ids: impl IntoIterator<Item = u64>) -> Planner {
+        self.excluded.extend(ids);
+        self
+    }
+
+    /// Plans without the segments that a verification has marked.
+    pub fn without_marked(self, catalog: &Catalog) -> Planner {
+        self.without(catalog.marks.iter().map(|mark| mark.id))
+    }
+
+    /// Plans without the segments that name a key which `keys` lacks.
+    pub fn with_keys(self, keys: &Keyring) -> Planner {
+        let segments = self.segments().map(|stored| stored.segment);
+        let locked = segments.filter(|segment| segment.key().is_some_and(|key| !keys.accepts(key)));
+        let locked: Vec<u64> = locked.map(|segment| segment.id).collect();
+        self.without(locked)
+    }
+
+    /// The ends of other lineages. There are some only if a clone of the cluster writes to this history.
+    pub fn branches(&self) -> &[Branch] {
+        &self.lineage.branches
+    }
+
+    /// All segments of the lineage, full backups first. They may lack chunks.
+    pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> {
+        self.lineage.fulls.iter().chain(&self.lineage.deltas)
+    }
+
+    /// The newest segment whose upload has ended, even if it cannot be read.
+    pub fn newest(&self) -> Option<&Arc<StoredSegment>> {
+        let finished = self.segments().filter(|stored| stored.is_finished());
+        finished.max_by_key(|stored| stored.segment.index)
+    }
+
+    pub(crate) fn is_usable(&self, stored: &StoredSegment) -> bool {
+        stored.is_whole() && !self.excluded.contains(&stored.segment.id)
+    }
+
+    /// Returns the chain of each usable full backup, oldest first.
+    pub(crate) fn chains(&self, link: Link) -> impl DoubleEndedIterator<Item = Chain<'_>> {
+        let fulls = self
+            .lineage
+            .fulls
+            .iter()
+            .filter(|full| self.is_usable(full));
+        fulls.map(move |full| {
+            let exact = self.first_delta(&full.segment, Link::Exact);
+            let first = exact.or_else(|| self.first_delta(&full.segment, link));
+            Chain {
+                full,
+                deltas: &self.lineage.deltas[first.map_or(0..0, |first| self.run_from(first))],
+                may_lack_edits: exact.is_none() && first.is_some(),
+            }
+        })
+    }
+
+    /// Returns the position of the delta that continues a full backup.
+    fn first_delta(&self, full: &Segment, link: Link) -> Option<usize> {
+        let deltas = &self.lineage.deltas;
+        let start = deltas.partition_point(|delta| delta.segment.index <= full.index);
+        let end =
+            start + deltas[start..].partition_point(|delta| delta.segment.since <= full.revision);
+        let earlier_fulls = self
+            .lineage
+            .fulls
+            .iter()
+            .filter(|other| other.segment.index <= full.index);
+        let earlier = earlier_fulls.chain(&deltas[start.saturating_sub(1)..start]);
+        let parents: Vec<u64> = earlier
+            .map(|stored| stored.segment.id)
+            .chain([full.parent])
+            .collect();
+        let is_exact = |at: &usize| {
+            let delta = &deltas[*at].segment;
+            delta.since < full.revision || parents.contains(&delta.parent)
+        };
+        let first = match link {
+            // A dead end may come before the delta that the log has accepted.
+            Link::Exact => (start..end).rev().find(is_exact),
+            Link::Records => (start..end).next(),
+        };
+        first.filter(|at| self.is_usable(&deltas[*at]))
+    }
+
+    /// Returns the positions of a delta and of those that follow it without a break.
+    fn run_from(&self, first: usize) -> Range<usize> {
+        let pairs = self.lineage.deltas[first..].windows(2);
+        let linked = pairs.take_while(|pair| {
+            pair[1].segment.parent == pair[0].segment.id && self.is_usable(&pair[1])
+        });
+        first..first + 1 + linked.count()
+    }
+
+    /// Returns the revisions that can be restored exactly, oldest first. Revisions between two ranges are a
+    /// gap.
+    pub fn ranges(&self) -> Vec<RestorableRange> {
+        let mut ranges: Vec<RestorableRange> = Vec::new();
+        for chain in self.chains(Link::Exact) {
+            let range = RestorableRange {
+                first: chain.full.segment.revision,
+                last: chain.end().segment.revision,
+                from: chain.full.seconds(),
+                until: chain.end().seconds(),
+            };
+            match ranges.last_mut() {
+                Some(before) if range.last <= before.last => {}
+                Some(before) if range.first <= before.last + 1 => {
+                    (before.last, before.until) = (range.last, range.until)
+                }
+                _ => ranges.push(range),
+            }
+        }
+        ranges
+    }
+
+    /// Returns the first and last of all revisions whose keys can be restored. A full backup has the keys of
+    /// all revisions since the compacted one, so these are more than [`Planner::ranges`].
+    pub fn record_ranges(&self) -> Vec<(i64, i64)> {
+        let mut ranges: Vec<(i64, i64)> = Vec::new();
+        for chain in self.chains(Link::Records) {
+            let (first, end) = (
+                chain.full.segment.since.max(1),
+                chain.end().segment.revision,
+            );
+            match ranges.last_mut() {
+                Some((_, last)) if first <= *last + 1 => *last = end.max(*last),
+                _ => ranges.push((first, end)),
+            }
+        }
+        ranges
+    }
+
+    /// Returns segments with all records that are in the backup. They may overlap.
+    pub fn all_records(&self) -> Vec<Arc<StoredSegment>> {
+        let (mut segments, mut end) = (Vec::new(), 0);
+        for chain in self.chains(Link::Records) {
+            if chain.end().segment.revision > end {
+                end = chain.end().segment.revision;
+                segments.extend(chain.plan(end).segments);
+            }
+        }
+        segments
+    }
+
+    /// Returns the plan that has every change up to a log index, or `None` if there is none.
+    pub fn plan_through(&self, index: u64) -> Option<Plan> {
+        let chain = self
+            .chains(Link::Exact)
+            .rev()
+            .find(|chain| chain.end().segment.index >= index)?;
+        Some(chain.plan(chain.end().segment.revision))
+    }
+
+    /// Returns the plan of a revision, or of the newest state.
+    ///
+    /// Errors: [`Error::Unreachable`], which says what can be restored.
+    pub fn plan(&self, revision: Option<i64>) -> Result<Plan> {
+        let newest = self.newest().map_or(0, |newest| newest.segment.revision);
+        let wanted = revision.unwrap_or(newest);
+        // The newest state includes later changes of leases and users.
+        let last_delta = self.lineage.deltas.last().filter(|_| revision.is_none());
+        let index = last_delta.map_or(0, |delta| delta.segment.index);
+        let reaches = |chain: &Chain<'_>| {
+            let end = &chain.end().segment;
+            (chain.full.segment.revision..=end.revision).contains(&wanted) && end.index >= index
+        };
+        let forward = [Link::Exact, Link::Records]
+            .into_iter()
+            .find_map(|link| self.chains(link).rev().find(reaches));
+        if let Some(chain) = forward {
+            return Ok(chain.plan(wanted));
+        }
+        let mut fulls = self.chains(Link::Exact).map(|chain| chain.full);
+        let newer =
+            fulls.find(|full| (full.segment.since..full.segment.revision).contains(&wanted));
+        match newer {
+            Some(full) => Ok(Plan {
+                segments: vec![Arc::clone(full)],
+                revision: wanted,
+                may_lack_edits: false,
+            }),
+            None => Err(self.unreachable(revision, newest)),
+        }
+    }
+
+    fn unreachable(&self, revision: Option<i64>, newest: i64) -> Error {
+        let ranges = self.record_ranges().into_iter();
+        let ranges: Vec<String> = ranges
+            .map(|(first, last)| format!("{first} to {last}"))
+            .collect();
+        if ranges.is_empty() {
+            return Error::Unreachable(
+                "there is no usable full backup, so nothing can be restored".to_owned(),
+            );
+        }
+        let reason = match revision > Some(newest) {
+            true => "the backup ends before it",
+            false => "changes before it are missing in the backup",
+        };
+        let what = match revision {
+            Some(revision) => format!("revision {revision} cannot be restored"),
+            None => format!("the newest state, revision {newest}, cannot be restored"),
+        };
+        Error::Unreachable(format!(
+            "{what}: {reason}. Choose one of these with --revision: {}",
+            ranges.join(", ")
+        ))
+    }
+
+    /// Returns the segments that the listing lacks, whole or in part, with the time of their upload or of
+    /// the next one.
+    pub fn lost(&self) -> Vec<(DamageMark, i64)> {
+        let is_partial = |stored: &&Arc<StoredSegment>| stored.is_finished() && !stored.is_whole();
+        let partial = self.segments().filter(is_partial);
+        let mut lost: Vec<_> = partial
+            .map(|stored| (DamageMark::of(&stored.segment), stored.written))
+            .collect();
+        let finished = self.segments().filter(|stored| stored.is_finished());
+        let listed: HashSet<u64> = finished.map(|stored| stored.segment.id).collect();
+        for delta in self.lineage.deltas.iter().skip(1) {
+            let Segment { index, parent, .. } = delta.segment;
+            if !listed.contains(&parent) {
+                lost.push((DamageMark { index, id: parent }, delta.written));
+            }
+        }
+        lost
+    }
+}

@@ -1,0 +1,8 @@
+//! The planner, on listings that are written by hand and on weeks of a simulated cluster.
+
+#![allow(clippy::unwrap_used)]
+
+mod cluster;
+mod listings;
+mod memory;
+mod model;

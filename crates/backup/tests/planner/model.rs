@@ -1,0 +1,437 @@
+//! Weeks of a backup in simulated time.
+//!
+//! Each step has some writes, their upload, an audit and a cleanup. Uploads overlap, time out and are listed
+//! late; members restart, compact and rotate keys. With odd seeds, objects are also lost or damaged, old keys
+//! are thrown away, compactions overtake uploads, and clocks are wrong. After each step:
+//!
+//! - every revision that the audit calls restorable is restored and equals the model, and so do some times;
+//! - the cleanup has taken nothing from the window;
+//! - the window is whole, unless a fault explains the gap, and the newest state is repaired.
+//!
+//! `KVD_SEED=N` replays one run.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use kvd_backup::{
+    Audit, Auditor, Catalog, Choice, Head, History, Keyring, Kind, Pages, Plan, Replay, Repository,
+    Restored, Retention, SegmentWriter, Target,
+};
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
+use tokio::runtime::Runtime;
+
+use crate::cluster::{Cluster, Upload, record};
+use crate::memory::Memory;
+
+const HISTORY: &str = "2026-01-01T00-00-00Z-00000000";
+const START: i64 = 1_767_225_600;
+const HOUR: i64 = 3600;
+const DAY: i64 = 24 * HOUR;
+const KEEP: i64 = 3 * DAY;
+const LENGTH: i64 = 21 * DAY;
+
+struct Run<'a> {
+    runtime: &'a Runtime,
+    random: StdRng,
+    has_faults: bool,
+    memory: Arc<Memory>,
+    cluster: Cluster,
+    /// The lines of the key file.
+    keys: Vec<String>,
+    /// The time of the last full backup, and true if the audit wants another one.
+    last_full: i64,
+    needs_full: bool,
+    /// The last fault has touched no revision after this one.
+    spoiled: i64,
+    /// The log index at the last fault. Its effect may show only in the next delta.
+    fault_index: u64,
+    outage_until: i64,
+    /// The plans that were restored since the last fault.
+    checked: HashSet<(Vec<u64>, i64)>,
+}
+
+impl Run<'_> {
+    fn now(&self) -> i64 {
+        self.memory.lock().now
+    }
+
+    fn wait(&mut self, at_most: i64) {
+        self.memory.lock().now += self.random.random_range(1..=at_most);
+    }
+
+    fn chance(&mut self, percent: u32) -> bool {
+        self.random.random_ratio(percent, 100)
+    }
+
+    fn fault(&mut self, percent: u32) -> bool {
+        let happens = self.has_faults && self.chance(percent);
+        if happens {
+            // The repair comes in the next step, whose writes may have no chain.
+            (self.spoiled, self.fault_index) = (i64::MAX, self.cluster.index());
+            self.checked.clear();
+        }
+        happens
+    }
+
+    fn repository(&self) -> Repository {
+        Repository::new(
+            self.memory.clone(),
+            Keyring::parse(&self.keys.join("\n")).unwrap_or_default(),
+        )
+    }
+
+    fn head(&self) -> Head {
+        Head {
+            id: self.cluster.head.id,
+            index: self.cluster.head.index,
+        }
+    }
+
+    fn catalog(&self) -> Catalog {
+        self.runtime
+            .block_on(Catalog::read(&self.repository(), HISTORY))
+            .unwrap()
+    }
+
+    fn write(&mut self, may_have_wrong_clock: bool) {
+        for _ in 0..self.random.random_range(0..3) {
+            self.wait(2);
+            let lease = self.chance(35).then(|| self.random.random_range(0..4));
+            let is_wrong = may_have_wrong_clock && self.has_faults && self.chance(4);
+            let error = if is_wrong {
+                [-1800, 1800, 400 * DAY][self.random.random_range(0..3)]
+            } else {
+                0
+            };
+            self.cluster.apply(lease, self.now(), self.now() + error);
+        }
+    }
+
+    fn read(&self, kind: Kind) -> Upload {
+        self.cluster.read(kind, self.repository().keys().current())
+    }
+
+    fn read_delta(&self) -> Option<Upload> {
+        (self.cluster.index() > self.cluster.head.index).then(|| self.read(Kind::Delta))
+    }
+
+    /// Puts an upload into the destination. The log accepts it if it follows the head and `is_noted`.
+    fn land(&mut self, upload: Option<Upload>, is_noted: bool) {
+        let Some(Upload { segment, entries }) = upload else {
+            return;
+        };
+        self.wait(2);
+        let mut writer = SegmentWriter::new(&self.repository(), HISTORY, segment, None);
+        self.runtime.block_on(async {
+            for entry in &entries {
+                writer.add(entry).await.unwrap();
+            }
+            writer.finish().await.unwrap();
+        });
+        if is_noted && segment.parent == self.cluster.head.id {
+            self.cluster.head = segment;
+        }
+        if segment.kind == Kind::Full {
+            (self.last_full, self.needs_full) = (self.now(), false);
+        }
+    }
+
+    fn upload(&mut self) {
+        if self.cluster.head.id == 0 || self.cluster.compacted > self.cluster.head.revision {
+            return self.land(Some(self.read(Kind::Full)), true);
+        }
+        if self.chance(10) {
+            // The upload has timed out, and arrives even so.
+            self.land(self.read_delta(), false);
+            self.write(false);
+        }
+        let (delta, mut rival, mut full) = (self.read_delta(), None, None);
+        if self.chance(10) {
+            self.write(false);
+            rival = self.read_delta();
+        }
+        if self.needs_full || self.now() - self.last_full > DAY {
+            // It begins while the delta is in flight.
+            self.write(false);
+            full = Some(self.read(Kind::Full));
+        }
+        self.land(delta, true);
+        self.land(rival, true);
+        self.write(false);
+        self.land(self.read_delta(), true);
+        self.land(full, false);
+    }
+
+    fn disturb(&mut self) {
+        if self.chance(5) {
+            self.cluster.restarted = self.cluster.index();
+        }
+        if self.chance(10) {
+            self.cluster.compacted = self.cluster.compacted.max(self.cluster.head.revision);
+        }
+        if self.fault(2) {
+            self.cluster.compacted = self.cluster.last().revision;
+        }
+        if !self.keys.is_empty() && self.chance(2) {
+            self.keys
+                .insert(0, hex::encode(self.random.random::<[u8; 32]>()));
+        }
+        if self.fault(1) {
+            self.keys.truncate(1);
+        }
+        if self.chance(2) {
+            self.outage_until = self.now() + self.random.random_range(HOUR..2 * DAY);
+        }
+        self.memory.lock().listing_delay = if self.chance(5) { 30 } else { 0 };
+    }
+
+    /// Loses or damages an object. A verification follows, because only that can find damage.
+    fn damage(&mut self) {
+        let (is_lost, is_damaged) = (self.fault(2), self.fault(2));
+        let mut content = self.memory.lock();
+        let segments = content
+            .objects
+            .keys()
+            .filter(|name| name.ends_with(".last"));
+        let Some(name) = segments.choose(&mut self.random).cloned() else {
+            return;
+        };
+        if is_lost {
+            content.objects.remove(&name);
+        } else if is_damaged {
+            let object = content.objects.get_mut(&name).unwrap();
+            object.body.truncate(object.body.len() / 2);
+            content.now += 60;
+            content.listing_delay = 0;
+            drop(content);
+            let (auditor, catalog) = (Auditor::new(&self.repository(), HISTORY), self.catalog());
+            self.runtime
+                .block_on(auditor.scrub(&catalog, self.head(), 0, |_| true))
+                .unwrap();
+        }
+    }
+
+    fn audit(&self) -> Audit {
+        let mut auditor = Auditor::new(&self.repository(), HISTORY);
+        self.runtime
+            .block_on(auditor.audit(&self.catalog(), self.head()))
+            .unwrap()
+    }
+
+    fn clean_up(&mut self) {
+        // A member whose clock is far ahead must remove nothing more.
+        let clock = self.now() + if self.chance(5) { 400 * DAY } else { 0 };
+        let retention = Retention {
+            keep: Some(KEEP),
+            clock,
+            quiet: 0,
+        };
+        let mut auditor = Auditor::new(&self.repository(), HISTORY);
+        self.runtime
+            .block_on(auditor.clean_up(&self.catalog(), self.head(), retention))
+            .unwrap();
+    }
+
+    fn step(&mut self) {
+        self.wait(5 * HOUR);
+        let is_reachable = self.now() > self.outage_until;
+        self.write(is_reachable);
+        if is_reachable {
+            self.upload();
+            self.damage();
+            self.check();
+        }
+        self.disturb();
+    }
+
+    fn check(&mut self) {
+        let start = self.cluster.revision_at(self.now() - KEEP);
+        let revisions = |audit: &Audit| -> Vec<i64> {
+            audit
+                .ranges
+                .iter()
+                .flat_map(|range| range.first.max(start)..=range.last)
+                .collect()
+        };
+        let before = self.audit();
+        self.clean_up();
+        let audit = self.audit();
+        assert_eq!(
+            revisions(&before),
+            revisions(&audit),
+            "the cleanup has changed the window"
+        );
+        self.check_restores(&audit);
+        if self.catalog().segments().len() < self.segment_count() {
+            return;
+        }
+        assert!(!self.needs_full, "the repair was not made");
+        self.needs_full = audit.problem.is_some() || audit.needs_old_key;
+        if audit.problem.is_some() {
+            assert_eq!(self.spoiled, i64::MAX, "no fault explains {audit:?}");
+            return;
+        }
+        let (last, head) = (audit.ranges.last().unwrap(), self.cluster.head.revision);
+        if self.spoiled == i64::MAX && self.cluster.head.index > self.fault_index {
+            self.spoiled = last.first;
+        }
+        assert!(
+            last.last >= head && last.first <= start.max(self.spoiled),
+            "a hole after {start}: {audit:?}"
+        );
+    }
+
+    fn segment_count(&self) -> usize {
+        self.memory
+            .lock()
+            .objects
+            .keys()
+            .filter(|name| name.ends_with(".last"))
+            .count()
+    }
+
+    fn check_restores(&mut self, audit: &Audit) {
+        if audit.ranges.is_empty() {
+            return;
+        }
+        let history = self
+            .runtime
+            .block_on(History::open(&self.repository(), Choice::default()))
+            .unwrap();
+        for range in &audit.ranges {
+            for revision in range.first..=range.last {
+                assert_eq!(
+                    self.restore(&history, Target::Revision(revision))
+                        .unwrap()
+                        .revision,
+                    revision
+                );
+            }
+            let [from, until] =
+                [range.first, range.last].map(|revision| self.cluster.at(revision)[0].time);
+            let write = self
+                .cluster
+                .at(self.random.random_range(range.first..=range.last))[0]
+                .time;
+            for time in [
+                from,
+                (from + 1).min(until),
+                write,
+                self.random.random_range(from..=until),
+            ] {
+                let wanted = self.cluster.revision_at(time);
+                match self.restore(&history, Target::Time(time)) {
+                    Ok(restored) if restored.revision == wanted => {}
+                    Ok(restored) => assert!(
+                        self.has_faults && !restored.warnings.is_empty(),
+                        "{restored:?} instead of {wanted}"
+                    ),
+                    Err(error) => assert!(
+                        self.has_wrong_clock_near(wanted),
+                        "{error} instead of {wanted}"
+                    ),
+                }
+            }
+        }
+    }
+
+    fn has_wrong_clock_near(&self, revision: i64) -> bool {
+        let near = self
+            .cluster
+            .log
+            .iter()
+            .filter(|command| command.revision.abs_diff(revision) < 16);
+        near.into_iter()
+            .any(|command| command.claimed != command.time)
+    }
+
+    fn restore(&mut self, history: &History, target: Target) -> kvd_backup::Result<Restored<()>> {
+        history.restore(
+            target,
+            self.runtime.handle(),
+            |error| Some(error),
+            |plan| {
+                let ids = plan.segments.iter().map(|stored| stored.segment.id);
+                let key = (ids.collect(), plan.revision);
+                if !self.checked.contains(&key) {
+                    self.compare(history, &plan)?;
+                    self.checked.insert(key);
+                }
+                Ok(())
+            },
+        )
+    }
+
+    fn compare(&self, history: &History, plan: &Plan) -> kvd_backup::Result<()> {
+        let mut pages = Pages::new(&history.repository, HISTORY, plan.segments.clone());
+        let (mut replay, mut records) = (Replay::new(plan), Vec::new());
+        while let Some(page) = self.runtime.block_on(pages.next())? {
+            records.extend(page.into_iter().filter_map(|entry| replay.apply(entry)));
+        }
+        let first = plan.segments[0].segment.since.max(1);
+        assert_eq!(
+            records,
+            Vec::from_iter((first..=plan.revision).map(record)),
+            "{plan:?}"
+        );
+        // The tables are those at the end of the revision, as far as it was uploaded.
+        let end = &self.cluster.log[plan.segments.last().unwrap().segment.index as usize];
+        let wanted = match end.revision == plan.revision {
+            true => end,
+            false => self.cluster.at(plan.revision).last().unwrap(),
+        };
+        assert!(
+            replay.tables_of.is_some() || plan.may_lack_edits || replay.tables == wanted.tables,
+            "{plan:?}"
+        );
+        Ok(())
+    }
+}
+
+fn run(runtime: &Runtime, seed: u64) {
+    println!("KVD_SEED={seed}");
+    let mut run = Run {
+        runtime,
+        random: StdRng::seed_from_u64(seed),
+        has_faults: seed % 2 == 1,
+        memory: Arc::default(),
+        cluster: Cluster::new(START),
+        keys: Vec::from_iter((seed % 4 >= 2).then(|| "a".repeat(64))),
+        last_full: START,
+        needs_full: false,
+        spoiled: 1,
+        fault_index: 0,
+        outage_until: 0,
+        checked: HashSet::new(),
+    };
+    run.memory.lock().now = START;
+    run.upload();
+    while run.now() < START + LENGTH {
+        run.step();
+    }
+    let catalog = run.catalog();
+    let oldest = catalog.segments().iter().map(|stored| stored.written).min();
+    assert!(
+        run.has_faults || oldest > Some(run.now() - KEEP - 7 * DAY),
+        "nothing expires"
+    );
+}
+
+#[test]
+fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .build()
+        .unwrap();
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().unwrap())
+    };
+    match number("KVD_SEED") {
+        Some(seed) => run(&runtime, seed),
+        None => (0..number("KVD_SEEDS").unwrap_or(16)).for_each(|seed| run(&runtime, seed)),
+    }
+}

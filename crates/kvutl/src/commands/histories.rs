@@ -1,0 +1,59 @@
+//! backup list, backup delete: the histories in the destination of a continuous backup.
+
+use std::io::Write;
+use std::time::SystemTime;
+
+use kvd_backup::{Catalog, Keyring, Location, Repository, describe, time};
+
+use super::from_backup::runtime;
+use crate::args::BackupCommand;
+use crate::failure::{Failure, Outcome};
+
+/// Seconds since the last upload for which a history counts as in use. A quiet cluster uploads once a day.
+const IN_USE: i64 = 25 * 3600;
+
+pub(crate) fn run(command: &BackupCommand, out: &mut dyn Write) -> Outcome {
+    let (BackupCommand::List { url } | BackupCommand::Delete { url, .. }) = command;
+    let repository = Repository::new(Location::parse(url)?.open()?, Keyring::default());
+    runtime()?.block_on(async {
+        let names = repository.histories().await?;
+        match command {
+            BackupCommand::List { .. } => {
+                for name in names {
+                    writeln!(out, "{}", describe(&repository, &name).await?)?;
+                }
+                Ok(())
+            }
+            BackupCommand::Delete { history, force, .. } if names.contains(history) => {
+                delete(&repository, history, *force, out).await
+            }
+            BackupCommand::Delete { history, .. } => Err(Failure::new(format!(
+                "there is no history {history:?} in this destination: kvutl backup list prints their names"
+            ))),
+        }
+    })
+}
+
+async fn delete(
+    repository: &Repository,
+    history: &str,
+    force: bool,
+    out: &mut dyn Write,
+) -> Outcome {
+    let catalog = Catalog::read(repository, history).await?;
+    let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
+    if let Some(written) = catalog
+        .last_written()
+        .filter(|written| !force && now - written < IN_USE)
+    {
+        return Err(Failure::new(format!(
+            "history {history} has an upload of {}, so a cluster may still use it: add --force to delete it",
+            time(written)
+        )));
+    }
+    let objects = repository.delete_history(history, &catalog).await?;
+    Ok(writeln!(
+        out,
+        "Deleted history {history} with {objects} objects"
+    )?)
+}

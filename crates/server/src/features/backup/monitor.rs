@@ -1,0 +1,231 @@
+//! Audits the destination, so that the status tells what is there and not what was sent, and cleans it up.
+//!
+//! Every member audits with its own credentials and keys. The member whose turn it is also removes expired
+//! objects, whether uploads succeed or not, and repairs a broken backup with a new full one.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::{Audit, Auditor, Catalog, Head, Retention};
+use kvd_mvcc::Table;
+
+use super::status::{Epoch, Finding};
+use super::uploader::{Uploader, head};
+use crate::datadir::snapshot::RESTORED_FROM;
+use crate::error::Result;
+use crate::replica::clock::unix_seconds;
+
+/// Time between two audits, in upload intervals, and its limits.
+const INTERVALS: u32 = 6;
+const PERIOD_MIN: Duration = Duration::from_secs(2);
+const PERIOD_MAX: Duration = Duration::from_secs(60);
+/// The period is at least this much for each segment, because a listing costs a request for 1,000 objects.
+const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
+/// Time for which a destination may list an object late. It doubles with each repair that does not help.
+const LISTING_DELAY: Duration = Duration::from_secs(10);
+const DOUBLINGS_MAX: u32 = 8;
+/// Time between two warnings that objects cannot be removed.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// A head that could not be restored.
+#[derive(Clone, Copy)]
+struct Suspicion {
+    head: Head,
+    since: Instant,
+}
+
+/// The memory of the audits of one history.
+struct Monitor<'a> {
+    uploader: &'a Uploader,
+    auditor: Auditor,
+    /// The epoch of the last audit, and the time of the next one.
+    epoch: Option<Epoch>,
+    next: Instant,
+    suspicion: Option<Suspicion>,
+    /// The number of full backups in a row that have not repaired the backup.
+    failed_repairs: u32,
+    /// The time of the newest object, and when a listing first had it.
+    newest: Option<(i64, Instant)>,
+    /// The time of the newest object of each history that this cluster was restored from. `None` if it is
+    /// gone.
+    ancestors: HashMap<String, Option<i64>>,
+    warned: Option<Instant>,
+}
+
+impl Uploader {
+    /// Audits and cleans up the history. Never returns.
+    pub(super) async fn monitor(&self) {
+        let mut monitor = Monitor::new(self, "");
+        loop {
+            tokio::time::sleep(self.poll()).await;
+            let Some(state) = self.state().ok().filter(|state| self.has_begun(state)) else {
+                continue;
+            };
+            if monitor.auditor.history() != state.history {
+                monitor = Monitor::new(self, &state.history);
+            }
+            monitor.step(&state).await;
+        }
+    }
+}
+
+impl<'a> Monitor<'a> {
+    fn new(uploader: &'a Uploader, history: &str) -> Monitor<'a> {
+        Monitor {
+            uploader,
+            auditor: Auditor::new(&uploader.repository, history),
+            epoch: None,
+            next: Instant::now(),
+            suspicion: None,
+            failed_repairs: 0,
+            newest: None,
+            ancestors: HashMap::new(),
+            warned: None,
+        }
+    }
+
+    /// Audits and cleans up, if that is due.
+    async fn step(&mut self, state: &BackupState) {
+        let epoch = Epoch::of(state);
+        if self.epoch.as_ref() != Some(&epoch) {
+            self.failed_repairs += u32::from(self.suspicion.take().is_some());
+            self.epoch = Some(epoch.clone());
+        } else if Instant::now() < self.next {
+            return;
+        }
+        // A newer head could be listed late each time.
+        let head = self
+            .suspicion
+            .map_or(head(state), |suspicion| suspicion.head);
+        let catalog = Catalog::read(&self.uploader.repository, &state.history).await;
+        let audit = match &catalog {
+            Ok(catalog) => self.auditor.audit(catalog, head).await,
+            Err(error) => Err(error.clone()),
+        };
+        let is_sound = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
+        let segments = catalog
+            .as_ref()
+            .map_or(0, |catalog| catalog.segments().len());
+        self.publish(epoch, head, audit, segments);
+        let (Ok(catalog), Some(before)) = (catalog, self.uploader.before(state)) else {
+            return;
+        };
+        let retention = self.retention(&catalog);
+        if self.uploader.are_away(&before).await
+            && let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
+            && self
+                .warned
+                .is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
+        {
+            // This is no failure of the backup: a bucket may keep objects for a time.
+            tracing::warn!(%error, "expired objects of the backup cannot be removed; trying again");
+            self.warned = Some(Instant::now());
+        }
+    }
+
+    /// Passes the result of an audit to the status, and sets the time of the next one.
+    fn publish(
+        &mut self,
+        epoch: Epoch,
+        head: Head,
+        audit: kvd_backup::Result<Audit>,
+        segments: usize,
+    ) {
+        let usual = self
+            .uploader
+            .settings
+            .interval
+            .saturating_mul(INTERVALS)
+            .clamp(PERIOD_MIN, PERIOD_MAX);
+        let mut period =
+            usual.max(PERIOD_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX));
+        let mut needs_full = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
+        if audit.as_ref().is_ok_and(|audit| audit.problem.is_none()) {
+            (self.suspicion, self.failed_repairs) = (None, 0);
+        } else {
+            let since = Instant::now();
+            let elapsed = self
+                .suspicion
+                .get_or_insert(Suspicion { head, since })
+                .since
+                .elapsed();
+            let delay = LISTING_DELAY * (1 << self.failed_repairs.min(DOUBLINGS_MAX));
+            needs_full = audit.is_ok() && elapsed >= delay;
+            period = period.min((elapsed / 4).max(Duration::from_secs(1)));
+        }
+        self.next = Instant::now() + period;
+        self.uploader.backup.status.note_audit(Finding {
+            epoch,
+            needs_full,
+            audit,
+        });
+    }
+
+    fn retention(&mut self, catalog: &Catalog) -> Retention {
+        let written = catalog.last_written().unwrap_or(0);
+        let same = self.newest.filter(|(newest, _)| *newest == written);
+        let (_, since) = *self
+            .newest
+            .insert(same.unwrap_or((written, Instant::now())));
+        Retention {
+            keep: self.uploader.keep(),
+            clock: unix_seconds(),
+            quiet: i64::try_from(since.elapsed().as_secs()).unwrap_or(0),
+        }
+    }
+
+    async fn clean_up(
+        &mut self,
+        catalog: &Catalog,
+        head: Head,
+        retention: Retention,
+        is_sound: bool,
+    ) -> Result<()> {
+        let objects = self.auditor.clean_up(catalog, head, retention).await?;
+        if objects > 0 {
+            tracing::info!(objects, "removed expired objects from the backup");
+            self.next = Instant::now();
+        }
+        match retention.keep.filter(|_| is_sound) {
+            Some(keep) => {
+                self.expire_ancestors(retention.now(catalog).saturating_sub(keep))
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Removes the histories that this cluster was restored from, if they have no object since `start`.
+    async fn expire_ancestors(&mut self, start: i64) -> Result<()> {
+        let repository = &self.uploader.repository;
+        let entries = self.uploader.member.store.table_scan(Table::Meta);
+        let names = entries
+            .iter()
+            .filter_map(|(key, _)| str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok());
+        for history in
+            names.filter(|name| kvd_backup::is_history(name) && *name != self.auditor.history())
+        {
+            let is_old = |newest: Option<i64>| newest.is_some_and(|newest| newest < start);
+            if self
+                .ancestors
+                .get(history)
+                .is_some_and(|newest| !is_old(*newest))
+            {
+                continue;
+            }
+            let catalog = Catalog::read(repository, history).await?;
+            if is_old(catalog.last_written()) {
+                let objects = repository.delete_history(history, &catalog).await?;
+                tracing::info!(
+                    history,
+                    objects,
+                    "removed the expired history that this cluster was restored from"
+                );
+            }
+            self.ancestors
+                .insert(history.to_owned(), catalog.last_written());
+        }
+        Ok(())
+    }
+}

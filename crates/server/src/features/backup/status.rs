@@ -1,0 +1,241 @@
+//! The facts about the backup that only this member knows: its last audit, and its last failure.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::{Audit, RestorableRange};
+use parking_lot::Mutex;
+
+use crate::error::Result;
+use crate::replica::clock::unix_seconds;
+use crate::replica::context::MemberContext;
+
+/// Time between two warnings about the same fault.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The time between two full backups. An audit holds for one epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Epoch {
+    history: String,
+    full: (i64, i64, u64),
+}
+
+impl Epoch {
+    pub(super) fn of(state: &BackupState) -> Epoch {
+        Epoch {
+            history: state.history.clone(),
+            full: (state.full_uploaded, state.full_revision, state.full_bytes),
+        }
+    }
+}
+
+/// The outcome of an audit.
+pub(super) struct Finding {
+    pub(super) epoch: Epoch,
+    pub(super) audit: kvd_backup::Result<Audit>,
+    /// True if a new full backup is the remedy.
+    pub(super) needs_full: bool,
+}
+
+/// The answer to the question if the last upload can be restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// No audit has looked at this history.
+    Unknown,
+    Restorable,
+    /// It cannot be restored, or the destination cannot be read.
+    Broken {
+        cause: String,
+        since: Instant,
+    },
+}
+
+/// A failed action.
+#[derive(Clone)]
+pub(super) struct Failure {
+    pub(super) text: String,
+    pub(super) action: &'static str,
+    pub(super) seconds: i64,
+    logged_at: Instant,
+}
+
+/// The last events of the backup on this member.
+pub(super) struct Status {
+    /// The start of the task.
+    started: Mutex<Instant>,
+    failure: Mutex<Option<Failure>>,
+    /// The log index of the state that lacks changes, and when this member saw that.
+    lacking: Mutex<Option<(u64, Instant)>>,
+    /// The number of the state after which this member could upload nothing, or 0.
+    stuck: AtomicU64,
+    /// The last audit, and the time since which audits have had this verdict.
+    finding: Mutex<Option<(Finding, Instant)>>,
+}
+
+impl Default for Status {
+    fn default() -> Status {
+        Status {
+            started: Mutex::new(Instant::now()),
+            failure: Mutex::default(),
+            lacking: Mutex::default(),
+            stuck: AtomicU64::new(0),
+            finding: Mutex::default(),
+        }
+    }
+}
+
+impl Finding {
+    fn problem(&self) -> Option<String> {
+        match &self.audit {
+            Ok(audit) => audit.problem.clone(),
+            Err(error) => Some(error.to_string()),
+        }
+    }
+}
+
+impl Status {
+    /// Notes the start of the task.
+    pub(super) fn note_start(&self) {
+        *self.started.lock() = Instant::now();
+        *self.finding.lock() = None;
+    }
+
+    pub(super) fn started(&self) -> Instant {
+        *self.started.lock()
+    }
+
+    /// Notes if the state that ends at this log index lacks changes.
+    pub(super) fn note_changes(&self, has_changed: bool, index: u64) {
+        let mut lacking = self.lacking.lock();
+        let same = lacking.filter(|(noted, _)| *noted == index);
+        *lacking = has_changed.then(|| same.unwrap_or((index, Instant::now())));
+    }
+
+    /// The time since which this member has seen changes that the backup lacks.
+    pub(super) fn lacking_since(&self) -> Option<Instant> {
+        self.lacking.lock().map(|(_, since)| since)
+    }
+
+    /// Notes that this member cannot upload what follows `state`, so that another one does.
+    pub(super) fn note_stuck(&self, state: &BackupState) {
+        self.stuck.store(state.number, Ordering::Relaxed);
+    }
+
+    /// Returns true if this member could upload nothing after `state`.
+    pub(super) fn is_stuck(&self, state: &BackupState) -> bool {
+        state.number > 0 && self.stuck.load(Ordering::Relaxed) == state.number
+    }
+
+    /// Notes the outcome of an action.
+    pub(super) fn note(&self, member: &MemberContext, action: &'static str, done: &Result<()>) {
+        let mut failure = self.failure.lock();
+        let same = failure.take_if(|failure| failure.action == action);
+        let Err(error) = done else {
+            if same.is_some() {
+                tracing::info!(action, "the backup works again");
+            }
+            return;
+        };
+        member.metrics.backup_failures.inc();
+        let text = error.to_string();
+        let logged_at = same
+            .map(|same| same.logged_at)
+            .filter(|at| at.elapsed() < LOG_INTERVAL);
+        if logged_at.is_none() {
+            tracing::warn!(action, error = text, "the backup failed; trying again");
+        }
+        *failure = Some(Failure {
+            text,
+            action,
+            seconds: unix_seconds(),
+            logged_at: logged_at.unwrap_or_else(Instant::now),
+        });
+    }
+
+    pub(super) fn failure(&self) -> Option<Failure> {
+        self.failure.lock().clone()
+    }
+
+    /// Notes the outcome of an audit.
+    pub(super) fn note_audit(&self, finding: Finding) {
+        let mut last = self.finding.lock();
+        if finding.needs_full && !last.as_ref().is_some_and(|(last, _)| last.needs_full) {
+            let cause = finding
+                .problem()
+                .unwrap_or_else(|| "the key has changed".to_owned());
+            tracing::warn!(cause, "the backup needs a new full backup");
+        }
+        let same = last
+            .take()
+            .filter(|(last, _)| last.problem().is_some() == finding.problem().is_some());
+        *last = Some((finding, same.map_or_else(Instant::now, |(_, since)| since)));
+    }
+
+    /// Tells if the backup that `state` describes can be restored.
+    pub(super) fn verdict(&self, state: &BackupState) -> Verdict {
+        let finding = self.finding.lock();
+        match finding
+            .as_ref()
+            .filter(|(finding, _)| finding.epoch.history == state.history)
+        {
+            Some((finding, since)) => match finding.problem() {
+                Some(cause) => Verdict::Broken {
+                    cause,
+                    since: *since,
+                },
+                None => Verdict::Restorable,
+            },
+            None if state.number > 0 => Verdict::Unknown,
+            None => Verdict::Broken {
+                cause: "the first full backup has not begun".to_owned(),
+                since: self.started(),
+            },
+        }
+    }
+
+    /// Returns the last audit if it is of the epoch of `state`.
+    pub(super) fn current_audit(&self, state: &BackupState) -> Option<Audit> {
+        let finding = self.finding.lock();
+        let (finding, _) = finding
+            .as_ref()
+            .filter(|(finding, _)| finding.epoch == Epoch::of(state))?;
+        finding.audit.clone().ok()
+    }
+
+    /// Returns true if the last audit asks for a full backup, and none has come since.
+    pub(super) fn needs_full(&self, state: &BackupState) -> bool {
+        let finding = self.finding.lock();
+        finding
+            .as_ref()
+            .is_some_and(|(finding, _)| finding.needs_full && finding.epoch == Epoch::of(state))
+    }
+
+    /// Returns the restorable ranges: those of the last audit, with the deltas that have continued them
+    /// since.
+    pub(super) fn ranges(&self, state: &BackupState) -> Vec<RestorableRange> {
+        let finding = self.finding.lock();
+        let Some((
+            Finding {
+                epoch,
+                audit: Ok(audit),
+                ..
+            },
+            _,
+        )) = finding
+            .as_ref()
+            .filter(|(finding, _)| finding.epoch.history == state.history)
+        else {
+            return Vec::new();
+        };
+        let mut ranges = audit.ranges.clone();
+        let is_continued = audit.problem.is_none() && *epoch == Epoch::of(state);
+        if let Some(last) = ranges
+            .last_mut()
+            .filter(|last| is_continued && last.last < state.revision)
+        {
+            (last.last, last.until) = (state.revision, state.seconds);
+        }
+        ranges
+    }
+}

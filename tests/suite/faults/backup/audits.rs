@@ -1,0 +1,257 @@
+//! The status tells what the destination can restore, and the cluster repairs what it cannot.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::{http, wait};
+use serde_json::Value;
+
+use super::bucket::{Behavior, Bucket};
+use super::outages::put_random;
+use super::{SOON, URL, kvctl, kvutl, put, read, restore, status, wait_fresh, wait_status};
+
+/// Starts one member with a backup in `bucket`.
+pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
+    let arguments = [&["--backup-to", URL, "--backup-interval=200ms"], arguments].concat();
+    let mut cluster = Cluster::prepare(1, &arguments)?;
+    bucket.give_to(&mut cluster.members[0]);
+    cluster.start_all().await?;
+    Ok(cluster)
+}
+
+/// Waits until status, metrics and health conditions say that nothing can be restored.
+async fn wait_red(member: &Member, cause: &str) -> Result<()> {
+    wait::until("a bad condition", SOON, || async {
+        let list: Value = http::get(&member.client_address(), "/v1/conditions")?.json()?;
+        let mut conditions = list["conditions"].as_array().context("a list")?.iter();
+        let condition = conditions
+            .find(|it| it["name"] == "backup_restorable")
+            .context("the condition")?;
+        ensure!(
+            condition["state"] == "bad" && condition["cause"].to_string().contains(cause),
+            "{condition}"
+        );
+        Ok(())
+    })
+    .await?;
+    let status = status(member)?;
+    ensure!(
+        status["is_complete"] == false && status["restorable_since"].is_null(),
+        "{status}"
+    );
+    ensure!(
+        member.metric("kvd_backup_restorable")? == 0.0
+            && member.metric("kvd_backup_age_seconds")? > 0.0
+    );
+    ensure!(!member.kvctl(&["doctor"])?.status.success());
+    Ok(())
+}
+
+/// Restores the newest state, and returns the value of `a`.
+fn newest_value(cluster: &Cluster, bucket: &Bucket) -> Result<String> {
+    let folder = tempfile::tempdir_in(cluster.folder())?;
+    restore(URL, &[], &folder.path().join("data"), &bucket.variables())?;
+    read(&folder.path().join("data"), "a")?.1.context("the key")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_emptied_bucket_is_red_until_a_full_backup_gets_through() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &[]).await?;
+    let member = &cluster.members[0];
+    put_random(member, 100_000).await?;
+    wait_fresh(member).await?;
+    bucket.set(Behavior::RefusesAbove(50_000));
+    bucket.change(|objects| objects.clear());
+    put(member, "a", "small", 0).await?;
+    wait_red(member, "no usable full backup").await?;
+    bucket.set(Behavior::Works);
+    wait_fresh(member).await?;
+    ensure!(member.metric("kvd_backup_restorable")? == 1.0);
+    ensure!(newest_value(&cluster, &bucket)? == "small");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn credentials_that_cannot_read_are_red() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    bucket.set(Behavior::RefusesReads);
+    let cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
+    wait_red(&cluster.members[0], "AccessDenied").await?;
+    bucket.set(Behavior::Works);
+    wait_fresh(&cluster.members[0]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
+    let member = &cluster.members[0];
+    let mut revisions = Vec::new();
+    for number in 0..5 {
+        wait_fresh(member).await?;
+        revisions.push(put(member, "a", &number.to_string(), 0).await?);
+    }
+    kvctl(member, &["backup", "now"])?;
+    kvctl(member, &["user", "add", "alice:secret"])?;
+    kvctl(member, &["lease", "grant", "3600"])?;
+    ensure!(kvctl(member, &["backup", "verify"])?.contains(", equal"));
+    let lost = format!("-{:016}-{:016}-", revisions[2], revisions[1]);
+    bucket.change(|objects| objects.retain(|name, _| !name.contains(&lost)));
+    let status = wait_status(member, |status| !status["gaps"][0].is_null()).await?;
+    ensure!(
+        status["gaps"][0]["first_revision"] == revisions[2],
+        "{status}"
+    );
+    ensure!(
+        status["ranges"][1]["first_revision"] == revisions[4],
+        "{status}"
+    );
+    let output = member.kvctl(&["backup", "verify"])?;
+    ensure!(!output.status.success() && String::from_utf8(output.stderr)?.contains("missing"));
+    let text = kvctl(member, &["backup", "verify"])?;
+    ensure!(
+        text.contains(", equal") && text.contains("\ngap "),
+        "{text}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_falls_back_from_a_damaged_full_backup() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    put(&cluster.members[0], "a", "1", 0).await?;
+    kvctl(&cluster.members[0], &["backup", "now"])?;
+    let revision = put(&cluster.members[0], "a", "2", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    cluster.members[0].kill()?;
+    bucket.change(|objects| {
+        let newest = objects
+            .iter_mut()
+            .rfind(|(name, _)| name.contains("/full/"));
+        newest
+            .map(|(_, object)| object.truncate(40))
+            .context("a full backup")
+    })?;
+    let dir = cluster.folder().join("restored");
+    let said = restore(URL, &[], &dir, &bucket.variables())?;
+    ensure!(said.contains("is damaged"), "{said}");
+    ensure!(read(&dir, "a")? == (revision, Some("2".to_owned())));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cleanup_runs_while_every_upload_fails() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &["--backup-keep=8s"]).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    let first = bucket.names();
+    put(member, "a", "1", 0).await?;
+    kvctl(member, &["backup", "now"])?;
+    bucket.set(Behavior::RefusesAbove(0));
+    wait::until("a cleanup", SOON, || async {
+        ensure!(!bucket.names().contains(&first[0]));
+        Ok(())
+    })
+    .await?;
+    ensure!(newest_value(&cluster, &bucket)? == "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &["--backup-interval=1h"]).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    // The first change is uploaded at once, and the next one waits for the interval.
+    put(&cluster.members[0], "a", "first", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    put(&cluster.members[0], "a", "last", 0).await?;
+    ensure!(cluster.members[0].terminate(SOON).await?.success());
+    ensure!(newest_value(&cluster, &bucket)? == "last");
+    bucket.set(Behavior::Silent);
+    cluster.start_all().await?;
+    put(&cluster.members[0], "a", "lost", 0).await?;
+    ensure!(
+        cluster.members[0]
+            .terminate(Duration::from_secs(25))
+            .await?
+            .success()
+    );
+    ensure!(
+        cluster.members[0]
+            .log()
+            .contains("the backup lacks its last changes")
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut histories = Vec::new();
+    for _ in 0..2 {
+        let mut cluster = start(&bucket, &[]).await?;
+        put(&cluster.members[0], "a", "1", 0).await?;
+        let status = wait_fresh(&cluster.members[0]).await?;
+        histories.push(status["history"].as_str().context("a history")?.to_owned());
+        cluster.members[0].kill()?;
+    }
+    let mut cluster = Cluster::prepare(
+        1,
+        &[
+            "--backup-to",
+            URL,
+            "--backup-interval=200ms",
+            "--backup-keep=3s",
+        ],
+    )?;
+    super::restore_member(
+        &cluster,
+        0,
+        URL,
+        &["--history", &histories[1]],
+        &bucket.variables(),
+    )?;
+    bucket.give_to(&mut cluster.members[0]);
+    cluster.start_all().await?;
+    let has = |history: &str| bucket.names().iter().any(|name| name.contains(history));
+    wait::until("the expiry", SOON, || async {
+        ensure!(!has(&histories[1]));
+        Ok(())
+    })
+    .await?;
+    let listed = String::from_utf8(kvutl(&["backup", "list", URL], &bucket.variables())?.stdout)?;
+    ensure!(
+        listed.lines().count() == 2 && listed.contains(&histories[0]),
+        "{listed}"
+    );
+    let delete = [
+        "backup",
+        "delete",
+        URL,
+        "--history",
+        &histories[0],
+        "--force",
+    ];
+    ensure!(!kvutl(&delete[..5], &bucket.variables())?.status.success() && has(&histories[0]));
+    ensure!(kvutl(&delete, &bucket.variables())?.status.success() && !has(&histories[0]));
+    ensure!(newest_value(&cluster, &bucket)? == "1");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bucket_with_object_lock_gets_checksums() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    bucket.set(Behavior::Retains);
+    let cluster = start(&bucket, &[]).await?;
+    put(&cluster.members[0], "a", "1", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    ensure!(newest_value(&cluster, &bucket)? == "1");
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! Encryption keys that change.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+
+use super::audits::start;
+use super::bucket::Bucket;
+use super::{SOON, URL, put, read, refused, restore, wait_fresh};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_complete() -> Result<()>
+{
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    let unencrypted = put(&cluster.members[0], "a", "plain", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    let folder = tempfile::tempdir()?;
+    let file = |digits: &str| {
+        let path = folder.path().join(format!("{digits}.key"));
+        fs::write(
+            &path,
+            String::from_iter(
+                digits
+                    .chars()
+                    .map(|digit| digit.to_string().repeat(64) + "\n"),
+            ),
+        )?;
+        anyhow::Ok(format!("--backup-key-file={}", path.display()))
+    };
+    let (variables, mut revisions) = (bucket.variables(), Vec::new());
+    // A first key, a rotation that keeps the old key, and one that does not.
+    for digits in ["a", "ba", "c"] {
+        // A full backup would otherwise have the older revisions, too.
+        let revision = put(&cluster.members[0], "other", "", 0).await?;
+        super::kvctl(&cluster.members[0], &["compaction", &revision.to_string()])?;
+        cluster.members[0].terminate(SOON).await?;
+        cluster.members[0].add_arguments(&[&file(digits)?]);
+        cluster.start_all().await?;
+        revisions.push(put(&cluster.members[0], "a", digits, 0).await?);
+        wait_fresh(&cluster.members[0]).await?;
+        let dir = folder.path().join(digits);
+        restore(URL, &[&file(&digits[..1])?], &dir, &variables)?;
+        ensure!(read(&dir, "a")?.1.as_deref() == Some(digits));
+    }
+    let (dir, first) = (
+        folder.path().join("first"),
+        format!("--revision={}", revisions[0]),
+    );
+    let error = refused(URL, &[&first, &file("c")?], &dir, &variables)?;
+    ensure!(error.contains("is encrypted with the key "), "{error}");
+    restore(URL, &[&first, &file("c")?, &file("a")?], &dir, &variables)?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("a"));
+
+    let (dir, plain) = (
+        folder.path().join("plain"),
+        format!("--revision={unencrypted}"),
+    );
+    let error = refused(URL, &[&plain, &file("a")?], &dir, &variables)?;
+    ensure!(error.contains("--allow-unencrypted"), "{error}");
+    restore(
+        URL,
+        &[&plain, &file("a")?, "--allow-unencrypted"],
+        &dir,
+        &variables,
+    )?;
+    ensure!(read(&dir, "a")?.1.as_deref() == Some("plain"));
+    Ok(())
+}

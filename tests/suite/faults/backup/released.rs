@@ -1,0 +1,46 @@
+//! Backups that earlier releases wrote, in `tests/released/COMMIT/backups`. They have 158 revisions, a
+//! compaction at 100, a lease and two users.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use kvd_mvcc::Table;
+
+use super::{names, open, read, restore};
+
+#[test]
+fn backups_of_6ceb49b_restore() -> Result<()> {
+    for (kind, hash) in [("plain", 3_281_164_877), ("encrypted", 214_053_596)] {
+        let folder = tempfile::tempdir()?;
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join(format!("released/6ceb49b/backups/{kind}.tar.gz"));
+        ensure!(
+            Command::new("tar")
+                .arg("-xzf")
+                .arg(archive)
+                .current_dir(folder.path())
+                .status()?
+                .success()
+        );
+        let url = format!("file://{}/place", folder.path().display());
+        let key = format!("--backup-key-file={}/key", folder.path().display());
+        let key = Vec::from_iter((kind == "encrypted").then_some(&*key));
+        let (newest, older) = (folder.path().join("newest"), folder.path().join("older"));
+        restore(&url, &key, &newest, &[])?;
+        let store = open(&newest)?;
+        let restored = store.hash_history(0)?;
+        ensure!(
+            (restored.revision, restored.hash) == (158, hash),
+            "{restored:?}"
+        );
+        ensure!(
+            names(&store, Table::AuthUsers) == ["alice", "root"]
+                && names(&store, Table::Lease).len() == 1
+        );
+        store.close();
+        restore(&url, &[&key[..], &["--revision=105"]].concat(), &older, &[])?;
+        ensure!(read(&older, "key/1")? == (105, Some("value 1".to_owned())));
+    }
+    Ok(())
+}

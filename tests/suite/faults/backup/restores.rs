@@ -1,0 +1,126 @@
+//! Restores that could return another state than the wanted one.
+
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use kvd_mvcc::Table;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::copy_dir;
+
+use super::audits::start;
+use super::bucket::{Behavior, Bucket};
+use super::{SOON, URL, kvctl, names, open, put, read, refused, restore, wait_fresh};
+
+/// Returns `--at` for a second in which nothing is written.
+pub async fn quiet_moment() -> Result<String> {
+    tokio::time::sleep(Duration::from_millis(2_100)).await;
+    let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    Ok(format!("--at=@{now}"))
+}
+
+/// Grants a lease. Returns its ID.
+fn grant(cluster: &Cluster) -> Result<i64> {
+    let said = kvctl(&cluster.members[0], &["lease", "grant", "3600"])?;
+    Ok(i64::from_str_radix(
+        said.split(' ').nth(1).context("an ID")?,
+        16,
+    )?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_moment_before_the_end_of_a_lease_has_its_key() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &[]).await?;
+    let (member, lease) = (&cluster.members[0], grant(&cluster)?);
+    wait_fresh(member).await?;
+    let revision = put(member, "leader", "me", lease).await?;
+    let at = quiet_moment().await?;
+    kvctl(member, &["lease", "revoke", &format!("{lease:x}")])?;
+    wait_fresh(member).await?;
+    let dir = cluster.folder().join("restored");
+    restore(URL, &[&at], &dir, &bucket.variables())?;
+    ensure!(read(&dir, "leader")? == (revision, Some("me".to_owned())));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_from_before_a_restart_has_its_lease() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    bucket.set(Behavior::Fails(403, "AccessDenied"));
+    let lease = grant(&cluster)?;
+    let revision = put(&cluster.members[0], "lock", "held", lease).await?;
+    kvctl(
+        &cluster.members[0],
+        &["lease", "revoke", &format!("{lease:x}")],
+    )?;
+    cluster.members[0].terminate(SOON).await?;
+    bucket.set(Behavior::Works);
+    cluster.start_all().await?;
+    wait_fresh(&cluster.members[0]).await?;
+    let dir = cluster.folder().join("restored");
+    let said = restore(
+        URL,
+        &[&format!("--revision={revision}")],
+        &dir,
+        &bucket.variables(),
+    )?;
+    ensure!(
+        read(&dir, "lock")?.1.is_some() && said.contains("granted again"),
+        "{said}"
+    );
+    let store = open(&dir)?;
+    ensure!(names(&store, Table::Lease) == [&lease.to_be_bytes()[..]]);
+    store.close();
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    put(&cluster.members[0], "a", "common", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    let (data, image) = (
+        cluster.members[0].data_dir(),
+        cluster.folder().join("image"),
+    );
+    copy_dir(&data, &image)?;
+    let mut ends = Vec::new();
+    for (value, writes) in [("production", 2), ("clone", 4)] {
+        std::fs::remove_dir_all(&data)?;
+        copy_dir(&image, &data)?;
+        cluster.start_all().await?;
+        let mut revision = 0;
+        for _ in 0..writes {
+            revision = put(&cluster.members[0], "a", value, 0).await?;
+            wait_fresh(&cluster.members[0]).await?;
+        }
+        ends.push((revision, value));
+        if value == "clone" {
+            kvctl(&cluster.members[0], &["backup", "now"])?;
+        }
+        cluster.members[0].kill()?;
+    }
+    let question = refused(
+        URL,
+        &[],
+        &cluster.folder().join("none"),
+        &bucket.variables(),
+    )?;
+    for (revision, value) in ends {
+        let (before, _) = question
+            .split_once(&format!(" with revision {revision} "))
+            .context(question.clone())?;
+        let (branch, dir) = (
+            before.rsplit(' ').next().context("an ID")?,
+            cluster.folder().join(value),
+        );
+        restore(URL, &["--branch", branch], &dir, &bucket.variables())?;
+        ensure!(read(&dir, "a")? == (revision, Some(value.to_owned())));
+    }
+    Ok(())
+}
