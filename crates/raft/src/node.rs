@@ -356,6 +356,7 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
     let identity = Identity {
         cluster_id: options.cluster_id,
         member_id: options.member_id,
+        origin: options.origin,
     };
     let limits = Limits::new(options.heartbeat, options.election);
     let (dialer, events) = (options.dialer.clone(), options.events.clone());

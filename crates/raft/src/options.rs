@@ -21,6 +21,8 @@ pub struct Options {
     pub member_id: u64,
     /// The cluster's ID. Traffic of other clusters is refused.
     pub cluster_id: u64,
+    /// The hash of the state that this member was restored from. Peers with another one are refused.
+    pub origin: Option<u64>,
     /// Folder of the write-ahead log.
     pub wal_dir: PathBuf,
     /// Folder for received snapshots until they are installed. Leftovers are removed at the start.

@@ -21,7 +21,7 @@ use crate::context::NodeContext;
 use crate::forwarded;
 use crate::prober;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
-use crate::transport::identity::{Identity, check_level};
+use crate::transport::identity::{Identity, Refusal, check_level};
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
 use crate::watcher;
 
@@ -56,11 +56,14 @@ pub(crate) fn check_sender(context: &NodeContext, metadata: &MetadataMap) -> Res
     let identity = Identity {
         cluster_id: context.options.cluster_id,
         member_id: context.options.member_id,
+        origin: context.options.origin,
     };
     let from = identity.check(metadata).map_err(|refusal| {
         let text = refusal.to_string();
         if context.refusals.allows(&text) {
-            let advice = "check --initial-cluster and --initial-cluster-token";
+            let is_about_ids = !matches!(refusal, Refusal::OtherOrigin { .. });
+            let advice =
+                is_about_ids.then_some("check --initial-cluster and --initial-cluster-token");
             tracing::warn!(refusal = text, advice, "refused a peer");
         }
         peer_refused(text)

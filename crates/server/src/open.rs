@@ -68,7 +68,8 @@ pub(crate) async fn open(
         }),
         metrics: Arc::clone(&metrics),
     });
-    let options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
+    let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
+    options.origin = crate::datadir::origin::read(&config.member_dir())?;
     let node = Node::start(options, applier, bootstrap).await?;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
@@ -209,6 +210,7 @@ fn raft_options(
     kvd_raft::Options {
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
+        origin: None,
         wal_dir: config.wal_path(),
         snapshot_dir: config.member_dir().join("snap"),
         heartbeat: config.heartbeat_interval,

@@ -6,6 +6,7 @@
 //! | `kvd-from` | the sender's member ID, in hexadecimal |
 //! | `kvd-to` | the receiver's member ID, in hexadecimal |
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
+//! | `kvd-origin` | the hash of the state that the sender was restored from; absent if it has none |
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 const CLUSTER: &str = "kvd-cluster-id";
 const FROM: &str = "kvd-from";
 const TO: &str = "kvd-to";
+const ORIGIN: &str = "kvd-origin";
 const LEVEL: &str = "kvd-level";
 
 /// Interval between two log lines with the same complaint about the same peer.
@@ -26,6 +28,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Identity {
     pub(crate) cluster_id: u64,
     pub(crate) member_id: u64,
+    pub(crate) origin: Option<u64>,
 }
 
 /// The reason why a request is refused.
@@ -42,6 +45,11 @@ pub(crate) enum Refusal {
          that member"
     )]
     BelowLevel { from: u64, ours: u32, theirs: u32 },
+    #[error(
+        "member {from:x} was restored from another state than this member, so their data differs: restore \
+         all members from one snapshot file, or with one --revision"
+    )]
+    OtherOrigin { from: u64 },
 }
 
 impl Identity {
@@ -53,6 +61,9 @@ impl Identity {
             metadata.insert(key, value.expect("hexadecimal digits are ASCII"));
         }
         metadata.insert(LEVEL, kvd_api::PROTOCOL_LEVEL.into());
+        if let Some(origin) = self.origin {
+            metadata.insert(ORIGIN, origin.into());
+        }
         metadata
     }
 
@@ -77,6 +88,16 @@ impl Identity {
                 to,
                 ours: self.member_id,
             });
+        }
+        // Restored members have the same IDs and the same log, so nothing else would tell them apart.
+        let origin = metadata
+            .get(ORIGIN)
+            .and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+        if origin
+            .zip(self.origin)
+            .is_some_and(|(theirs, ours)| theirs != ours)
+        {
+            return Err(Refusal::OtherOrigin { from });
         }
         Ok(from)
     }
@@ -133,14 +154,17 @@ mod tests {
         let one = Identity {
             cluster_id: 0xc,
             member_id: 1,
+            origin: None,
         };
         let two = Identity {
             cluster_id: 0xc,
             member_id: 2,
+            origin: None,
         };
         let foreign = Identity {
             cluster_id: 0xd,
             member_id: 1,
+            origin: None,
         };
         assert_eq!(two.check(&one.metadata(2)), Ok(1));
         let refusal = two.check(&foreign.metadata(2));
@@ -169,6 +193,7 @@ mod tests {
         let identity = Identity {
             cluster_id: 0xc,
             member_id: 1,
+            origin: None,
         };
         let (current, released) = (identity.metadata(2), MetadataMap::new());
         assert_eq!(check_level(&released, 1, 0), Ok(()));

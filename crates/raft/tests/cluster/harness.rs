@@ -108,6 +108,7 @@ impl TestMember {
             purgeable_index: self.state.purgeable.clone(),
             space_is_tight: Arc::default(),
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id, true)),
+            origin: None,
             protocol_level: Arc::new(|| 0),
             is_removed: {
                 let state = self.state.clone();

@@ -127,7 +127,7 @@ pub fn first_cluster_id(cluster: &BTreeMap<String, Vec<String>>, token: &str) ->
     Some(cluster_id(&members))
 }
 
-fn first_8_bytes(digest: &[u8]) -> u64 {
+pub(super) fn first_8_bytes(digest: &[u8]) -> u64 {
     digest
         .iter()
         .take(8)

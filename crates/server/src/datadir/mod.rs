@@ -4,5 +4,6 @@ pub mod directories;
 pub mod forced;
 pub mod identity;
 pub mod log_location;
+pub(crate) mod origin;
 pub mod snapshot;
 pub mod space;

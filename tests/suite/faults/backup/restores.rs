@@ -6,10 +6,13 @@ use anyhow::{Context, Result, ensure};
 use kvd_mvcc::Table;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
+use kvd_tests::wait;
 
 use super::audits::start;
 use super::bucket::{Behavior, Bucket};
-use super::{SOON, URL, kvctl, names, open, put, read, refused, restore, wait_fresh};
+use super::{
+    SOON, URL, kvctl, names, open, put, read, refused, restore, restore_member, wait_fresh,
+};
 
 /// Returns `--at` for a second in which nothing is written.
 pub async fn quiet_moment() -> Result<String> {
@@ -122,5 +125,38 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
         restore(URL, &["--branch", branch], &dir, &bucket.variables())?;
         ensure!(read(&dir, "a")? == (revision, Some(value.to_owned())));
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_restored_from_another_state_stays_outside() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let old = start(&bucket, &[]).await?;
+    let earlier = format!("--revision={}", put(&old.members[0], "a", "1", 0).await?);
+    put(&old.members[0], "a", "2", 0).await?;
+    wait_fresh(&old.members[0]).await?;
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    for (index, point) in [&[][..], &[], &[&*earlier]].into_iter().enumerate() {
+        restore_member(&cluster, index, URL, point, &bucket.variables())?;
+        cluster.members[index].start(&initial_cluster)?;
+    }
+    cluster.members[0].wait_ready(SOON).await?;
+    ensure!(kvctl(&cluster.members[0], &["get", "a", "--print-value-only"])? == "2\n");
+    wait::until("a refusal", SOON, || async {
+        ensure!(
+            cluster.members[2]
+                .log()
+                .contains("restored from another state")
+        );
+        Ok(())
+    })
+    .await?;
+    ensure!(
+        !cluster.members[2]
+            .kvctl(&["--command-timeout=2s", "get", "a"])?
+            .status
+            .success()
+    );
     Ok(())
 }

@@ -15,6 +15,7 @@ use prost::Message;
 use crate::datadir::directories;
 use crate::datadir::identity;
 use crate::datadir::log_location;
+use crate::datadir::origin;
 use crate::error::{Error, Result};
 
 /// Cache of the engine while the store is filled.
@@ -175,6 +176,9 @@ impl Restore {
         let store_dir = member_dir.join("store");
         import.run(source, &store_dir, entries, position.clone())?;
         finish(&store_dir, &position)?;
+        if members.len() > 1 {
+            origin::record(&member_dir, self.engine)?;
+        }
         log_location::record(&member_dir, self.wal_dir.as_deref())?;
         // The identity comes last, because a directory with it counts as a member.
         identity::write(&member_dir.join("identity"), &own_identity)
