@@ -1,5 +1,7 @@
 //! Reads and writes the dates of points in a history. Times are seconds since 1970.
 
+use std::time::SystemTime;
+
 use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
 
 /// Writes a time as `2026-12-24T11:59:00Z`.
@@ -25,6 +27,22 @@ pub fn read_date(text: &str) -> Option<i64> {
     let midnight = || NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into);
     let seconds = with_time.or_else(midnight)?.and_utc().timestamp();
     (seconds >= 0).then_some(seconds)
+}
+
+/// Reads a date, an age such as `10m ago`, or `@` and seconds since 1970.
+pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
+    if let Some(seconds) = text.strip_prefix('@') {
+        return seconds
+            .parse()
+            .ok()
+            .filter(|seconds| (0..1 << 40).contains(seconds));
+    }
+    let ago = || {
+        let age = text.trim_end().trim_end_matches("ago").trim_end();
+        let time = now.checked_sub(humantime::parse_duration(age).ok()?)?;
+        i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
+    };
+    read_date(text).or_else(ago)
 }
 
 #[cfg(test)]

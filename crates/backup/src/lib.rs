@@ -80,7 +80,7 @@ mod writer;
 pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
-pub use dates::{read_date, time};
+pub use dates::{read_date, read_time, time};
 pub use error::{Error, Result};
 pub use history::{Choice, History, Restored, Target, describe};
 pub use key::{KeyId, Keyring};

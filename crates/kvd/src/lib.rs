@@ -38,6 +38,7 @@ pub mod notes;
 pub mod notify;
 pub mod opening;
 pub mod ports;
+mod recovery;
 pub mod request;
 pub mod run;
 pub mod serve;

@@ -196,6 +196,14 @@ impl Run<'_> {
             config.join = join;
             config.initial_cluster = members(&cluster);
         }
+        if let Some(recovery) = self
+            .settings
+            .recovery
+            .as_ref()
+            .filter(|_| is_new && config.join.is_none())
+        {
+            crate::recovery::restore(recovery, config).await?;
+        }
         Ok(auto::start::watching(self.settings))
     }
 

@@ -40,6 +40,8 @@ const DESIRED_PAUSE: Duration = Duration::from_secs(2);
 pub enum Bootstrapped {
     /// With these founders, in a new cluster.
     Founders(Promise),
+    /// Alone, from a backup. The other founders join it.
+    Restorer(Promise),
     /// As a learner, in a running cluster.
     Joined {
         /// From the leader's answer.
@@ -156,6 +158,19 @@ impl<'a> Bootstrapper<'a> {
                         .set_answer(|answer| answer.promise = Some(promise));
                     continue;
                 }
+                Step::Start(promise) if self.restores(&round) => match promise.founders.first() {
+                    Some(first) if *first != this_disk.founder => {
+                        let why = format!("waiting for {} to restore the backup", first.name);
+                        self.board.set_phase(Phase::Waiting, &why);
+                    }
+                    _ => {
+                        self.board.set_phase(
+                            Phase::Waiting,
+                            "all founders are empty: restoring the backup",
+                        );
+                        return Ok(Bootstrapped::Restorer(promise));
+                    }
+                },
                 Step::Start(promise) => {
                     if self.disk.promise().as_ref() != Some(&promise) {
                         self.disk.set_promise(&promise)?;
@@ -176,6 +191,15 @@ impl<'a> Bootstrapper<'a> {
             }
             tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Returns true if the founders begin from a backup. They do not if one of them has started without it.
+    fn restores(&self, round: &Round) -> bool {
+        let token = &self.settings.member.initial_cluster_token;
+        let has_started = |(_, answer): &(String, PeerIdentity)| {
+            answer.token == *token && answer.started.is_some()
+        };
+        self.settings.recovery.is_some() && !round.answers.iter().any(has_started)
     }
 
     /// Waits while the data seems to belong to another cluster: members of the same set answer, all

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::Policy;
 use kvd_server::Config;
 use kvd_server::config::Join;
@@ -60,6 +61,7 @@ pub async fn resolve_identity(
         }
         None => match beginner.begin().await? {
             Bootstrapped::Founders(founders) => promise = Some(founders),
+            Bootstrapped::Restorer(all) => restore(settings, &beginner, &all, config).await?,
             Bootstrapped::Joined {
                 cluster_id,
                 member_id,
@@ -89,6 +91,27 @@ pub async fn resolve_identity(
         promise,
         ..acting(settings, auto)
     })
+}
+
+/// Restores the backup as a cluster of this member alone.
+async fn restore(
+    settings: &Settings,
+    beginner: &Bootstrapper<'_>,
+    promise: &Promise,
+    config: &mut Config,
+) -> anyhow::Result<()> {
+    // With the founders' own token, the others would take this cluster for the one that they have promised.
+    let token = identity::founders_token(&settings.member.initial_cluster_token, &promise.founders);
+    config.initial_cluster_token = format!("{token}-restored");
+    config.initial_cluster = [(config.name.clone(), config.peer_urls.clone())].into();
+    if let Some(recovery) = &settings.recovery {
+        crate::recovery::restore(recovery, config).await?;
+    }
+    // Founders without the flag may have started a cluster of their own.
+    if let Some(identity) = identity::load(&config.data_dir)? {
+        beginner.check(&identity).await;
+    }
+    Ok(())
 }
 
 /// Returns the settings of a member that reports the state of the cluster and changes nothing.

@@ -1,7 +1,9 @@
 //! The flags of the continuous backup.
 
-use kvd_backup::{Keyring, Location, Repository};
-use kvd_server::features::backup::Settings;
+use std::time::SystemTime;
+
+use kvd_backup::{Keyring, Location, Repository, Target, read_time};
+use kvd_server::features::backup::{Recovery, Settings};
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};
@@ -24,5 +26,38 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
         keep: read.positive_duration("backup-keep")?,
         verify_interval: read.positive_duration("backup-verify-interval")?,
         rate: read.uint("backup-rate-limit"),
+    }))
+}
+
+/// Reads the flags of a restore at the first start. Returns `None` without `--restore-from`.
+///
+/// Errors: the URL or the point cannot be used.
+pub(super) fn recovery(read: &Reader<'_>) -> Result<Option<Recovery>> {
+    let Some(url) = read.non_empty("restore-from") else {
+        return Ok(None);
+    };
+    let target = match (read.non_empty("restore-at"), read.uint("restore-revision")) {
+        (None, 0) => Target::Newest,
+        (None, revision) => Target::Revision(i64::try_from(revision).unwrap_or(i64::MAX)),
+        (Some(text), 0) => Target::Time(read_time(&text, SystemTime::now()).ok_or_else(|| {
+            unusable(format!(
+                "--restore-at {text:?} is no time: write 2026-12-24 11:59 (in UTC), or 10m ago"
+            ))
+        })?),
+        (Some(_), _) => {
+            return Err(unusable(
+                "give only one of --restore-at and --restore-revision".to_owned(),
+            ));
+        }
+    };
+    Ok(Some(Recovery {
+        from: Location::parse(&url)
+            .map_err(|error| unusable(format!("--restore-from: {error}")))?,
+        key_file: read.path("backup-key-file"),
+        allows_unencrypted: read.bool("restore-allow-unencrypted"),
+        history: read.non_empty("restore-history"),
+        branch: read.non_empty("restore-branch"),
+        target,
+        bump_revision: read.uint("restore-bump-revision"),
     }))
 }

@@ -40,6 +40,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     let mut settings = Settings {
         member,
         root_password: None,
+        recovery: super::backup::recovery(&read)?,
         features: member::features(&read)?,
         memory_mlock: read.bool("memory-mlock"),
         listen_peer_urls: addresses.listen_peer,

@@ -23,6 +23,8 @@ pub struct Settings {
     pub member: kvd_server::Config,
     /// `ETCD_ROOT_PASSWORD`.
     pub root_password: Option<Secret>,
+    /// The backup that a new cluster restores.
+    pub recovery: Option<kvd_server::features::backup::Recovery>,
     /// The settings of the features. Those of autopilot are filled in when the member starts.
     pub features: kvd_server::features::Settings,
     /// `--memory-mlock`.

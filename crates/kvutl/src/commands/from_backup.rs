@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kvd_backup::{
-    Choice, History, Keyring, Location, Repository, Restored, Target, read_date, time,
+    Choice, History, Keyring, Location, Repository, Restored, Target, read_time, time,
 };
 use kvd_server::datadir::snapshot::Restore;
 use kvd_server::features::backup;
@@ -99,15 +99,7 @@ fn print(history: &History, restored: &Restored<()>, out: &mut dyn Write) -> Out
 
 /// Reads a date, a time before `now` such as `10m`, or `@` and seconds. Returns seconds since 1970.
 fn seconds(text: &str, now: SystemTime) -> Outcome<i64> {
-    if let Some(Ok(seconds)) = text.strip_prefix('@').map(str::parse) {
-        return Ok(seconds);
-    }
-    let ago = || {
-        let age = text.trim_end().trim_end_matches("ago").trim_end();
-        let time = now.checked_sub(humantime::parse_duration(age).ok()?)?;
-        i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
-    };
-    read_date(text).or_else(ago).ok_or_else(|| {
+    read_time(text, now).ok_or_else(|| {
         let message = format!("--at {text:?} is no time: write 2026-12-24 11:59 (in UTC), or 10m");
         Failure::with_code(BAD_ARGS, message)
     })

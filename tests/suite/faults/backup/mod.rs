@@ -9,6 +9,7 @@ mod handover;
 mod keys;
 mod moments;
 mod outages;
+mod recovery;
 mod released;
 mod restores;
 mod servers;

@@ -85,6 +85,7 @@ impl Backup {
             .map_or(0, |audit| audit.branches);
         let mut conditions = vec![
             self.restorable(&state),
+            self.predecessor(settings),
             Condition::checked("backup_age", behind, CHECK_DESTINATION),
             Condition::checked("backup_full", overdue, CHECK_DESTINATION),
             Condition::checked(

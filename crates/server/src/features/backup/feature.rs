@@ -34,6 +34,8 @@ pub struct Backup {
     /// `None` if the member takes no part in a backup.
     pub(super) settings: Option<Settings>,
     pub(super) status: Status,
+    /// True if the store was empty when the member started.
+    pub(super) started_empty: bool,
     /// The uploader of the running task.
     uploader: Mutex<Weak<Uploader>>,
     /// Locked from the start of [`Backup::run`] until its last thread has ended.
@@ -44,6 +46,7 @@ impl Backup {
     /// Makes the backup of a member. Nothing is uploaded before [`Backup::run`].
     pub fn new(member: Arc<MemberContext>, settings: Option<Settings>) -> Arc<Backup> {
         Arc::new(Backup {
+            started_empty: member.store.current_revision() <= 1,
             member,
             settings,
             status: Status::default(),

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `feature` | holds the settings and the status, and starts the task |
 //! | `point` | reads a point of the backup for a restore |
+//! | `recovery` | restores a point at the first start of a cluster |
+//! | `predecessor` | notices an empty cluster beside the backup of a lost one |
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | uploads it, and notes that in the log |
 //! | `turns` | decides which member uploads |
@@ -21,6 +23,8 @@ mod conditions;
 mod feature;
 mod monitor;
 mod point;
+mod predecessor;
+mod recovery;
 mod report;
 mod requests;
 mod schedule;
@@ -34,3 +38,4 @@ mod verification;
 
 pub use feature::{Backup, Settings};
 pub use point::restore;
+pub use recovery::Recovery;

@@ -108,6 +108,14 @@ impl<'a> Monitor<'a> {
             .as_ref()
             .map_or(0, |catalog| catalog.segments().len());
         self.publish(epoch, head, audit, segments);
+        if let Ok(catalog) = &catalog
+            && let Err(error) = self
+                .uploader
+                .find_predecessor(&state.history, catalog)
+                .await
+        {
+            tracing::debug!(%error, "the other histories cannot be listed");
+        }
         let (Ok(catalog), Some(before)) = (catalog, self.uploader.before(state)) else {
             return;
         };

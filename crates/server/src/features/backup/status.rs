@@ -69,6 +69,8 @@ pub(super) struct Status {
     lacking: Mutex<Option<(u64, Instant)>>,
     /// The number of the state after which this member could upload nothing, or 0.
     stuck: AtomicU64,
+    /// The history of an earlier cluster that this new one may have to restore, with its description.
+    pub(super) predecessor: Mutex<Option<(String, String)>>,
     /// The last audit, and the time since which audits have had this verdict.
     finding: Mutex<Option<(Finding, Instant)>>,
 }
@@ -80,6 +82,7 @@ impl Default for Status {
             failure: Mutex::default(),
             lacking: Mutex::default(),
             stuck: AtomicU64::new(0),
+            predecessor: Mutex::default(),
             finding: Mutex::default(),
         }
     }
