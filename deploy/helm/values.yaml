@@ -25,10 +25,20 @@ service:
 # off, secrets (made by make-certs.sh, see docs/kubernetes.md) or cert-manager.
 tls: "off"
 
-# Place of a continuous backup: s3://bucket/path, gs://bucket/path, az://container/path, or file:///path, where
+# Destination of a continuous backup: s3://bucket/path, gs://bucket/path, az://container/path, or file:///path, where
 # all members mount the claim etcd-backup; see docs/kubernetes.md. Credentials: variables in the Secret
 # etcd-backup, or the identity of the pods.
 backupTo: ""
+# A Secret whose entry `key` encrypts the backup, and one whose entry `ca.crt` is the CA of an S3 server.
+backupKeySecret: ""
+backupCaSecret: ""
+# A port of the destination that the network policy lets out. 443 is open in any case.
+backupPort: 443
+# Annotations of the members' ServiceAccount, which give the pods an identity in the cloud.
+serviceAccountAnnotations: {}
+# A continuous backup that a cluster without data restores, and its history if there are several.
+restoreFrom: ""
+restoreHistory: ""
 
 # Hourly snapshots on a volume of their own, and a daily restore test.
 backup: false

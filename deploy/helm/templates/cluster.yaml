@@ -12,6 +12,11 @@
 {{- end }}
 {{- /* Two and a half times the quota, rounded up. */ -}}
 {{- $backup := $values.backupSize | default (printf "%dGi" (max 10 (div (add (mul $quota 5) 2047) 2048))) }}
+{{- $backupFlags := dict }}
+{{- with $values.backupTo }}{{ $_ := set $backupFlags "backup-to" . }}{{ end }}
+{{- if $values.backupKeySecret }}{{ $_ := set $backupFlags "backup-key-file" "/etc/kvd-backup-key/key" }}{{ end }}
+{{- with $values.restoreFrom }}{{ $_ := set $backupFlags "restore-from" . }}{{ end }}
+{{- with $values.restoreHistory }}{{ $_ := set $backupFlags "restore-history" . }}{{ end }}
 {{- $files := list "plain" }}
 {{- if $values.backup }}{{ $files = append $files "backup" }}{{ end }}
 {{- if $values.monitoring }}{{ $files = append $files "monitoring" }}{{ end }}
@@ -25,10 +30,19 @@
 {{- $_ := set $object.spec "replicas" (int $values.replicas) }}
 {{- /* The pods are replaced when the config file changes. */ -}}
 {{- $_ := set $object.spec.template.metadata "annotations" (dict "quota-backend-bytes" (mul $quota 1048576 | toString)) }}
-{{- with $values.backupTo }}
-{{- $_ := set $object.spec.template.metadata.annotations "backup-to" . }}
-{{- if hasPrefix "file://" . }}
+{{- $_ := merge $object.spec.template.metadata.annotations $backupFlags }}
 {{- $container := first $object.spec.template.spec.containers }}
+{{- range $volume, $secret := dict "backup-key" $values.backupKeySecret "backup-ca" $values.backupCaSecret }}
+{{- if $secret }}
+{{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" $volume "mountPath" (printf "/etc/kvd-%s" $volume) "readOnly" true)) }}
+{{- $_ := set $object.spec.template.spec "volumes" (append $object.spec.template.spec.volumes (dict "name" $volume "secret" (dict "secretName" $secret))) }}
+{{- end }}
+{{- end }}
+{{- if $values.backupCaSecret }}
+{{- $_ := set $container "env" (append $container.env (dict "name" "AWS_CA_BUNDLE" "value" "/etc/kvd-backup-ca/ca.crt")) }}
+{{- end }}
+{{- with $values.backupTo | default $values.restoreFrom }}
+{{- if hasPrefix "file://" . }}
 {{- $_ := set $container "volumeMounts" (append $container.volumeMounts (dict "name" "backup" "mountPath" (trimPrefix "file://" .))) }}
 {{- $claim := dict "name" "backup" "persistentVolumeClaim" (dict "claimName" "etcd-backup") }}
 {{- $_ := set $object.spec.template.spec "volumes" (append $object.spec.template.spec.volumes $claim) }}
@@ -49,6 +63,11 @@
 {{- $_ := set .spec.resources.requests "storage" $values.storage.size }}
 {{- if $values.storage.class }}{{ $_ := set .spec "storageClassName" $values.storage.class }}{{ end }}
 {{- end }}
+{{- else if and (eq $object.kind "ServiceAccount") (eq $name "etcd") }}
+{{- with $values.serviceAccountAnnotations }}{{ $_ := set $object.metadata "annotations" . }}{{ end }}
+{{- else if and (eq $object.kind "NetworkPolicy") (eq $name "etcd-egress") }}
+{{- $port := $values.backupPort | default 443 | int }}
+{{- if ne $port 443 }}{{ $_ := set $object.spec "egress" (append $object.spec.egress (dict "ports" (list (dict "port" $port)))) }}{{ end }}
 {{- else if eq $object.kind "PersistentVolumeClaim" }}
 {{- $_ := set $object.spec.resources.requests "storage" $backup }}
 {{- if $values.storage.class }}{{ $_ := set $object.spec "storageClassName" $values.storage.class }}{{ end }}
@@ -58,7 +77,7 @@
 {{- else if and (eq $object.kind "ConfigMap") (hasPrefix "etcd-config" $name) }}
 {{- $text := get $object.data "kvd.yaml" }}
 {{- $_ := set $object.data "kvd.yaml" (regexReplaceAll "quota-backend-bytes: [0-9]+" $text (printf "quota-backend-bytes: %d" (mul $quota 1048576))) }}
-{{- with $values.backupTo }}{{ $_ := set $object.data "backup.yaml" (printf "backup-to: %s\n" (toJson .)) }}{{ end }}
+{{- with $backupFlags }}{{ $_ := set $object.data "backup.yaml" (printf "%s\n" (toYaml .)) }}{{ end }}
 {{- end }}
 ---
 {{ toYaml $object | replace "KVD-IMAGE" $values.image }}

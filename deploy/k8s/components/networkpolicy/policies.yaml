@@ -71,7 +71,8 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
-    # The Kubernetes API, for the wanted number of members; narrow it by a `to` with an ipBlock.
+    # The Kubernetes API, for the wanted number of members, and a bucket; narrow it by a `to` with an ipBlock.
+    # Add the port of an object store that has another one.
     - ports:
         - port: 443
         - port: 6443

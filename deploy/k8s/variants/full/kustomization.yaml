@@ -8,6 +8,7 @@ components:
   - ../../components/tls
   - ../../components/cert-manager
   - ../../components/monitoring
+  - ../../components/backup-to
   - ../../components/backup
   - ../../components/backup-tls
   - ../../components/networkpolicy
