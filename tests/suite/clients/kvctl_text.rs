@@ -137,6 +137,14 @@ async fn import_refuses_what_is_ambiguous_before_it_writes() -> Result<()> {
             r#"{"header":{},"kvs":[{"key":"Zm9v"}],"count":1}"#,
             "--keys-only",
         ),
+        (
+            r#"{"kvs":[{"key":"YQ==","value":"MQ=="}]} {"kvs":[{"key":"Yg=="},{"key":"Yw=="}]}"#,
+            "without --keys-only",
+        ),
+        (
+            r#"{"kvs":[{"key":"YQ==","value":"MQ=="}],"more":true}"#,
+            "without --limit",
+        ),
         (r#"{"header":{},"count":7}"#, "missing field `key`"),
         (
             r#"{"key":"a b","value":"1","mod_revision":2}"#,

@@ -68,6 +68,8 @@ struct Object {
     kvs: Option<Vec<Object>>,
     count: Option<Value>,
     deleted: Option<IgnoredAny>,
+    #[serde(default)]
+    more: bool,
 }
 
 /// The records of an input.
@@ -111,12 +113,22 @@ impl Records {
                 b'[' => Vec::deserialize(&mut json),
                 _ => Object::deserialize(&mut json).map(|object| vec![object]),
             };
+            let (start, mut is_document) = (batch.len(), first_byte == b'[');
             for object in objects.map_err(|error| invalid(line, error))? {
+                is_document |= object.kvs.is_some();
                 let records = object.records(line, self.encoding);
                 for record in records.map_err(|why| invalid(line, why))? {
                     bytes += size_of::<Record>() + record.key.len() + record.value.len();
                     batch.push(record);
                 }
+            }
+            // A single key may have an empty value, but a whole document of them points to --keys-only.
+            let added = &batch[start..];
+            let lacks_values = added
+                .iter()
+                .all(|record| record.ambiguity == Some(Ambiguity::KeysOnly));
+            if is_document && added.len() > 1 && lacks_values && self.encoding.is_none() {
+                refuse_ambiguous(added)?;
             }
         }
         if std::mem::take(&mut self.is_first_batch) && self.encoding.is_none() {
@@ -155,6 +167,11 @@ impl Object {
         let is_empty_range =
             self.header.is_some() && self.count.is_none() && self.deleted.is_none();
         match self.kvs {
+            Some(_) if self.more && encoding.is_none() => Err(
+                "the document has only a part of its range (\"more\": true): get it without --limit, or add \
+                 --encoding=base64 to import this part"
+                    .to_owned(),
+            ),
             Some(pairs) => {
                 let records = pairs
                     .into_iter()
