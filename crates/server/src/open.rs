@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::datadir::identity::{self, Resolved};
 use crate::datadir::space::Space;
-use crate::datadir::{directories, log_location};
+use crate::datadir::{directories, forced, log_location};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
@@ -47,6 +47,7 @@ pub(crate) async fn open(
         identity,
         bootstrap,
     } = identify(&config, &store)?;
+    forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(0);
     let alarms = Arc::new(Alarms::restore(&store)?);

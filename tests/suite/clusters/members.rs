@@ -669,3 +669,19 @@ async fn the_peer_port_answers_tools_as_etcds_does() -> Result<()> {
     );
     Ok(())
 }
+
+/// Version 0.1.0 did not record that the flag has acted.
+#[tokio::test]
+async fn force_new_cluster_from_before_the_upgrade_expels_no_running_member() -> Result<()> {
+    let mut cluster = Cluster::start(3, &LENIENT).await?;
+    cluster.members[0]
+        .terminate(Duration::from_secs(30))
+        .await?;
+    std::fs::remove_file(cluster.members[0].data_dir().join("member/armed"))?;
+    cluster.members[0].add_arguments(&["--force-new-cluster"]);
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    ensure!(list(member).await?.len() == 3);
+    ensure!(member.log().contains("--force-new-cluster is ignored"));
+    Ok(())
+}

@@ -3,14 +3,29 @@
 //! A flag that is left in a config file would expel the members that were added since, and lose their
 //! writes. So the empty file `member/forced` records that the flag has acted. A start without the flag
 //! removes it.
+//!
+//! Version 0.1.0 wrote no such file. The file `member/armed` records that a later version has run without the
+//! flag. If neither file exists, the flag acts only if the cluster needs it.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvd_api::pb::etcdserverpb::Member;
+use tokio::time::timeout;
 
 use super::identity;
 use crate::config::Config;
 use crate::error::{Error, Result};
+
+/// Time for a connection to another member.
+const DIAL_WAIT: Duration = Duration::from_secs(2);
+
+fn armed_path(config: &Config) -> PathBuf {
+    config.member_dir().join("armed")
+}
 
 fn path(config: &Config) -> PathBuf {
     config.member_dir().join("forced")
@@ -51,6 +66,48 @@ pub fn resolve(config: &mut Config) -> Result<()> {
 pub fn record(config: &Config) -> Result<()> {
     match config.force_new_cluster {
         true => identity::write_durably(&path(config), b""),
-        false => Ok(()),
+        false if path(config).exists() || armed_path(config).exists() => Ok(()),
+        false => {
+            // A full disk must not prevent a start.
+            if let Err(error) = identity::write_durably(&armed_path(config), b"") {
+                tracing::warn!(%error, "cannot record that this start had no --force-new-cluster");
+            }
+            Ok(())
+        }
     }
+}
+
+/// Clears `force_new_cluster` if it may have acted under version 0.1.0, and enough of the `members` run
+/// that the cluster has a quorum with this one.
+///
+/// Errors: [`Error::Io`].
+pub(crate) async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
+    let is_this = |member: &&Member| {
+        member
+            .peer_ur_ls
+            .iter()
+            .any(|url| config.peer_urls.contains(url))
+    };
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let (this, others): (Vec<&Member>, Vec<&Member>) = voters.partition(is_this);
+    // A copy of the data at another address must become a cluster of its own.
+    if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
+        return Ok(());
+    }
+    let dials = others.iter().map(|other| {
+        timeout(
+            DIAL_WAIT,
+            config.dialer.dial(other.id, other.peer_ur_ls.clone()),
+        )
+    });
+    let running = join_all(dials)
+        .await
+        .iter()
+        .filter(|dialed| matches!(dialed, Ok(Ok(_))))
+        .count();
+    if running == 0 || 2 * (running + 1) <= others.len() + 1 {
+        return Ok(());
+    }
+    record(config)?;
+    resolve(config)
 }

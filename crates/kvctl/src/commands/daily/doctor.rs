@@ -205,7 +205,7 @@ fn of_quorum(members: &[Member], examined: &[MemberReport], findings: &mut Vec<F
     if alive < quorum {
         findings.push(Finding {
             problem: format!("{alive} of {voters} voting members answer, {quorum} are needed: nothing can be written"),
-            remedy: "Start the missing members. If they are lost for good, start one that is left once with --force-new-cluster, and add members to it.".into(),
+            remedy: "Start the missing members. If they are lost for good, start one that is left once with --force-new-cluster, and add members to it. If its last start had that flag, start it once without it first.".into(),
         });
     } else if voters > 2 && alive == quorum {
         findings.push(Finding {
