@@ -4,6 +4,8 @@
 //! that reports no conditions, such as an etcd, by the same rules. A figure that is missing makes its
 //! condition unknown, never good.
 
+use std::collections::BTreeMap;
+
 use crate::amounts::{counted, size};
 use crate::escape::{self, shell_word};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
@@ -21,7 +23,7 @@ const SYNC_MAX: f64 = 0.064;
 /// The same for a message to another member and its answer.
 const ROUND_TRIP_MAX: f64 = 0.256;
 /// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
-const VALUES_MIN: f64 = 1000.0;
+pub const VALUES_MIN: f64 = 1000.0;
 /// Seconds before the expiry of a certificate at which it should be renewed.
 const RENEWAL: i64 = 14 * 24 * 3600;
 
@@ -120,8 +122,13 @@ impl Figures<'_> {
             self.disk_latency(),
         ];
         conditions.extend((self.members.len() > 1).then(|| self.network_latency()));
+        let mut earliest: BTreeMap<&str, i64> = BTreeMap::new();
+        for (port, left) in &self.certificates {
+            let least = earliest.entry(port).or_insert(*left);
+            *least = (*least).min(*left);
+        }
         conditions.extend(
-            self.certificates
+            earliest
                 .iter()
                 .map(|(port, left)| self.certificate(port, *left)),
         );
@@ -143,7 +150,8 @@ impl Figures<'_> {
     }
 
     fn quota(&self) -> Condition {
-        let (used, quota) = (self.status.db_size_in_use, self.status.db_size_quota);
+        let (used, quota) = (self.status.db_size, self.status.db_size_quota);
+        // The quota counts the file, with its unused part.
         if quota == 0 {
             return Condition::unknown("quota", "the member does not report its quota");
         }
@@ -157,7 +165,7 @@ impl Figures<'_> {
         Condition::checked(
             "quota",
             cause,
-            "Find what fills it with `kvctl tree --by=size`, delete or compact, or raise --quota-backend-bytes.",
+            "Find what fills it with `kvctl tree --by=size`, delete, compact and `kvctl defrag`, or raise --quota-backend-bytes.",
         )
     }
 
@@ -352,7 +360,9 @@ mod tests {
     #[test]
     fn certificates_are_renewed_two_weeks_before_they_expire() {
         let expiry = |days: i64| {
-            let certificates = vec![("client".to_owned(), days * 86_400)];
+            let certificates = [400, days]
+                .map(|days| ("client".to_owned(), days * 86_400))
+                .to_vec();
             judge("client_certificates", |it| it.certificates = certificates)
         };
         assert_eq!(expiry(15).state(), State::Good);

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -101,10 +102,14 @@ impl Wal {
         )?;
         let (ops, inbox) = mpsc::channel();
         let writer = Arc::new(Mutex::new(Some(writer)));
-        let served = writer.clone();
+        let (served, failing) = (writer.clone(), context.clone());
         let thread = std::thread::Builder::new()
             .name("wal".into())
-            .spawn(move || writer::run(&served, &inbox))
+            .spawn(move || {
+                if catch_unwind(AssertUnwindSafe(|| writer::run(&served, &inbox))).is_err() {
+                    failing.fail("its thread panicked");
+                }
+            })
             .map_err(|error| Error::io("start a thread for", &dir, error))?;
         let (ops, thread) = (Mutex::new(Some(ops)), Mutex::new(Some(thread)));
         Ok(Wal {

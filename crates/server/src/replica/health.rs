@@ -3,8 +3,10 @@
 //! The rules for figures that etcd has, too, are in [`kvd_api::health`]. Each feature adds its own
 //! conditions as a [`Reporter`].
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use kvd_api::amounts::counted;
 use kvd_api::health::{Condition, Figures, WATCH_LAG};
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use parking_lot::RwLock;
@@ -14,6 +16,15 @@ use super::context::MemberContext;
 use super::status::status;
 use crate::error::Result;
 use crate::state::apply;
+
+/// Number of panics in this process.
+static PANICS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a panic. The process's panic hook calls this, so it also counts those of requests and helper
+/// threads, which the member survives.
+pub fn count_panic() {
+    PANICS.fetch_add(1, Ordering::Relaxed);
+}
 
 /// A part above the core that adds to the member's reports. No method may block.
 pub(crate) trait Reporter: Send + Sync {
@@ -55,7 +66,7 @@ impl MemberContext {
                 "Stop the member, and check its data directory with `kvutl check`.",
             )]
         });
-        conditions.push(self.disk_space());
+        conditions.extend([self.disk_space(), self.panics()]);
         conditions.extend(self.certificate_files());
         conditions.extend(
             self.reporters
@@ -100,23 +111,31 @@ impl MemberContext {
         }
     }
 
-    /// Returns a condition for each kind of port that has certificates.
-    fn certificate_files(&self) -> Vec<Condition> {
-        let condition = |(port, is_failing): (String, i64)| {
-            let name = &self.config.name;
-            let cause = format!(
-                "{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"
-            );
-            Condition::checked(
+    /// Returns a bad condition for each kind of port whose changed files cannot be used.
+    fn certificate_files(&self) -> impl Iterator<Item = Condition> {
+        let name = &self.config.name;
+        let failing = self.metrics.failing_reloads().into_iter();
+        failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
+            Condition::bad(
                 &format!("{port}_certificates"),
-                (is_failing > 0).then_some(cause),
+                format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
                 "Correct the files. The member's log has the reason.",
             )
-        };
-        self.metrics
-            .failing_reloads()
-            .into_iter()
-            .map(condition)
-            .collect()
+        })
+    }
+
+    fn panics(&self) -> Condition {
+        let (name, panics) = (&self.config.name, PANICS.load(Ordering::Relaxed));
+        Condition::checked(
+            "panics",
+            (panics > 0).then(|| {
+                format!(
+                    "{name} has had {} since its start",
+                    counted(panics, "panic")
+                )
+            }),
+            "Its store is damaged, or kvd has a bug: see the lines \"panic:\" in its log. Stop the member, check its \
+             data directory with `kvutl check`, and start or replace it.",
+        )
     }
 }

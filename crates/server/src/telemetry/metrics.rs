@@ -28,7 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
 use kvd_mvcc::CompactionStep;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use grpc::{Method, OpenCall};
@@ -70,6 +70,8 @@ pub struct Metrics {
     local_id: OnceLock<String>,
     /// The part of a snapshot that this member has received, in percent, or [`NOT_RECEIVING`].
     received_percent: AtomicU32,
+    recent_syncs: Mutex<conditions::Window>,
+    recent_round_trips: Mutex<conditions::Window>,
     /// The durations of reads.
     pub reads: ReadDurations,
     /// The counters of `/v2/stats`.
@@ -146,6 +148,8 @@ impl Metrics {
             api_versions: RwLock::default(),
             local_id: OnceLock::new(),
             received_percent: AtomicU32::new(NOT_RECEIVING),
+            recent_syncs: Mutex::default(),
+            recent_round_trips: Mutex::default(),
             reads,
             v2: v2::Counters::default(),
             slow_request,

@@ -41,9 +41,7 @@ pub(super) async fn of(
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    let expiries = metrics
-        .by("kvd_tls_certificate_not_after_seconds", "port")
-        .into_iter();
+    let expiries = metrics.each("kvd_tls_certificate_not_after_seconds", "port");
     let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
     let figures = Figures {
         name: &member_name(member),

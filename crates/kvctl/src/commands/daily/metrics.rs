@@ -24,13 +24,21 @@ impl Metrics {
         self.samples(name).map(|(_, value)| value).sum()
     }
 
-    /// Returns the values of a metric by one of its labels.
+    /// Returns each value of a metric with one of its labels.
+    pub(super) fn each<'m>(
+        &'m self,
+        name: &'m str,
+        label: &'m str,
+    ) -> impl Iterator<Item = (String, f64)> {
+        self.samples(name)
+            .filter_map(move |(labels, value)| Some((value_of(labels, label)?.to_owned(), value)))
+    }
+
+    /// Returns the sums of a metric by one of its labels.
     pub(in super::super) fn by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
         let mut sums = BTreeMap::new();
-        for (labels, value) in self.samples(name) {
-            if let Some(label) = value_of(labels, label) {
-                *sums.entry(label.to_owned()).or_default() += value;
-            }
+        for (label, value) in self.each(name, label) {
+            *sums.entry(label).or_default() += value;
         }
         sums
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvd_api::health::{Condition, State};
+use kvd_api::health::{Condition, State, VALUES_MIN};
 use parking_lot::Mutex;
 use prometheus::IntGaugeVec;
 use prometheus::core::Collector;
@@ -12,6 +12,37 @@ use super::Metrics;
 
 /// Keeps a request for the metrics from seeing the gauges while another one replaces them.
 pub(super) static REPLACING: Mutex<()> = Mutex::new(());
+
+/// Two earlier readings of a histogram. They cut it to its recent values, so that neither an old fault nor a
+/// long good time hides the present.
+#[derive(Default)]
+pub(super) struct Window {
+    older: Vec<(f64, f64)>,
+    newer: Vec<(f64, f64)>,
+}
+
+impl Window {
+    /// Returns the values of `all` since the last reading that is [`VALUES_MIN`] or more values old.
+    fn of(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
+        let total = |buckets: &[(f64, f64)]| buckets.last().map_or(0.0, |(_, count)| *count);
+        if total(&all) < total(&self.newer) {
+            // The series of a removed member is gone.
+            *self = Window::default();
+        }
+        if total(&all) - total(&self.newer) >= VALUES_MIN {
+            self.older = std::mem::replace(&mut self.newer, all.clone());
+        }
+        let before = self
+            .older
+            .iter()
+            .map(|(_, count)| *count)
+            .chain(std::iter::repeat(0.0));
+        all.into_iter()
+            .zip(before)
+            .map(|((bound, count), before)| (bound, count - before))
+            .collect()
+    }
+}
 
 impl Metrics {
     /// Replaces the gauges of the conditions. Of several with one name, the worst counts.
@@ -35,14 +66,17 @@ impl Metrics {
         }
     }
 
-    /// Returns the histogram of syncs of the log: upper bounds, each with the number of values up to it.
+    /// Returns the histogram of the recent syncs of the log: upper bounds, each with the number of values
+    /// up to it.
     pub fn sync_buckets(&self) -> Vec<(f64, f64)> {
-        buckets(&self.wal_fsync)
+        self.recent_syncs.lock().of(buckets(&self.wal_fsync))
     }
 
     /// Returns the same for round trips to all other members.
     pub fn round_trip_buckets(&self) -> Vec<(f64, f64)> {
-        buckets(&self.peer_round_trip)
+        self.recent_round_trips
+            .lock()
+            .of(buckets(&self.peer_round_trip))
     }
 
     /// Returns the kind of port of each certificate, and its end in seconds since 1970.
@@ -97,4 +131,19 @@ fn by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
     let mut values: Vec<(String, i64)> = series(gauges).filter_map(read).collect();
     values.sort();
     values
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_values_leave_the_window_after_enough_fast_ones() {
+        let mut window = Window::default();
+        let mut read =
+            |fast: f64, slow: f64| window.of(vec![(0.1, fast), (f64::INFINITY, fast + slow)]);
+        assert_eq!(read(970.0, 30.0), [(0.1, 970.0), (f64::INFINITY, 1000.0)]);
+        assert_eq!(read(1500.0, 30.0), [(0.1, 1500.0), (f64::INFINITY, 1530.0)]);
+        assert_eq!(read(2000.0, 30.0), [(0.1, 1030.0), (f64::INFINITY, 1030.0)]);
+    }
 }
