@@ -406,7 +406,7 @@ impl SimDialer {
         let dialer = self.clone();
         let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
             .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
-        Ok(Some(SourceCluster::new(builder, false)?))
+        Ok(Some(SourceCluster::new(builder, None, false)?))
     }
 }
 

@@ -38,7 +38,7 @@ pub const ETCD_VERSION: &str = "3.7.4";
 ///
 /// | Level | Adds |
 /// |---|---|
-/// | 1 | the commands `SetProtocolLevel` and `SetBackupState` |
+/// | 1 | the commands `SetProtocolLevel`, `SetBackupState` and `AmendFollowState` |
 pub const PROTOCOL_LEVEL: u32 = 1;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.

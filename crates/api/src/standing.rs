@@ -38,4 +38,6 @@ pub struct MemberStatus {
     pub protocol_level: u32,
     /// Its health conditions. Older versions report none.
     pub conditions: Vec<Condition>,
+    /// The revisions of the writes that it has forwarded in the last seconds.
+    pub forwarded_revisions: Vec<i64>,
 }

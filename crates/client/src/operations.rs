@@ -145,6 +145,19 @@ impl Client {
         );
         reply.await.map(drop)
     }
+
+    /// Ends a migration after the take-over. The cluster no longer keeps the other one fenced, and cannot be
+    /// given back.
+    pub async fn finish_follow(&self) -> Result<()> {
+        let reply = self.unary(
+            Rule::Repeatable,
+            ReportRequest {},
+            |channel, request| async {
+                OperationsClient::new(channel).finish_follow(request).await
+            },
+        );
+        reply.await.map(drop)
+    }
 }
 
 fn two_numbers(line: &str) -> Option<(i64, i64)> {

@@ -56,6 +56,7 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/follow", any(operations::follow))
             .route("/v1/follow/take-over", any(operations::take_over))
             .route("/v1/follow/give-back", any(operations::give_back))
+            .route("/v1/follow/finish", any(operations::finish))
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
     router.with_state(Arc::new(V1 { rpcs, member }))

@@ -171,7 +171,8 @@ impl Member for ServedMember {
 
     fn autopilot(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
-            let status = auto::report::status(&self.autopilot).await;
+            let mut status = auto::report::status(&self.autopilot).await;
+            status.healthy &= self.member.check_users_known().is_ok();
             serde_json::to_string(&status).unwrap_or_else(|error| {
                 tracing::error!(%error, "the status of autopilot cannot be encoded");
                 "{}".to_owned()

@@ -17,14 +17,16 @@ impl Writer {
     /// Watchers get the events at once. With `is_partial` they get none until [`Writer::end_copy`],
     /// because the store lacks revisions that are compacted at the source.
     ///
-    /// Returns the number of revisions that only deleted keys of one lease, as its end does.
+    /// Returns the revisions that only deleted keys of one lease, as its end does.
     ///
     /// Errors: [`Error::Corrupt`] if a record is out of order or cannot be decoded.
-    pub fn copy(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<u64> {
+    pub fn copy(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<Vec<i64>> {
         self.check_order(records)?;
-        let mut expired = 0;
+        let mut expired = Vec::new();
         for revision in records.chunk_by(|(a, _), (b, _)| a.revision().main == b.revision().main) {
-            expired += u64::from(self.copy_revision(revision, is_partial)?);
+            if self.copy_revision(revision, is_partial)? {
+                expired.push(self.store().current_revision());
+            }
         }
         Ok(expired)
     }

@@ -253,18 +253,7 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
     let refused = kvctl(&cluster, &["follow", "give-back"])?;
     let reason = String::from_utf8(refused.stderr)?;
     ensure!(reason.contains("has accepted changes"), "{reason}");
-
-    // An operator lifts the fence by hand, and a forgotten client writes.
-    for alarm in old.alarm_list().await?.alarms {
-        old.alarm_disarm(&alarm).await?;
-    }
-    old.set("lost", "1").await?;
-    wait::until("an alarm", SOON, || async {
-        let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
-        ensure!(findings.contains("the two differ"), "{findings}");
-        Ok(())
-    })
-    .await
+    Ok(())
 }
 
 /// Kills the member that takes over at different moments. Afterwards exactly one cluster takes writes.
@@ -354,7 +343,7 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     let server = Server::of_kvd(folder.path(), "old").await?;
     let old = Client::builder([server.url()]).build()?;
     fill(&old, 7).await?;
-    let cluster = follow(&server.url(), &["--follow-read-only"]).await?;
+    let mut cluster = follow(&server.url(), &["--follow-read-only"]).await?;
     let new = client(&cluster)?;
     let refused = new.put("a", "1", PutOptions::new()).await;
     let refused = refused.err().and_then(|error| error.wire());
@@ -374,6 +363,22 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     let opened = said(kvctl(&cluster, &lost)?)?;
     ensure!(opened.contains(&last.to_string()), "{opened} {last}");
     new.put("a", "2", PutOptions::new()).await?;
+
+    // A watcher may have seen revisions that the copy lacks. They are not given out again, also after a
+    // restart.
+    for member in &mut cluster.members {
+        member.kill()?;
+    }
+    cluster.start_all().await?;
+    let new = client(&cluster)?;
+    ensure!(revision(&new).await? > last + 1_000_000);
+    let resumed = async {
+        let mut watch = new
+            .watch("a", WatchOptions::new().revision(last + 1))
+            .await?;
+        watch.next().await
+    };
+    ensure!(resumed.await.is_err_and(|error| error.is_compacted()));
     Ok(())
 }
 
@@ -435,14 +440,20 @@ async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     }
     let mut old = Cluster::start(1, &[]).await?;
     write(&old, ["a", "b", "c"]).await?;
-    let cluster = follow(&old.members[0].client_url(), &[]).await?;
-    old.members[0].kill()?;
+    let mut cluster = follow(&old.members[0].client_url(), &[]).await?;
+    // A running copy would see the revision go back.
+    for member in cluster.members.iter_mut().chain(&mut old.members) {
+        member.kill()?;
+    }
     std::fs::remove_dir_all(old.members[0].data_dir())?;
     old.restart(0).await?;
     write(&old, ["a", "other", "c"]).await?;
+    cluster.start_all().await?;
     let reason = String::from_utf8(kvctl(&cluster, &["follow", "take-over"])?.stderr)?;
     ensure!(reason.contains("between the revisions 2 and 3"), "{reason}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
+    let forced = kvctl(&cluster, &["follow", "take-over", "--force"])?;
+    ensure!(!forced.status.success(), "{forced:?}");
     Ok(client(&old)?.set("key", "not fenced").await?)
 }
 

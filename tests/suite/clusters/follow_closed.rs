@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use kvd_client::pb::{AlarmMember, AlarmType};
-use kvd_client::{Client, GetOptions, WatchOptions, WireError};
+use kvd_client::{Client, GetOptions, PermissionType, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::programs::any_etcd;
 use kvd_tests::{http, wait};
@@ -166,4 +166,63 @@ async fn a_copy_with_an_account_learns_that_etcd_turned_authentication_on() -> R
     })
     .await?;
     wait_closed(&cluster).await
+}
+
+/// Starts a source cluster with authentication on, and a copy with root's account.
+async fn with_users(program: Option<&Path>) -> Result<(Cluster, Cluster)> {
+    let source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
+    client(&source)?.set("secret", "1").await?;
+    turn_authentication_on(&source).await?;
+    let admin = root(&source)?;
+    admin.user_add("alice", "first").await?;
+    admin.role_add("reader").await?;
+    admin
+        .role_grant_permission("reader", PermissionType::Read, "secret".into(), "".into())
+        .await?;
+    admin.user_grant_role("alice", "reader").await?;
+    let [user, password] = account(&source)?;
+    let from = format!("--follow={}", source.members[0].client_url());
+    let cluster = Cluster::start(1, &[&from, &user, &password]).await?;
+    wait_for_alice(&cluster, true).await?;
+    Ok((source, cluster))
+}
+
+/// Waits until the copy alone permits or refuses her read.
+async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<()> {
+    let alice = Client::builder(cluster.client_urls())
+        .user("alice", "first")
+        .build()?;
+    wait::until("her rights", SOON, || async {
+        let answer = alice.get("secret", GetOptions::new().serializable()).await;
+        ensure!(answer.is_ok() == may_read, "{answer:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right() -> Result<()> {
+    let (source, cluster) = with_users(None).await?;
+    root(&source)?
+        .user_change_password("root", "rotated")
+        .await?;
+    wait_for_alice(&cluster, false).await?;
+    let status = said(kvctl(&cluster, &["follow", "status"])?)?;
+    ensure!(status.contains("clients are refused"), "{status}");
+    let page = http::get(&cluster.members[0].client_address(), "/v1/autopilot")?.json()?;
+    ensure!(page["healthy"] == false, "{page}");
+    std::fs::write(source.folder().join("password"), "rotated")?;
+    wait_for_alice(&cluster, true).await
+}
+
+/// etcd 3.4 has no revision of users and roles.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_right_that_is_revoked_at_etcd_ends_in_the_copy() -> Result<()> {
+    let (source, cluster) = with_users(any_etcd()?.as_deref()).await?;
+    root(&source)?
+        .role_revoke_permission("reader", "secret".into(), "".into())
+        .await?;
+    wait_for_alice(&cluster, false).await?;
+    root(&cluster)?.value("secret").await?;
+    Ok(())
 }

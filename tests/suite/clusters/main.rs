@@ -9,6 +9,7 @@ mod docker;
 mod follow;
 mod follow_closed;
 mod follow_faults;
+mod follow_guards;
 mod follow_users;
 mod hosts;
 mod ipv6;

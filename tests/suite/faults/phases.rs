@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{http, wait};
+use kvd_tests::{http, programs, wait};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -45,6 +45,7 @@ async fn the_backup_pauses_from_a_give_back_to_the_next_cutover() -> Result<()> 
         &cluster.members[0],
         Client::builder(cluster.client_urls()).build()?,
     );
+    let client = client.with_timeout(SOON);
     let cut_over = || async { Ok(client.take_over(true, false).await?) };
     wait::until("the cutover", SOON, cut_over).await?;
     let before = wait::until("a backup", SOON, || async { backed_up_revision(member) }).await?;
@@ -95,4 +96,47 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
         ensure!(level(member)? == 1.0);
     }
     write_to_backup(&cluster.members[0]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_released_member_keeps_the_level_down_and_is_refused_once_it_has_risen() -> Result<()> {
+    let released = programs::released()?.join("kvd");
+    let mut cluster = Cluster::prepare(3, &[])?;
+    cluster.members[2].set_program(Some(&released));
+    cluster.start_all().await?;
+    let client = Client::builder([cluster.members[0].client_url()]).build()?;
+    // The cluster follows no other one, but the gate comes first.
+    let refusal = || async { client.finish_follow().await.err().context("a refusal") };
+    wait::until("the name of the old member", SOON, || async {
+        let refusal = refusal().await?.to_string();
+        ensure!(
+            refusal.contains("member \"m2\" supports level 0"),
+            "{refusal}"
+        );
+        Ok(())
+    })
+    .await?;
+
+    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].set_program(None);
+    cluster.restart(2).await?;
+    wait::until("level 1", SOON, || async {
+        let refusal = refusal().await?.to_string();
+        ensure!(refusal.contains("has not taken over"), "{refusal}");
+        Ok(())
+    })
+    .await?;
+
+    cluster.members[2].terminate(SOON).await?;
+    cluster.members[2].set_program(Some(&released));
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[2].start(&initial_cluster)?;
+    let status = cluster.members[2].wait_exit(SOON).await?;
+    let log = cluster.members[2].log();
+    ensure!(
+        !status.success() && log.contains("update this member"),
+        "{log}"
+    );
+    put(&client).await.map(drop)
 }

@@ -5,6 +5,7 @@
 //! {"phase":"following","revision":1204331,"old_revision":1204340,"behind_ms":12,"trouble":"","writes":410,
 //!  "direct_writes":12,"taken_over_at":null,"can_give_back":false,"failure":""}
 //! POST /v1/follow/take-over?force=true&old-cluster-lost=true     {"revision":1204340}
+//! POST /v1/follow/finish                                         {}
 //! POST /v1/follow/give-back                                      {}
 //! ```
 
@@ -60,6 +61,11 @@ pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Re
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {
     let body = |report: Report| report.text;
     post(&v1, request, "GiveBack", &ReportRequest {}, body).await
+}
+
+pub(super) async fn finish(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    let body = |report: Report| report.text;
+    post(&v1, request, "FinishFollow", &ReportRequest {}, body).await
 }
 
 async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {

@@ -213,6 +213,7 @@ impl Member for FakeMember {
         let leader = MemberStatus {
             protocol_level: 0,
             conditions: Vec::new(),
+            forwarded_revisions: Vec::new(),
             status: StatusResponse {
                 version: "3.7.1".into(),
                 leader: 7,

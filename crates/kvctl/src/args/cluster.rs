@@ -39,6 +39,8 @@ pub(crate) enum FollowCommand {
     TakeOver(TakeOverArgs),
     /// Lets the old cluster continue, while this one has changed nothing
     GiveBack(Ignored),
+    /// Ends the migration: this cluster no longer keeps the old one fenced
+    Finish(Ignored),
 }
 
 #[derive(Args, Clone, Debug)]

@@ -42,7 +42,11 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         | Command::Backup(
             BackupCommand::Status(args) | BackupCommand::Now(args) | BackupCommand::Verify(args),
         )
-        | Command::Follow(FollowCommand::Status(args) | FollowCommand::GiveBack(args))
+        | Command::Follow(
+            FollowCommand::Status(args)
+            | FollowCommand::GiveBack(args)
+            | FollowCommand::Finish(args),
+        )
         | Command::Version(args)
         | Command::Options(args) => after(0, &args.words, NOTHING),
         Command::Doctor(args) => after(0, &args.words, NOTHING),

@@ -1,4 +1,4 @@
-//! follow status, follow take-over, follow give-back.
+//! follow status, follow take-over, follow give-back, follow finish.
 
 use kvd_client::{Client, Code, Error, Subject};
 use serde::Deserialize;
@@ -42,6 +42,13 @@ pub(super) async fn run(
             }
         }
         FollowCommand::TakeOver(args) => take_over(&client, args, to).await?,
+        FollowCommand::Finish(_) => {
+            client.finish_follow().await.map_err(refusal)?;
+            writeln!(
+                to.out,
+                "The migration is finished: this cluster leaves the old one alone."
+            )?;
+        }
         FollowCommand::GiveBack(_) => {
             client.give_back().await.map_err(refusal)?;
             writeln!(

@@ -1,7 +1,7 @@
 //! The flags for following another cluster.
 
 use kvd_client::{Builder, Client, TlsOptions};
-use kvd_server::features::migration::SourceCluster;
+use kvd_server::features::migration::{Account, SourceCluster};
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};
@@ -25,8 +25,8 @@ pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>>
             false => Ok(None),
         };
     }
-    let builder = with_user(read, with_tls(read, Client::builder(endpoints))?)?;
-    SourceCluster::new(builder, is_read_only)
+    let builder = with_tls(read, Client::builder(endpoints))?;
+    SourceCluster::new(builder, account(read)?, is_read_only)
         .map(Some)
         .map_err(|error| unusable(format!("--follow: {error}")))
 }
@@ -66,21 +66,22 @@ fn asks_for_certificates(read: &Reader<'_>) -> bool {
     read.bool("client-cert-auth") && !urls.any(is_open)
 }
 
-fn with_user(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
+fn account(read: &Reader<'_>) -> Result<Option<Account>> {
     match (
         read.given.secret("follow-user"),
         read.path("follow-password-file"),
     ) {
         (Some(user), Some(file)) => {
-            let password = kvd_api::text_file::read(&file).map_err(|error| {
-                unusable(format!(
-                    "--follow-password-file {}: {error}",
-                    file.display()
-                ))
-            })?;
-            Ok(builder.user(user.expose(), password.trim_end_matches(['\r', '\n'])))
+            Account::read(user.clone(), file.clone())
+                .map(Some)
+                .map_err(|error| {
+                    unusable(format!(
+                        "--follow-password-file {}: {error}",
+                        file.display()
+                    ))
+                })
         }
-        (None, None) => Ok(builder),
+        (None, None) => Ok(None),
         _ => Err(unusable(
             "--follow-user and --follow-password-file must be given together",
         )),

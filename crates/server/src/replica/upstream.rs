@@ -53,6 +53,9 @@ pub(crate) trait Upstream: Send + Sync {
     /// Returns an error while its users are unknown here, so that no caller can be checked.
     fn check_users_known(&self) -> Result<()>;
 
+    /// Returns an error if this cluster cannot serve its clients, because of it or of the copy.
+    fn check_serves(&self) -> BoxFuture<'_, Result<()>>;
+
     /// Has the owner of the data carry out a command of a client.
     fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>>;
 
@@ -78,6 +81,9 @@ pub(crate) trait Upstream: Send + Sync {
 
     /// Returns the remaining time of a lease.
     fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>>;
+
+    /// Returns true if a lease that has run out here is still renewed there.
+    fn keeps_lease_alive(&self, id: i64) -> BoxFuture<'_, bool>;
 
     /// Returns the IDs of all leases.
     fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>>;
@@ -129,6 +135,14 @@ impl MemberContext {
             .then(|| link.upstream.upgrade())?
     }
 
+    /// Returns true if a lease must not expire, because its holder renews it at a former owner of the data.
+    pub(crate) async fn is_renewed_upstream(&self, id: i64) -> bool {
+        match self.upstream_link.upstream.upgrade() {
+            Some(upstream) => upstream.keeps_lease_alive(id).await,
+            None => false,
+        }
+    }
+
     /// Returns true if this cluster takes the writes.
     pub(crate) fn owns_data(&self) -> bool {
         self.upstream().is_none_or(|upstream| !upstream.owns_data())
@@ -156,12 +170,15 @@ impl MemberContext {
         }
     }
 
-    /// Refuses traffic for a member that cannot serve it: it lacks a quorum, the users or the whole data.
+    /// Refuses traffic for a member that cannot serve it: it lacks a quorum, the users or the data.
     ///
     /// Errors: those of [`MemberContext::read_barrier`] and of the upstream.
     pub async fn check_serves(&self) -> Result<()> {
         self.read_barrier().await?;
         self.check_users_known()?;
-        self.wait_readable(Freshness::Complete).await
+        match self.upstream() {
+            Some(upstream) => upstream.check_serves().await,
+            None => Ok(()),
+        }
     }
 }

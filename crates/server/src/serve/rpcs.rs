@@ -126,6 +126,7 @@ rpcs! {
         unary::handler "VerifyBackup" Admin Voters operations::verify_backup;
         unary::handler "TakeOver" Admin Voters operations::take_over;
         unary::handler "GiveBack" Admin Voters operations::give_back;
+        unary::handler "FinishFollow" Admin Voters operations::finish_follow;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {

@@ -84,6 +84,12 @@ pub(crate) async fn give_back(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!({})))
 }
 
+/// Answers FinishFollow.
+pub(crate) async fn finish_follow(call: Call, _: ReportRequest) -> Result<Report> {
+    migration::finish(&call.features.migration).await?;
+    Ok(report(&json!({})))
+}
+
 fn report(body: &Value) -> Report {
     Report {
         text: format!("{body}\n"),

@@ -142,7 +142,7 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
     }
     stream::iter(expired)
         .for_each_concurrent(limits::LEASE_EXPIRIES_IN_FLIGHT, |id| async move {
-            if !member.leases.is_expired(id, Instant::now()) {
+            if member.is_renewed_upstream(id).await || !member.leases.is_expired(id, Instant::now()) {
                 return;
             }
             let expire = LeaseExpire { id, term };

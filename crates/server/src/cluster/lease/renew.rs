@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::Noted;
-use crate::replica::upstream::Routed;
+use crate::replica::upstream::{Routed, Upstream};
 use crate::state::leases::{Renewal, TimeToLive};
 
 /// Time between two tries to find the leader.
@@ -49,10 +49,15 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
             tokio::time::sleep(RETRY).await;
         }
     };
-    match tokio::time::timeout(member.request_timeout(), renewing).await {
-        Ok(result) => result,
-        Err(_) => Err(out_of_time(member)),
+    let renewed = tokio::time::timeout(member.request_timeout(), renewing).await;
+    let ttl = renewed.unwrap_or_else(|_| Err(out_of_time(member)))?;
+    if ttl.is_none()
+        && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
+        && let Routed::Answered(ttl) = upstream.renew(id).await?
+    {
+        return Ok(ttl);
     }
+    Ok(ttl)
 }
 
 /// Returns the remaining time of a lease. Never returns [`TimeToLive::NotPrimary`].
@@ -77,10 +82,23 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
             tokio::time::sleep(RETRY).await;
         }
     };
-    match tokio::time::timeout(member.request_timeout(), asking).await {
-        Ok(result) => result,
-        Err(_) => Err(out_of_time(member)),
+    let asked = tokio::time::timeout(member.request_timeout(), asking).await;
+    let remaining = asked.unwrap_or_else(|_| Err(out_of_time(member)))?;
+    if remaining == TimeToLive::Unknown
+        && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
+        && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
+    {
+        return Ok(left);
     }
+    Ok(remaining)
+}
+
+/// Returns the upstream if it owns the data by now. The leader then knows no lease, although they all live.
+async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn Upstream>>> {
+    if member.upstream().is_some() {
+        member.read_barrier().await?;
+    }
+    Ok(member.upstream().filter(|upstream| upstream.owns_data()))
 }
 
 /// Returns the error of a request that the leader did not answer in time. As in etcd, a missing

@@ -69,6 +69,7 @@ async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatu
         backup_is_stuck: reply.backup_is_stuck,
         protocol_level: reply.protocol_level,
         conditions: reply.conditions,
+        forwarded_revisions: reply.forwarded_revisions,
     })
 }
 

@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::Migration;
 use super::histories::{self, History, Verdict};
-use super::source::{SourceCluster, revision_of};
+use super::source::{SourceCluster, header_of, revision_of};
 use super::steps::failed;
-use super::{download, snapshot};
+use super::{divergence, download, snapshot};
 use crate::error::Result;
 
 /// Most tries, if a compaction comes in between.
@@ -43,28 +43,23 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
     }
 }
 
-/// Compares the whole history with that of the source cluster. A difference stays in the notes of this
-/// member.
+/// Compares the whole history with that of the source cluster. A difference stays.
 ///
 /// Errors: the revisions that differ, or the reason why nothing can be compared.
 pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let client = follower(source).await?;
+    // A snapshot of another cluster would differ, but prove nothing.
+    divergence::check_answer(migration, &header_of(client).await?, 0).await?;
     for _ in 0..TRIES {
         let store = migration.member.store.clone();
         match download::read(migration, client, move |file| compare_with(file, &store)).await? {
             Verdict::Incomparable => {}
-            Verdict::Equal => {
-                migration.notes.difference.lock().clear();
-                return Ok(());
-            }
+            Verdict::Equal => return Ok(()),
             Verdict::Differ { after, until } => {
-                let difference = format!(
-                    "the copy differs from the old cluster between the revisions {after} and {until}: begin \
-                     again with empty data directories"
+                let proof = format!(
+                    "the copy differs from the old cluster between the revisions {after} and {until}"
                 );
-                tracing::error!("{difference}");
-                difference.clone_into(&mut migration.notes.difference.lock());
-                return Err(failed(difference));
+                return Err(divergence::record(migration, &proof).await);
             }
         }
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::mvccpb::KeyValue;
@@ -21,9 +20,9 @@ use tokio::time::{sleep, timeout};
 use super::Migration;
 use super::batches::Batches;
 use super::compaction::{follow_compaction, is_compacted};
-use super::source::{SourceCluster, revision_of};
+use super::source::{SourceCluster, header_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy};
-use super::{compare, download, fence, snapshot, users};
+use super::{compare, divergence, download, fence, guard, snapshot, users};
 use crate::cluster::members;
 use crate::error::Result;
 
@@ -37,8 +36,6 @@ const COMPACTION_INTERVAL: Duration = Duration::from_secs(5);
 const USERS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two questions to the member whose changes are copied.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two looks for writes to the source cluster after the cutover.
-const GUARD_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of the state in which a new cluster follows for the first time. There was no fence before.
 const FIRST_FOLLOWING: u64 = 2;
 
@@ -52,6 +49,23 @@ pub(crate) async fn run(migration: Arc<Migration>) {
     if let Err(error) = download::clean(&migration) {
         tracing::warn!(%error, "a copied snapshot could not be removed");
     }
+    tokio::select! {
+        () = lead_in_each_term(&migration, source) => {}
+        () = reload_password(source) => {}
+    }
+}
+
+/// Follows changes of the password file on every member, because each forwards requests. Never returns.
+async fn reload_password(source: &SourceCluster) {
+    loop {
+        sleep(USERS_INTERVAL).await;
+        if let Err(error) = kvd_raft::let_others_run(|| source.reload_password()) {
+            tracing::debug!(%error, "cannot read --follow-password-file; keeping the password");
+        }
+    }
+}
+
+async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
     let mut status = migration.member.subscribe_raft_status();
     loop {
         let leads = status.wait_for(|status| status.role == Role::Leader).await;
@@ -59,7 +73,7 @@ pub(crate) async fn run(migration: Arc<Migration>) {
             return;
         };
         tokio::select! {
-            () = lead(&migration, source) => {}
+            () = lead(migration, source) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
         migration.notes.obstacle.lock().clear();
@@ -134,13 +148,12 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
 /// Does the work of the current phase. Returns when the phase may have changed.
 async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> {
     migration.member.read_barrier().await?;
-    let (state, copied) = (
-        migration.following.state(),
-        migration.member.store.current_revision(),
-    );
+    let (state, floor) = (migration.following.state(), divergence::floor(migration));
     if state.phase() == Phase::Open {
-        return guard(migration, source, &state).await;
+        guard::run(migration, source).await;
+        return Ok(());
     }
+    divergence::check(migration)?;
     let (client, header) = source.nearest_member().await?;
     if state.phase() == Phase::None {
         let cluster_id = header.cluster_id;
@@ -153,7 +166,7 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
         )
         .await;
     }
-    check_identity(header, &state, copied)?;
+    divergence::check_answer(migration, &header, floor).await?;
     if state.phase() == Phase::Copying {
         snapshot::copy(migration, client, false).await?;
         // The users in the snapshot are as old as the copy took.
@@ -195,22 +208,6 @@ async fn begin(migration: &Migration, state: FollowState) -> Result<()> {
             "this cluster has data of its own: --follow needs an empty one",
         )),
     }
-}
-
-/// Refuses endpoints of another cluster, and a cluster that has lost what is copied.
-fn check_identity(header: ResponseHeader, state: &FollowState, copied: i64) -> Result<()> {
-    if header.cluster_id != state.cluster_id {
-        return Err(failed(
-            "the endpoints of --follow belong to another cluster than before",
-        ));
-    }
-    let revision = header.revision;
-    if revision < copied {
-        return Err(failed(format!(
-            "the old cluster is at revision {revision}, and the copy at {copied}: it was restored"
-        )));
-    }
-    Ok(())
 }
 
 /// Copies each revision as it comes. Returns if the watch must begin again.
@@ -264,7 +261,11 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
 async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
     loop {
         sleep(MONITOR_INTERVAL).await;
-        let behind = revision_of(client).await? - migration.member.store.current_revision();
+        divergence::check(migration)?;
+        let floor = divergence::floor(migration);
+        let header = header_of(client).await?;
+        divergence::check_answer(migration, &header, floor).await?;
+        let behind = header.revision - migration.member.store.current_revision();
         migration.member.metrics.follow_behind.set(behind.max(0));
         migration.notes.obstacle.lock().clear();
     }
@@ -352,38 +353,6 @@ async fn follow_compactions(migration: &Migration, client: &Client) -> Result<()
         if state.number > FIRST_FOLLOWING {
             // A member of the source cluster may have been slow to raise the alarm.
             fence::lift(migration, client, state.number).await?;
-        }
-    }
-}
-
-/// Reports writes to the source cluster after the cutover, which are lost for this one. Returns when the
-/// cluster is given back.
-async fn guard(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
-    migration.notes.obstacle.lock().clear();
-    migration.member.metrics.follow_behind.set(0);
-    let mut states = migration.following.subscribe();
-    let mut reported = state.revision;
-    loop {
-        let given_back = states.wait_for(|state| state.phase() != Phase::Open);
-        if timeout(GUARD_INTERVAL, given_back).await.is_ok() {
-            return Ok(());
-        }
-        // A source cluster that does not answer was stopped, as it should be.
-        if let Ok((
-            _,
-            ResponseHeader {
-                cluster_id,
-                revision,
-                ..
-            },
-        )) = source.nearest_member().await
-            && cluster_id == state.cluster_id
-            && revision > reported
-        {
-            let loss = "the old cluster took writes after the take-over, which are not here: stop its members";
-            tracing::error!(revision, taken_over = state.revision, "{loss}");
-            loss.clone_into(&mut migration.notes.difference.lock());
-            reported = revision;
         }
     }
 }

@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_api::pb::kvdcommandpb::{Follow, FollowState, LeaseRecord};
+use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
 use tokio::time::timeout;
@@ -27,8 +27,8 @@ use super::compare::compare;
 use super::reads::wait_for_revision;
 use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
 use super::status::{count_writes, reaches_soon};
-use super::steps::{advance_phase, failed, give_up, propose_whole};
-use super::{fence, users};
+use super::steps::{advance_phase, failed, give_up, last_copied, propose_copy, propose_whole};
+use super::{divergence, fence, users};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::state::apply;
@@ -42,6 +42,8 @@ const LEASES_AT_ONCE: usize = 64;
 const USERS_WAIT: Duration = Duration::from_millis(500);
 /// TTL of leases that only their keys tell about, in seconds.
 const UNKNOWN_TTL: i64 = 60;
+/// Number of revisions by which a lost source cluster may have been ahead of the copy.
+const LOST_REVISIONS_MAX: i64 = 1_000_000_000;
 
 /// Makes this cluster the one that takes writes. Returns the last revision of the source cluster.
 ///
@@ -65,7 +67,7 @@ pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> R
             Phase::Copying => Err(WireError::StillCopying.into()),
             Phase::Fencing | Phase::Lifting => Err(failed("another take-over is under way")),
             Phase::Open => {
-                let revision = state.revision;
+                let revision = last_copied(&state);
                 Err(failed(format!(
                     "this cluster has taken over at revision {revision} already"
                 )))
@@ -102,8 +104,11 @@ async fn prepare(
     source: &SourceCluster,
     force: bool,
 ) -> Result<HashMap<i64, i64>> {
+    divergence::check(migration)?;
     check_room(migration)?;
-    let (client, _) = source.nearest_member().await?;
+    let floor = divergence::floor(migration);
+    let (client, header) = source.nearest_member().await?;
+    divergence::check_answer(migration, &header, floor).await?;
     fence::lift_stale(migration, client).await?;
     check_health(source, client).await?;
     if !force {
@@ -139,6 +144,7 @@ async fn fence_and_open(
     }
     let fencing = FollowState {
         number: state.number + 1,
+        keeps_fence: true,
         ..state
     };
     let opening = open(migration, client, &fencing, &ttls);
@@ -218,7 +224,8 @@ async fn open_at(
     propose_whole(migration, follow).await
 }
 
-/// Opens this cluster without the source cluster, which must not answer any more.
+/// Opens this cluster without the source cluster, which must not answer any more. Returns
+/// the last copied revision.
 async fn open_alone(
     migration: &Migration,
     source: &SourceCluster,
@@ -230,7 +237,20 @@ async fn open_alone(
         ));
     }
     let revision = migration.member.store.current_revision();
-    match open_at(migration, &state, revision, Vec::new()).await? {
+    // Clients may have seen later revisions. Their watches must end as compacted, and not miss new writes.
+    let bump = FollowCopy {
+        after: revision,
+        compacted: revision + LOST_REVISIONS_MAX,
+        ..FollowCopy::default()
+    };
+    let state = FollowState {
+        skipped_revisions: LOST_REVISIONS_MAX,
+        keeps_fence: false,
+        ..state
+    };
+    match propose_copy(migration, &bump).await?
+        && open_at(migration, &state, bump.compacted, Vec::new()).await?
+    {
         true => Ok(revision),
         false => Err(failed("the state changed in between: try again")),
     }
@@ -333,15 +353,26 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
     if state.phase() != Phase::Open {
         return Err(failed("this cluster has not taken over"));
     }
-    if migration.source.is_none() {
+    let Some(source) = &migration.source else {
         return Err(failed(
             "the old cluster's fence cannot be lifted: start the members with --follow again",
         ));
-    }
-    if !advance_phase(migration, state, Phase::Lifting).await? {
-        return Err(failed(
+    };
+    let has_changed = || {
+        failed(
             "this cluster has accepted changes since it took over, which the old one does not have",
-        ));
+        )
+    };
+    if state.changed {
+        return Err(has_changed());
+    }
+    check_can_continue(migration, source, &state).await?;
+    let state = FollowState {
+        keeps_fence: false,
+        ..state
+    };
+    if !advance_phase(migration, state, Phase::Lifting).await? {
+        return Err(has_changed());
     }
     let mut states = migration.following.subscribe();
     let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
@@ -351,4 +382,39 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
             "the old cluster does not answer: it continues when it does",
         )),
     }
+}
+
+/// Refuses a source cluster that could not continue where this one is. Renews all leases there, because the
+/// cutover has promised each its whole TTL.
+async fn check_can_continue(
+    migration: &Migration,
+    source: &SourceCluster,
+    state: &FollowState,
+) -> Result<()> {
+    let refuse = |reason: String| failed(format!("{reason}. This cluster continues"));
+    let answer = source.nearest_member().await;
+    let (client, header) =
+        answer.map_err(|error| refuse(format!("the old cluster does not answer: {error}")))?;
+    if header.cluster_id != state.cluster_id || header.revision < state.revision {
+        return Err(refuse(
+            "the old cluster lacks revisions of this one".to_owned(),
+        ));
+    }
+    let client = &client.with_timeout(ANSWER_WAIT);
+    stream::iter(migration.member.leases.ids())
+        .map(|id| async move {
+            // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
+            match client.lease_time_to_live(id, false).await?.ttl {
+                1.. => client.lease_renew(id).await.map(drop),
+                _ => Ok(()),
+            }
+        })
+        .buffer_unordered(LEASES_AT_ONCE)
+        .try_collect()
+        .await
+        .map_err(|error| {
+            refuse(format!(
+                "the old cluster does not renew the leases: {error}"
+            ))
+        })
 }

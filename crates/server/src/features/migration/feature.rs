@@ -12,10 +12,11 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_mvcc::Store;
+use tokio::time::timeout;
 
 use super::notes::Notes;
 use super::source::SourceCluster;
-use super::{leases, reads, tokens, user_changes, users, writes};
+use super::{divergence, guard, leases, reads, tokens, user_changes, users, writes};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
@@ -62,6 +63,27 @@ impl Migration {
             .ok_or_else(|| WireError::FollowIsMissing.into())
     }
 
+    /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
+    /// none.
+    fn trouble(&self) -> String {
+        let (lost_writes, obstacle) = (
+            self.notes.lost_writes.lock().clone(),
+            self.notes.obstacle.lock().clone(),
+        );
+        let locked = (self.owns_data() && users::is_locked(self)).then(|| {
+            "clients are refused until the users and roles are copied, which needs an account with the role \
+             root there (--follow-user and --follow-password-file, or --follow-cert)"
+                .to_owned()
+        });
+        let mut reasons = divergence::known(self)
+            .into_iter()
+            .chain(locked)
+            .chain([lost_writes, obstacle]);
+        reasons
+            .find(|reason| !reason.is_empty())
+            .unwrap_or_default()
+    }
+
     /// Refuses a request that needs the store while the copy is incomplete.
     ///
     /// Errors: [`WireError::StillCopying`].
@@ -82,13 +104,35 @@ impl Upstream for Migration {
         users::check_known(self)
     }
 
+    fn check_serves(&self) -> BoxFuture<'_, Result<()>> {
+        // A standby must stay ready when its source cluster is lost.
+        if self
+            .source
+            .as_ref()
+            .is_none_or(|source| source.is_read_only)
+        {
+            return self.wait_readable(Freshness::Complete);
+        }
+        Box::pin(async {
+            // The probe's own time limit would hide the cause.
+            let answer = timeout(self.member.request_timeout() / 2, reads::catch_up(self)).await;
+            answer.unwrap_or(Err(Error::Unavailable(
+                "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
+            )))
+        })
+    }
+
     fn write(&self, caller: Option<Caller>, request: Request) -> BoxFuture<'_, Result<Reply>> {
         writes::write(self, caller, request).boxed()
     }
 
     fn wait_readable(&self, freshness: Freshness) -> BoxFuture<'_, Result<()>> {
         match freshness {
-            Freshness::Complete => async { Ok(self.check_has_copy()?) }.boxed(),
+            Freshness::Complete => async {
+                self.check_has_copy()?;
+                divergence::check(self)
+            }
+            .boxed(),
             Freshness::Serializable => reads::wait_for_own_writes(self).boxed(),
             Freshness::Linearizable => reads::catch_up(self).boxed(),
         }
@@ -116,6 +160,10 @@ impl Upstream for Migration {
 
     fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>> {
         leases::time_to_live(self, id, keys).boxed()
+    }
+
+    fn keeps_lease_alive(&self, id: i64) -> BoxFuture<'_, bool> {
+        guard::is_renewed_at_source(self, id).boxed()
     }
 
     fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>> {
@@ -146,7 +194,7 @@ impl Upstream for Migration {
 impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
-        let condition = if !self.notes.trouble().is_empty() {
+        let condition = if !self.trouble().is_empty() {
             let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {
@@ -170,14 +218,15 @@ impl Reporter for Migration {
     }
 
     fn collect_metrics(&self) {
-        let has_trouble = !self.notes.trouble().is_empty();
+        let has_trouble = !self.trouble().is_empty();
         self.member.metrics.follow_trouble.set(has_trouble.into());
     }
 
     fn add_standing(&self, reply: &mut StandingReply) {
         reply.can_follow = true;
         reply.passed_on = self.notes.writes.load(Ordering::Relaxed);
-        reply.follow_trouble = self.notes.trouble();
+        reply.forwarded_revisions = self.notes.forwarded_revisions();
+        reply.follow_trouble = self.trouble();
         reply.needs_old_cluster = self.owns_data() || self.notes.has_writes_in_flight();
     }
 }

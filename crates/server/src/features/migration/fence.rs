@@ -55,6 +55,12 @@ pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -
     }
 }
 
+/// Returns true if the source cluster has a fence of this cluster.
+pub(super) async fn is_up(migration: &Migration, client: &Client) -> Result<bool> {
+    let active = client.alarm_list().await?;
+    Ok(active.alarms.iter().any(|alarm| is_own(migration, alarm)))
+}
+
 /// Lifts the fences of all cutovers before `number`.
 pub(super) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     let active = client.alarm_list().await?;

@@ -2,7 +2,7 @@
 
 use super::Migration;
 use super::source::unless_cut_over;
-use super::users;
+use super::{divergence, users};
 use crate::error::Result;
 use crate::replica::upstream::Routed;
 use crate::state::apply::Owner;
@@ -24,6 +24,7 @@ pub(super) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
         }
         return Ok(Routed::Here);
     }
+    divergence::check(migration)?;
     let client = &migration.source()?.client;
     let answer = client.lease_renew(id).await;
     unless_cut_over(

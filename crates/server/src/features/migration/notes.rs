@@ -1,8 +1,16 @@
 //! This member's notes about the requests that it has forwarded, and about the copy.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
+
+/// Time for which the revision of a forwarded write is remembered, and the most that are.
+const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
+const FORWARDED_MAX: usize = 1 << 18;
 
 /// The part of a migration's state that is not replicated.
 #[derive(Debug, Default)]
@@ -11,16 +19,22 @@ pub(super) struct Notes {
     pub(super) revision: AtomicI64,
     /// Number of forwarded writes that changed something.
     pub(super) writes: AtomicU64,
+    /// The revisions of the last such writes, with the times of their answers.
+    forwarded: Mutex<VecDeque<(Instant, i64)>>,
     /// Number of forwarded writes without an answer.
     in_flight: AtomicUsize,
     /// Number of reads that have asked for the source cluster's revision.
     pub(super) reads: AtomicU64,
     /// The number of reads that the last answer is good for, and the answer.
-    pub(super) last_answer: tokio::sync::Mutex<(u64, i64)>,
+    pub(super) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
     /// The reason why this member, as the leader, cannot copy. Empty while it can.
     pub(super) obstacle: Mutex<String>,
-    /// The difference between the two clusters that this member has found. Empty if there is none.
-    pub(super) difference: Mutex<String>,
+    /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
+    pub(super) divergence: Mutex<String>,
+    /// The writes that the source cluster took after the cutover, in words. Empty if there are none.
+    pub(super) lost_writes: Mutex<String>,
+    /// True if the source cluster did not answer the leader's last check after the cutover.
+    pub(super) is_source_silent: AtomicBool,
 }
 
 /// Counts a forwarded write until it is dropped.
@@ -44,12 +58,28 @@ impl Notes {
         self.in_flight.load(Ordering::Acquire) > 0
     }
 
-    /// Returns the reason why the copy is wrong or stuck. It is empty if there is none.
-    pub(super) fn trouble(&self) -> String {
-        let difference = self.difference.lock().clone();
-        match difference.is_empty() {
-            true => self.obstacle.lock().clone(),
-            false => difference,
+    /// Records a forwarded write that has made `revision`.
+    pub(super) fn add_forwarded(&self, revision: i64) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        let mut forwarded = self.recent_forwarded();
+        forwarded.push_back((Instant::now(), revision));
+    }
+
+    /// Returns the revisions of the last forwarded writes.
+    pub(super) fn forwarded_revisions(&self) -> Vec<i64> {
+        self.recent_forwarded()
+            .iter()
+            .map(|(_, revision)| *revision)
+            .collect()
+    }
+
+    /// Forgets the old forwarded writes, and returns the others.
+    fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
+        let mut forwarded = self.forwarded.lock();
+        let is_old = |(time, _): &(Instant, i64)| time.elapsed() > FORWARDED_AGE_MAX;
+        while forwarded.len() >= FORWARDED_MAX || forwarded.front().is_some_and(is_old) {
+            forwarded.pop_front();
         }
+        forwarded
     }
 }

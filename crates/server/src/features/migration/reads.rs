@@ -3,11 +3,12 @@
 use std::sync::atomic::Ordering;
 
 use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::Migration;
-use super::source::{refusal, revision_of};
+use super::source::{header_of, refusal};
+use super::{Migration, divergence};
 use crate::error::Result;
 use crate::state::apply::Owner;
 
@@ -18,6 +19,7 @@ pub(super) async fn catch_up(migration: &Migration) -> Result<()> {
     let catching_up = async {
         loop {
             migration.check_has_copy()?;
+            divergence::check(migration)?;
             if !migration.following.owner().is_source() {
                 migration.member.read_barrier().await?;
                 if !migration.following.owner().is_source() {
@@ -25,12 +27,16 @@ pub(super) async fn catch_up(migration: &Migration) -> Result<()> {
                 }
             }
             let client = &migration.source()?.client;
-            let revision = current_revision(migration, client).await;
+            let floor = divergence::floor(migration);
+            let header = current_header(migration, client).await;
             migration.member.read_barrier().await?;
-            match revision {
+            match header {
                 // This cluster has taken over since, so the answer is from the past.
                 _ if !migration.following.owner().is_source() => {}
-                Ok(revision) => return wait_for_revision(migration, revision).await,
+                Ok(header) => {
+                    divergence::check_answer(migration, &header, floor).await?;
+                    return wait_for_revision(migration, header.revision).await;
+                }
                 Err(error) if error.is_temporary() => {}
                 Err(error) => return Err(refusal(error)),
             }
@@ -49,6 +55,7 @@ pub(super) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
     if !migration.following.owner().is_source() {
         return Ok(());
     }
+    divergence::check(migration)?;
     let revision = migration.notes.revision.load(Ordering::Acquire);
     timeout(
         migration.member.request_timeout(),
@@ -70,18 +77,21 @@ pub(super) async fn wait_for_revision(migration: &Migration, revision: i64) -> R
     Ok(migration.check_has_copy()?)
 }
 
-/// Returns the source cluster's revision at some time after the call. One question serves all callers that
+/// Returns the source cluster's header at some time after the call. One question serves all callers that
 /// wait.
-async fn current_revision(migration: &Migration, client: &Client) -> kvd_client::Result<i64> {
+async fn current_header(
+    migration: &Migration,
+    client: &Client,
+) -> kvd_client::Result<ResponseHeader> {
     let notes = &migration.notes;
     let number = notes.reads.fetch_add(1, Ordering::AcqRel) + 1;
     let mut last_answer = notes.last_answer.lock().await;
-    let (until, revision) = *last_answer;
+    let (until, header) = *last_answer;
     if until >= number {
-        return Ok(revision);
+        return Ok(header);
     }
     let until = notes.reads.load(Ordering::Acquire);
-    let revision = revision_of(client).await?;
-    *last_answer = (until, revision);
-    Ok(revision)
+    let header = header_of(client).await?;
+    *last_answer = (until, header);
+    Ok(header)
 }

@@ -1,8 +1,10 @@
 //! Tells how far the copy is, and how many writes reach the source cluster directly.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::standing::Standing;
 use kvd_client::Client;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -10,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::Migration;
 use super::reads::wait_for_revision;
 use super::source::revision_of;
+use super::steps::last_copied;
 use crate::cluster::members;
 use crate::error::Result;
 use crate::limits;
@@ -18,6 +21,8 @@ use crate::limits;
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 /// Time for which writes are counted.
 const COUNTED_TIME: Duration = Duration::from_secs(2);
+/// Number of times that the members are asked for a revision before it counts as a direct write.
+const COUNT_ROUNDS: usize = 2;
 
 /// The state of following another cluster, for people and scripts.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -54,7 +59,7 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
     let is_open = state.phase() == Phase::Open;
     let mut status = Status {
         phase: state.phase().as_str_name().to_lowercase(),
-        taken_over_at: is_open.then_some(state.revision),
+        taken_over_at: is_open.then_some(last_copied(&state)),
         can_give_back: is_open && !state.changed,
         failure: state.failure,
         // Read before that of the source cluster, so that it is never higher.
@@ -79,6 +84,8 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
             status.trouble = trouble
                 .filter(|reason| !reason.is_empty())
                 .cloned()
+                .collect::<BTreeSet<_>>()
+                .into_iter()
                 .collect::<Vec<_>>()
                 .join("; ");
         }
@@ -96,28 +103,35 @@ pub(super) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
 
 /// Counts the new revisions of the source cluster, and those that did not come through this one.
 pub(super) async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i64)> {
-    // Asked before the first revision and long after the last, so that a write through this cluster never
-    // counts as another one.
-    let forwarded_before = forwarded_writes(migration).await?;
+    let counted_before = counted_by_old_members(&members::standings(&migration.member).await?);
     let first = revision_of(client).await?;
-    let expired_before = migration.following.expired();
     sleep(COUNTED_TIME).await;
     let last = revision_of(client).await?;
-    sleep(limits::STANDING_FRESH).await;
-    let expired = migration.following.expired() - expired_before;
-    let forwarded = forwarded_writes(migration)
-        .await?
-        .saturating_sub(forwarded_before);
-    let writes = (last - first).saturating_sub(i64::try_from(expired).unwrap_or(i64::MAX));
-    let direct = writes.saturating_sub(i64::try_from(forwarded).unwrap_or(i64::MAX));
-    Ok((writes.max(0), direct.max(0)))
+    let mut others: BTreeSet<i64> = (first + 1..=last).collect();
+    let (mut writes, mut direct) = (last - first, 0);
+    // The answer to a forwarded write, or the copy of an expiry, may still be on its way.
+    for _ in 0..COUNT_ROUNDS {
+        sleep(limits::STANDING_FRESH).await;
+        let standings = members::standings(&migration.member).await?;
+        let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+        for revision in answers.flat_map(|answer| &answer.forwarded_revisions) {
+            others.remove(revision);
+        }
+        for revision in migration.following.expired() {
+            writes -= i64::from(others.remove(&revision));
+        }
+        let counted = counted_by_old_members(&standings).saturating_sub(counted_before);
+        direct = i64::try_from((others.len() as u64).saturating_sub(counted)).unwrap_or(i64::MAX);
+        if direct == 0 {
+            break;
+        }
+    }
+    Ok((writes.max(0), direct))
 }
 
-/// Returns the number of writes that the members have forwarded.
-async fn forwarded_writes(migration: &Migration) -> Result<u64> {
-    let standings = members::standings(&migration.member).await?;
-    let answers = standings
-        .iter()
-        .filter_map(|standing| standing.answer.as_ref().ok());
-    Ok(answers.map(|answer| answer.passed_on).sum())
+/// Returns the number of writes that were forwarded by members that do not tell their revisions.
+fn counted_by_old_members(standings: &[Standing]) -> u64 {
+    let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+    let old = answers.filter(|answer| answer.protocol_level == 0);
+    old.map(|answer| answer.passed_on).sum()
 }

@@ -35,6 +35,11 @@ impl From<kvd_client::Error> for Error {
     }
 }
 
+/// Returns the last revision of the source cluster in a cluster that has taken over.
+pub(super) fn last_copied(state: &FollowState) -> i64 {
+    state.revision - state.skipped_revisions
+}
+
 /// Proposes a step. Returns false if it came too late.
 pub(super) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);

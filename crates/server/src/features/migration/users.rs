@@ -4,11 +4,12 @@
 //! request by them, before it forwards it. While they are unknown, it refuses all calls but health checks
 //! and `follow status`. They are unknown
 //! - until the first copy is complete;
-//! - from the moment the leader sees that the source cluster has turned authentication on, until it has
-//!   copied them. The leader marks this in the log by turning authentication on without any user. So all
-//!   members refuse, also after a restart, and open watches end.
+//! - from the moment the leader sees that the source cluster has turned authentication on, or refuses this
+//!   cluster's account, until it has copied them. The leader marks this in the log by turning
+//!   authentication on without any user. So all members refuse, also after a restart, and open watches end.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,7 +24,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, Code, WireError};
 use prost::Message;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Migration;
 use super::download;
@@ -31,10 +32,12 @@ use super::source::{ANSWER_WAIT, SourceCluster, refusal};
 use super::steps::{failed, propose_step};
 use crate::error::{Error, Result};
 use crate::state::apply::commands;
-use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION};
+use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
 
 /// Number of the state in which a new cluster makes its first copy.
 const FIRST_COPY: u64 = 1;
+/// Pause between two questions about users and roles. Each is an entry in the log of etcd.
+const LISTING_PAUSE: Duration = Duration::from_millis(100);
 
 /// Refuses a call while the users of the source cluster are unknown.
 ///
@@ -49,7 +52,7 @@ pub(super) fn check_known(migration: &Migration) -> Result<()> {
     }
     match is_locked(migration) {
         true => Err(Error::Unavailable(
-            "kvd: the other cluster has turned authentication on, and its users are not copied: see kvctl \
+            "kvd: the other cluster has authentication on, and its users are not copied: see kvctl \
              follow status",
         )),
         false => Ok(()),
@@ -58,33 +61,75 @@ pub(super) fn check_known(migration: &Migration) -> Result<()> {
 
 /// Returns true if authentication is on without any user. No cluster gets there by itself, because it needs
 /// root.
-fn is_locked(migration: &Migration) -> bool {
+pub(super) fn is_locked(migration: &Migration) -> bool {
     let view = migration.member.auth.view();
     view.is_enabled() && view.users().next().is_none()
 }
 
-/// Copies users and roles if they have changed. Locks this cluster first if the source cluster has turned
-/// authentication on, because the copy may take long or fail.
+/// Copies users and roles if they have changed. Locks this cluster first if it has lost track of them,
+/// because the copy may take long or fail.
 pub(super) async fn sync(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let auth = &migration.member.auth;
-    let is_current = are_current(migration, &source.client).await;
-    let may_have_changed = !matches!(is_current, Ok(Some(true)));
-    if may_have_changed && !auth.is_enabled() && has_authentication(source).await? {
-        tracing::warn!(
-            "the other cluster has turned authentication on: refusing clients until its users are copied"
-        );
-        let nobody = FollowUsers {
-            enabled: true,
-            revision: auth.view().revision(),
-            ..FollowUsers::default()
+    let mut is_current = are_current(migration, &source.client).await;
+    if !is_locked(migration) && !matches!(is_current, Ok(Some(true))) {
+        let must_lock = match auth.is_enabled() {
+            true => source.refuses_account().await,
+            false => has_authentication(source).await?,
         };
-        propose_step(migration, Step::Users(nobody)).await?;
+        if must_lock {
+            tracing::warn!(
+                "the users of the other cluster are unknown: refusing clients until they are copied"
+            );
+            let nobody = FollowUsers {
+                enabled: true,
+                revision: auth.view().revision(),
+                ..FollowUsers::default()
+            };
+            propose_step(migration, Step::Users(nobody)).await?;
+        } else if auth.is_enabled() && matches!(is_current, Ok(None)) {
+            is_current = have_same_rights(migration, &source.client).await.map(Some);
+        }
     }
     if is_locked(migration) || is_current? == Some(false) {
         let (client, _) = source.nearest_member().await?;
         copy(migration, client).await?;
     }
     Ok(())
+}
+
+/// Compares users, roles and permissions by listing them, because etcd 3.4 has no revision of them. It cannot
+/// see a changed password.
+async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool> {
+    let view = Arc::clone(&migration.member.auth.view());
+    let (users, roles) = (
+        client.user_list().await?.users,
+        client.role_list().await?.roles,
+    );
+    if users != view.user_names() || roles != view.role_names() {
+        return Ok(false);
+    }
+    for name in &users {
+        sleep(LISTING_PAUSE).await;
+        let granted = client.user_get(name).await?.roles;
+        if view
+            .user(name)
+            .is_none_or(|user| user.record().roles != granted)
+        {
+            return Ok(false);
+        }
+    }
+    // The answer about root has permissions that are not stored.
+    for name in roles.iter().filter(|name| *name != ROOT_ROLE) {
+        sleep(LISTING_PAUSE).await;
+        let permissions = client.role_get(name).await?.perm;
+        if view
+            .role(name)
+            .is_none_or(|role| role.key_permission != permissions)
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns true if the source cluster has authentication on. Needs no account there.

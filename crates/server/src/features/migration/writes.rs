@@ -18,7 +18,7 @@ use super::Migration;
 use super::reads::{catch_up, wait_for_own_writes};
 use super::source::refusal;
 use super::steps::compact;
-use super::{fence, tokens, users};
+use super::{divergence, fence, tokens, users};
 use crate::error::{Error, Result};
 use crate::state::apply::commands::{self, Scope};
 use crate::state::apply::{Applied, Reply};
@@ -105,14 +105,21 @@ async fn forward(
         // Otherwise the copy would need a snapshot.
         catch_up(migration).await?;
     }
+    divergence::check(migration)?;
+    let floor = divergence::floor(migration);
     let sending = tokens::as_caller(migration, client, caller, |client| {
         send(client, request.clone())
     });
-    let Reply { revision, applied } = sending.await.map_err(refusal)?;
+    let (header, applied) = sending.await.map_err(refusal)?;
+    let revision = header.revision;
+    // Only a change proves that the answer has the newest revision.
+    let has_changed = has_changed(&applied);
+    let floor = if has_changed { floor } else { 0 };
+    divergence::check_answer(migration, &header, floor).await?;
     let notes = &migration.notes;
     notes.revision.fetch_max(revision, Ordering::AcqRel);
-    if has_changed(&applied) {
-        notes.writes.fetch_add(1, Ordering::Relaxed);
+    if has_changed {
+        notes.add_forwarded(revision);
     }
     if compacted > 0 {
         // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
@@ -127,7 +134,7 @@ async fn forward(
     Ok(Reply { revision, applied })
 }
 
-async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
+async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseHeader, Applied)> {
     let (header, applied) = match request {
         Request::Put(put) => {
             let response = client.put_request(put).await?;
@@ -145,7 +152,7 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
             // A physical one waits for this member's store. The source cluster could take longer than a
             // request may.
             let header = client.compact(compaction.revision, false).await?.header;
-            let revision = revision_in(header);
+            let revision = header.unwrap_or_default().revision;
             (header, Applied::Compacted { revision })
         }
         Request::LeaseGrant(grant) => {
@@ -161,14 +168,7 @@ async fn send(client: Client, request: Request) -> kvd_client::Result<Reply> {
         // No other command has the scope `Data`.
         _ => return Err(kvd_client::Error::Canceled),
     };
-    Ok(Reply {
-        revision: revision_in(header),
-        applied,
-    })
-}
-
-fn revision_in(header: Option<ResponseHeader>) -> i64 {
-    header.map_or(0, |header| header.revision)
+    Ok((header.unwrap_or_default(), applied))
 }
 
 /// Returns true if a write has made a new revision.

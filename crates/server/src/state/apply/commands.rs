@@ -284,6 +284,11 @@ commands! {
         cost: 0, small: follow::is_small(message), permit: Ok(()),
         apply: state.following.apply(writer, store, leases, &state.auth, message),
     }
+    AmendFollowState {
+        name: "FollowStateAmend", level: 1, scope: Cluster, timed: false,
+        cost: 0, small: true, permit: Ok(()),
+        apply: Ok(state.following.amend(writer, message)),
+    }
     SetBackupState {
         name: "BackupStateSet", level: 1, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),

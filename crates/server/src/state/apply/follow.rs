@@ -15,8 +15,9 @@
 //! |---|---|---|
 //! | [`Table::Cluster`] | `follow` | encoded `FollowState`, if the cluster has ever followed another |
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
@@ -24,9 +25,10 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+    AmendFollowState, CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
 };
 use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
@@ -39,6 +41,8 @@ use crate::state::auth::Auth;
 use crate::state::leases::Leases;
 
 const KEY: &[u8] = b"follow";
+/// Number of revisions of expired leases that are remembered.
+const EXPIRED_MAX: usize = 1 << 14;
 
 /// The cluster that takes the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,8 +72,8 @@ pub struct Following {
     is_checked: Arc<AtomicBool>,
     /// True if this member was started to follow another cluster. No command depends on it.
     is_wanted: bool,
-    /// Number of copied revisions that look like leases that have run out.
-    expired: AtomicU64,
+    /// The last copied revisions that look like leases that have run out.
+    expired: Mutex<VecDeque<i64>>,
 }
 
 impl Following {
@@ -81,7 +85,7 @@ impl Following {
             state: watch::Sender::new(FollowState::default()),
             is_checked: Arc::default(),
             is_wanted,
-            expired: AtomicU64::new(0),
+            expired: Mutex::default(),
         };
         following.reload(store)?;
         Ok(following)
@@ -161,9 +165,9 @@ impl Following {
         !matches!(self.phase(), Phase::None | Phase::Open)
     }
 
-    /// Returns the number of copied revisions that only deleted keys of one lease.
-    pub(crate) fn expired(&self) -> u64 {
-        self.expired.load(Ordering::Relaxed)
+    /// Returns the last copied revisions that only deleted keys of one lease.
+    pub(crate) fn expired(&self) -> Vec<i64> {
+        self.expired.lock().iter().copied().collect()
     }
 
     /// Refuses a client's change while another cluster takes the writes. Notes the first one afterwards.
@@ -221,7 +225,8 @@ impl Following {
                     (Phase::Open, _) => drop_leases(writer, store, leases),
                     _ => {}
                 }
-                self.set(writer, next);
+                let divergence = self.state().divergence;
+                self.set(writer, FollowState { divergence, ..next });
                 true
             }
             None => {
@@ -231,6 +236,23 @@ impl Following {
             }
         };
         Ok(Applied::Followed { accepted })
+    }
+
+    /// Records a divergence while the source cluster owns the data, or finishes the migration afterwards.
+    pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
+        let mut state = self.state();
+        let accepted = match amendment.finish {
+            true => state.phase() == Phase::Open,
+            false => self.takes_copy() && state.divergence.is_empty(),
+        };
+        if accepted {
+            match amendment.finish {
+                true => (state.is_finished, state.keeps_fence, state.changed) = (true, false, true),
+                false => state.divergence = amendment.divergence,
+            }
+            self.set(writer, state);
+        }
+        Applied::Followed { accepted }
     }
 
     /// Returns true if a later snapshot's users were copied before these. Several members may copy at once.
@@ -254,6 +276,10 @@ impl Following {
             (Phase::Open, Phase::Lifting) => !state.changed,
             _ => false,
         };
+        // Only a cluster whose source is lost opens with another history.
+        let has_fence = state.phase() == Phase::Fencing && next.phase() == Phase::Open
+            || next.phase() == Phase::Fencing;
+        let is_allowed = is_allowed && (state.divergence.is_empty() || !has_fence);
         is_allowed && next.number == state.number + 1
     }
 
@@ -276,7 +302,11 @@ impl Following {
             return Ok(true);
         }
         let expired = writer.copy(&records, is_partial)?;
-        self.expired.fetch_add(expired, Ordering::Relaxed);
+        let mut remembered = self.expired.lock();
+        remembered.extend(expired);
+        let surplus = remembered.len().saturating_sub(EXPIRED_MAX);
+        remembered.drain(..surplus);
+        drop(remembered);
         let is_reached = is_partial || copy.compacted <= store.current_revision();
         if copy.compacted > 0 && is_reached {
             writer.copy_compaction(copy.compacted)?;
