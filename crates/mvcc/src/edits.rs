@@ -14,6 +14,7 @@
 //! records are gone, and [`Store::changes`](crate::Store::changes) says so. After a restart it waits again.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -67,6 +68,8 @@ pub struct Changes {
 #[derive(Debug)]
 pub(crate) struct Edits {
     is_on: bool,
+    /// True while no member uploads, so that a compaction would wait in vain.
+    is_paused: AtomicBool,
     state: Mutex<Kept>,
 }
 
@@ -109,6 +112,7 @@ impl Edits {
     pub(crate) fn new(is_on: bool) -> Edits {
         Edits {
             is_on,
+            is_paused: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
@@ -225,7 +229,14 @@ impl Edits {
     pub(crate) fn needs(&self, revision: i64) -> bool {
         // A backup that has nothing begins with a full copy, which does not need them.
         let is_behind = |backed_up| (1..revision).contains(&backed_up);
-        self.is_on && self.state.lock().backed_up.is_none_or(is_behind)
+        self.is_on
+            && !self.is_paused.load(Ordering::Relaxed)
+            && self.state.lock().backed_up.is_none_or(is_behind)
+    }
+
+    /// Sets whether the backup pauses.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Notes that a compaction begins to remove records.

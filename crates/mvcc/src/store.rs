@@ -328,6 +328,11 @@ impl Store {
         self.parts().edits.note_backup(index, revision);
     }
 
+    /// Sets whether the backup pauses. Compactions do not wait for one that does.
+    pub fn set_backup_paused(&self, is_paused: bool) {
+        self.parts().edits.set_paused(is_paused);
+    }
+
     /// Returns true if a compaction waits for a backup.
     pub fn backup_is_awaited(&self) -> bool {
         let parts = self.parts();

@@ -17,14 +17,14 @@ use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::apply::{self, Following, Owner, STORAGE_VERSION};
+use crate::state::apply::{self, Owner, STORAGE_VERSION};
 use crate::supervisor::{Ending, Supervisor};
 
 /// Time between two tries.
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Starts all tasks.
-pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Features) {
+pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Arc<Features>) {
     let member = || Arc::clone(&features.member);
     for (name, task) in [
         (
@@ -49,23 +49,22 @@ pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Features) {
     supervisor.start_feature("migration", move || {
         migration::run(Arc::clone(&migration)).boxed()
     });
-    let (backup, following) = (
-        Arc::clone(&features.backup),
-        Arc::clone(&features.migration.following),
-    );
+    let features = Arc::clone(features);
     supervisor.start_feature("backup", move || {
-        let backup = Arc::clone(&backup);
-        while_owner(Arc::clone(&following), move || Arc::clone(&backup).run()).boxed()
+        back_up_while_owner(Arc::clone(&features)).boxed()
     });
 }
 
-/// Runs a task whenever this cluster owns the data, and aborts it whenever a source cluster does. A copy
-/// has no leases, and may lack revisions. Returns if the task does.
-async fn while_owner<F: Future<Output = ()>>(following: Arc<Following>, start: impl Fn() -> F) {
+/// Runs the backup whenever this cluster owns the data, and aborts it whenever a source cluster does. A
+/// copy has no leases, and may lack revisions. Returns if the backup does.
+async fn back_up_while_owner(features: Arc<Features>) {
+    let (following, store) = (&features.migration.following, &features.member.store);
     loop {
+        store.set_backup_paused(following.owner().is_source());
         following.wait_for_owner(|owner| !owner.is_source()).await;
+        store.set_backup_paused(false);
         tokio::select! {
-            () = start() => return,
+            () = Arc::clone(&features.backup).run() => return,
             () = following.wait_for_owner(Owner::is_source) => {}
         }
     }

@@ -52,6 +52,9 @@ async fn the_backup_pauses_from_a_give_back_to_the_next_cutover() -> Result<()> 
 
     client.give_back().await?;
     put(&client).await?;
+    // A compaction would wait 30 s for a backup that lacks these revisions.
+    let impatient = client.with_timeout(Duration::from_secs(20));
+    impatient.compact(put(&client).await?, true).await?;
     // The status counts writes for two seconds, which are twenty intervals of the backup.
     ensure!(member.kvctl(&["follow", "status"])?.status.success());
     ensure!(backed_up_revision(member)? == before);
