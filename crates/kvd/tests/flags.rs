@@ -159,6 +159,7 @@ const SCENES: &[&str] = &[
     "--enable-log-rotation --log-outputs f",
     "--audit-log-level metadata",
     "--backup-to file:///b",
+    "--restore-from file:///b",
     "--feature-gates CompactHashCheck=true",
 ];
 
