@@ -85,8 +85,9 @@ fn a_learner_follows_is_promoted_votes_and_is_removed() {
 
     learner.write(11);
     leader.change(Change::Promote(2)).expect("promoted");
+    // The leader may publish the change after the learner has.
     eventually("it votes", || {
-        (learner.status().voters == [1, 2]).then_some(())
+        (learner.status().voters == [1, 2] && leader.status().voters == [1, 2]).then_some(())
     });
     assert_eq!(learner.status().learners, [] as [u64; 0]);
 
