@@ -73,6 +73,8 @@ pub fn answer_if_asked(
             let expands_tilde = shell == "fish" && words.last().is_some_and(String::is_empty);
             let mut suggestions = suggest(words, command);
             suggestions.retain(|one| !(expands_tilde && one.value.starts_with('~')));
+            // Nor does it quote this word, which it replaces by its process ID.
+            suggestions.retain(|one| !(shell == "fish" && one.value == "%self"));
             let lines: Vec<String> = suggestions
                 .iter()
                 .filter_map(|one| one.line(&shell))
