@@ -87,8 +87,10 @@ impl Catalog {
                 bytes: 0,
                 written: 0,
                 chunks: Vec::with_capacity(1),
+                has_empty_chunk: false,
             });
             stored.bytes += object.size;
+            stored.has_empty_chunk |= object.size == 0;
             stored.written = stored.written.max(object.written);
             stored.chunks.push((number, is_last));
         }

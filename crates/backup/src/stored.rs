@@ -16,6 +16,8 @@ pub struct StoredSegment {
     pub written: i64,
     /// The number of each object, and true for the last one.
     pub(crate) chunks: Vec<(u32, bool)>,
+    /// True if an object has no bytes. kvd writes none such.
+    pub(crate) has_empty_chunk: bool,
 }
 
 impl StoredSegment {
@@ -40,13 +42,13 @@ impl StoredSegment {
         }
     }
 
-    /// Returns true if no object is missing.
+    /// Returns true if no object is missing or empty.
     pub fn is_whole(&self) -> bool {
         let numbers = self.chunks.iter().enumerate();
         let is_complete = numbers
             .clone()
             .all(|(at, (number, _))| at == *number as usize);
-        is_complete && self.is_finished()
+        is_complete && self.is_finished() && !self.has_empty_chunk
     }
 
     /// Returns the names of its objects.

@@ -148,6 +148,15 @@ fn a_full_backup_that_began_while_a_delta_was_in_flight_has_a_chain() {
 }
 
 #[test]
+fn an_emptied_object_counts_as_lost() {
+    let mut listing: Vec<ListedObject> = history().iter().map(object).collect();
+    listing[2].size = 0;
+    let planner = Planner::new(&Catalog::of("h", listing), None);
+    assert_eq!(ids(planner.plan(None)), [1, 2, 4, 5]);
+    assert_eq!(planner.lost().len(), 1);
+}
+
+#[test]
 fn an_unfinished_full_backup_does_not_count_and_is_removed() {
     let mut listing: Vec<ListedObject> = history().iter().map(object).collect();
     let name = format!("{}.000000", full(38, 15, 4, 9));
