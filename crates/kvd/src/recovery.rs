@@ -11,7 +11,7 @@ pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()>
     ensure!(
         config.initial_cluster.len() == 1,
         "--restore-from needs a single member or autopilot, because only one member may restore: start one \
-         member and add the others, or run kvutl restore for each"
+         member, add the others and remove the flag, or run kvutl restore for each"
     );
     let (recovery, config) = (recovery.clone(), config.clone());
     let (sender, restored) = tokio::sync::oneshot::channel();

@@ -47,7 +47,7 @@ pub(crate) enum Refusal {
     BelowLevel { from: u64, ours: u32, theirs: u32 },
     #[error(
         "member {from:x} was restored from another state than this member, so their data differs: restore \
-         all members from one snapshot file, or with one --revision"
+         all members from one snapshot file, which kvutl restore --to-file makes of a backup"
     )]
     OtherOrigin { from: u64 },
 }
