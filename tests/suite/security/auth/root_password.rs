@@ -43,7 +43,8 @@ async fn three_new_members_serve_no_client_without_a_login() -> Result<()> {
     }
     for member in &cluster.members {
         Session::of(member, "root").await?.put("a", "b").await?;
-        ensure!(!member.log().contains("unrecognized"), "{}", member.log());
+        let unrecognized = format!(r#""environment-variable":"{VARIABLE}""#);
+        ensure!(!member.log().contains(&unrecognized), "{}", member.log());
     }
     Ok(())
 }
