@@ -106,7 +106,7 @@ impl Run {
                     "taken over at {revision}, but the old cluster has acknowledged {last}"
                 );
                 // Without an answer in time, the old cluster continues a little later.
-                let answer = self.command(0, Command::GiveBack).await?;
+                let answer = self.give_back().await?;
                 ensure!(
                     self.outcome().await?.is_none(),
                     "not given back: {answer:?}"
@@ -117,6 +117,18 @@ impl Run {
         forgotten.abort();
         same_hashes(&[self.old_ways.clone(), self.new_ways.clone()].concat()).await?;
         Ok(given_back)
+    }
+
+    /// Returns the answer to a give-back. Repeats one that was refused: a connection recovers after its
+    /// fault ends.
+    async fn give_back(&self) -> Result<Result<Standing>> {
+        wait::until("the old cluster answers", AGREEMENT, || async {
+            match self.command(0, Command::GiveBack).await? {
+                Err(error) if error.to_string().contains("This cluster continues") => Err(error),
+                answer => Ok(answer),
+            }
+        })
+        .await
     }
 
     /// Plays the second part.
