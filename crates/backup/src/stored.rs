@@ -44,10 +44,8 @@ impl StoredSegment {
 
     /// Returns true if no object is missing or empty.
     pub fn is_whole(&self) -> bool {
-        let numbers = self.chunks.iter().enumerate();
-        let is_complete = numbers
-            .clone()
-            .all(|(at, (number, _))| at == *number as usize);
+        let mut numbers = self.chunks.iter().enumerate();
+        let is_complete = numbers.all(|(at, (number, _))| at == *number as usize);
         is_complete && self.is_finished() && !self.has_empty_chunk
     }
 
