@@ -300,7 +300,7 @@ fn check_room(migration: &Migration) -> Result<()> {
     }
 }
 
-/// Refuses an source cluster that could lose its fence.
+/// Refuses a source cluster that could lose its fence.
 async fn check_health(source: &SourceCluster, client: &Client) -> Result<()> {
     let alarms = client.alarm_list().await?.alarms;
     if let Some(alarm) = alarms.first() {
