@@ -47,7 +47,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let public = protox::compile(PUBLIC, [&proto])?;
     fs::write(out.join("etcd_descriptor.bin"), public.encode_to_vec())?;
 
-    let other = protox::compile(OTHER, [&proto])?;
+    let mut other = protox::compile(OTHER, [&proto])?;
+    // The files that they import are in the public set.
+    other.file.retain(|file| OTHER.contains(&file.name()));
     fs::write(out.join("other_descriptor.bin"), other.encode_to_vec())?;
 
     let all = protox::compile(

@@ -26,6 +26,9 @@ const ROUND_TRIP_MAX: f64 = 0.256;
 pub const VALUES_MIN: f64 = 1000.0;
 /// Seconds before the expiry of a certificate at which it should be renewed.
 const RENEWAL: i64 = 14 * 24 * 3600;
+/// The steps that make a store smaller.
+const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
+    need, drop the history with `kvctl compaction now`, and free its space with `kvctl defrag --cluster`";
 
 impl Condition {
     /// Makes a condition that was checked and holds.
@@ -165,7 +168,7 @@ impl Figures<'_> {
         Condition::checked(
             "quota",
             cause,
-            "Find what fills it with `kvctl tree --by=size`, delete, compact and `kvctl defrag`, or raise --quota-backend-bytes.",
+            format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
         )
     }
 
@@ -176,7 +179,7 @@ impl Figures<'_> {
             let unused = size(unused.unsigned_abs());
             format!("{unused} of the store of {} are unused", self.name)
         });
-        let remedy = "Free them with `kvctl defrag`, one member at a time.";
+        let remedy = "Free them with `kvctl defrag --cluster`, which takes one member at a time.";
         Condition::checked("fragmentation", cause, remedy)
     }
 
@@ -255,7 +258,7 @@ impl Figures<'_> {
             AlarmType::Nospace => Some(Condition::bad(
                 "alarms",
                 format!("{name} is out of space: the cluster takes no writes"),
-                "Delete keys, then `kvctl compaction`, `kvctl defrag` and `kvctl alarm disarm`.",
+                no_space_remedy(),
             )),
             AlarmType::Corrupt => Some(Condition::bad(
                 "alarms",
@@ -278,21 +281,18 @@ pub fn member_name(member: &Member) -> String {
     }
 }
 
+/// Returns the steps that end the alarm NOSPACE.
+pub fn no_space_remedy() -> String {
+    format!("{FREE_SPACE}. Then run `kvctl alarm disarm`.")
+}
+
 /// Returns the steps that give a member a new disk.
 pub fn replacement(member: &Member) -> String {
-    let (id, urls) = (member.id, shell_word(member.peer_ur_ls.join(",")));
-    let name = match member.name.is_empty() {
-        true => member_name(member),
+    let name = match member.name.is_empty() || member.name.starts_with('-') {
+        true => format!("{:x}", member.id),
         false => shell_word(&member.name),
     };
-    let arguments = match member.name.starts_with('-') {
-        true => format!("--peer-urls={urls} -- {name}"),
-        false => format!("{name} --peer-urls={urls}"),
-    };
-    format!(
-        "`kvctl member remove {id:x}`, delete its data, `kvctl member add {arguments}`, and \
-         start it with --initial-cluster-state=existing"
-    )
+    format!("`kvctl member replace {name}` does that, and prints the flags for its next start")
 }
 
 /// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]

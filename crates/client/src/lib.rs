@@ -84,6 +84,8 @@ pub use kv::{DeleteOptions, GetOptions, GetResponse, PutOptions, Span};
 pub use kvd_api::error::WireError;
 pub use kvd_api::pb::authpb::{Permission, permission::Type as PermissionType};
 pub use kvd_api::pb::etcdserverpb as pb;
+pub use kvd_api::pb::kvdpb::Inspection;
+pub use kvd_api::pb::kvdpb::relay_request::Task;
 pub use kvd_api::pb::mvccpb::event::EventType;
 pub use kvd_api::pb::mvccpb::{Event, KeyValue};
 pub use kvd_api::wire::RangeResponse;

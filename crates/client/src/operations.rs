@@ -1,7 +1,10 @@
 //! kvd's own calls: reports for operators, and the take-over from another cluster.
 
 use kvd_api::pb::kvdpb::operations_client::OperationsClient;
-use kvd_api::pb::kvdpb::{ReportRequest, TakeOverRequest};
+use kvd_api::pb::kvdpb::relay_request::Task;
+use kvd_api::pb::kvdpb::{
+    InspectRequest, Inspection, RelayRequest, ReportRequest, TakeOverRequest,
+};
 use tonic::Code;
 
 use crate::client::Client;
@@ -82,6 +85,30 @@ impl Client {
             }
             page => page,
         }
+    }
+
+    /// Returns the state of any member, as the member that answers sees it over the peer port.
+    ///
+    /// Errors: [`Code::Unimplemented`] from an etcd, and from earlier versions of kvd.
+    pub async fn inspect(&self, member_id: u64) -> Result<Inspection> {
+        let request = InspectRequest { member_id };
+        self.unary(Rule::Repeatable, request, |channel, request| async {
+            OperationsClient::new(channel).inspect(request).await
+        })
+        .await
+    }
+
+    /// Has any member do a task. The member that answers passes it on. Returns the task's report, which may
+    /// be empty.
+    ///
+    /// Errors: as [`Client::inspect`]; the member cannot be reached, or fails.
+    pub async fn relay(&self, member_id: u64, task: Task) -> Result<String> {
+        let task = Some(task);
+        let request = RelayRequest { member_id, task };
+        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
+            OperationsClient::new(channel).relay(request).await
+        });
+        Ok(reply.await?.text)
     }
 
     /// Returns revisions with the time when they were written, in seconds since 1970. Both ascend, and the

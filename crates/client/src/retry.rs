@@ -128,7 +128,8 @@ pub(crate) async fn run<'a>(
         }
         attempt += 1;
         let nobody_else = fate == Fate::Learner && balancer.endpoints().count() == 1;
-        let exhausted = attempt >= ATTEMPTS_MAX || nobody_else;
+        // Without time for another connection, the error would blame a server that has answered.
+        let exhausted = attempt >= ATTEMPTS_MAX || nobody_else || is_over(deadline);
         if exhausted || !may_retry(rule, fate) {
             return Err(into_error(
                 status,
@@ -195,6 +196,11 @@ impl Refusals {
     }
 }
 
+/// Returns true at the deadline. tonic and the server keep it too, and may be a little early with it.
+fn is_over(deadline: Instant) -> bool {
+    Instant::now() + Duration::from_millis(5) >= deadline
+}
+
 fn into_error(
     status: Status,
     fate: Fate,
@@ -202,9 +208,8 @@ fn into_error(
     deadline: Instant,
     started: Instant,
 ) -> Error {
-    // tonic and the server keep the same deadline and may be a little early with it.
-    let late = Instant::now() + Duration::from_millis(5) >= deadline
-        && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
+    let late =
+        is_over(deadline) && matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
     match fate {
         _ if late => Error::DeadlineExceeded,
         Fate::NotSent => Error::NoConnection {

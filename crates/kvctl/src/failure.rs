@@ -6,6 +6,7 @@ use std::io;
 
 use kvd_api::error::WireError;
 use kvd_api::escape;
+use kvd_api::health::no_space_remedy;
 use kvd_client::{Code, Error};
 
 pub(crate) const SUCCESS: u8 = 0;
@@ -103,7 +104,10 @@ impl Failure {
 
     /// Puts `what` was tried before the text of a request's error.
     pub(crate) fn because(what: &str, error: &Error) -> Self {
-        Self::error(format!("{what}: {}", text(error))).with_details(advice(error))
+        let mut failure =
+            Self::error(format!("{what}: {}", text(error))).with_details(advice(error));
+        failure.diagnosis = diagnosis(error);
+        failure
     }
 
     /// Returns the text for stderr.
@@ -125,6 +129,17 @@ pub(crate) fn text(error: &Error) -> String {
         Error::ConnectionLost { .. } => {
             format!("rpc error: code = Unavailable desc = {error}")
         }
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the cause of an error in few words.
+pub(crate) fn reason(error: &Error) -> String {
+    match error {
+        Error::Login(error) => reason(error),
+        Error::NoConnection { tried, .. } => tried
+            .first()
+            .map_or_else(|| error.to_string(), |attempt| attempt.reason.clone()),
         _ => error.to_string(),
     }
 }
@@ -167,6 +182,7 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
             return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
         }
+        _ if error.wire() == Some(WireError::NoSpace) => return no_space_remedy() + "\n",
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
     };
     let mut advice = format!(
@@ -176,7 +192,11 @@ pub(crate) fn advice(error: &Error) -> String {
     for at in tried {
         advice.push_str(&format!("  {}: {}\n", at.endpoint, at.reason));
     }
-    advice.push_str(QUESTION);
+    // Only a server fails a handshake.
+    let is_about_tls = |reason: &str| reason.contains("TLS") || reason.contains("certificate");
+    if !tried.iter().any(|at| is_about_tls(&at.reason)) {
+        advice.push_str(QUESTION);
+    }
     advice
 }
 
@@ -185,9 +205,6 @@ fn remedy(error: WireError) -> Option<&'static str> {
     Some(match error {
         WireError::UserNameIsEmpty => {
             "The server wants to know who asks: --user NAME, or KVCTL_USER.\n"
-        }
-        WireError::NoSpace => {
-            "Delete keys, then use `kvctl compaction`, `kvctl defrag --cluster` and `kvctl alarm disarm`.\n"
         }
         WireError::UnhealthyCluster => {
             "The members must have reached each other for 5 s. Try again, or look for the missing one: \

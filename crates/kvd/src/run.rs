@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kvd_gateway::V2;
+use kvd_server::TasksService;
 use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
@@ -323,6 +324,7 @@ impl Run<'_> {
                 .add_service(LessorService::server(Arc::clone(server.member())))
                 .add_service(IntegrityService::server(Arc::clone(server.member())))
                 .add_service(StandingService::server(Arc::clone(server.member())))
+                .add_service(TasksService::server(Arc::clone(server.member())))
                 .prepare(),
             http: kvd_gateway::peer_router(member)
                 .merge(kvd_gateway::autopilot_peer_router(autopilot)),

@@ -1,12 +1,15 @@
-//! The times of revisions, to within some seconds.
+//! The times of revisions.
 //!
 //! ```text
 //! Table::Meta   "time" revision (8) ─► seconds since 1970 (8)
 //! ```
 //!
-//! An entry says when its revision was written. There is one for every [`STEP`] seconds of the clock with
-//! writes, so the revisions up to the next entry are at most that much younger. Members whose entries
-//! differ after an upgrade agree again from the next step on. Times only grow: a clock that goes back has
+//! An entry says when its revision was written. There is one for every second of the clock with writes, so
+//! the revisions up to the next entry are of the same second. After a day, only one entry of each [`STEP`] is
+//! kept, because the table is in memory. Members whose entries differ after an upgrade agree again from
+//! the next second on.
+//!
+//! Times only grow: a clock that goes back has
 //! no effect until it has caught up. Compaction removes entries with their revisions.
 //!
 //! The times are in the small tables, so that they are replicated, stored and sent in snapshots like
@@ -18,8 +21,11 @@ use crate::backend::schema::Table;
 use crate::store::Store;
 use crate::write::Writer;
 
-/// Length of the steps in seconds. A step has one entry at most.
+/// Length of the steps in seconds. A step that is older than [`EXACT`] has one entry at most.
 pub const STEP: i64 = 10;
+/// Age in seconds up to which each second keeps its entry.
+const EXACT: i64 = 24 * HOUR;
+const HOUR: i64 = 3600;
 const PREFIX: &[u8] = b"time";
 
 fn key(revision: i64) -> Bytes {
@@ -37,7 +43,7 @@ fn decode((key, value): &(Bytes, Bytes)) -> Option<(i64, i64)> {
 
 impl Writer {
     /// Notes that the current revision was written at this time, in seconds since 1970. Does nothing if
-    /// the last noted time is in the same [`STEP`], or later.
+    /// the last noted time is the same, or later.
     pub fn note_time(&mut self, seconds: i64) {
         let current = self.store().current_revision();
         let last = self
@@ -45,9 +51,22 @@ impl Writer {
             .table_last(Table::Meta, PREFIX)
             .as_ref()
             .and_then(decode);
-        if last.is_none_or(|(_, last)| seconds / STEP > last / STEP) {
+        if last.is_none_or(|(_, last)| seconds > last) {
             let value = Bytes::copy_from_slice(&seconds.to_be_bytes());
             self.table_put(Table::Meta, key(current), value);
+        }
+        if last.is_some_and(|(_, last)| seconds / HOUR > last / HOUR) {
+            self.thin_times(seconds - EXACT);
+        }
+    }
+
+    /// Removes the entries before a time that are not the first of their step.
+    fn thin_times(&mut self, before: i64) {
+        for pair in self.store().revision_times().windows(2) {
+            let ((_, earlier), (revision, seconds)) = (pair[0], pair[1]);
+            if seconds < before && seconds / STEP == earlier / STEP {
+                self.table_delete(Table::Meta, &key(revision));
+            }
         }
     }
 
@@ -81,34 +100,38 @@ mod tests {
     use crate::{Options, Position, open};
 
     #[test]
-    fn times_grow_in_steps_and_are_compacted_with_their_revisions() {
+    fn times_are_thinned_after_a_day_and_compacted_with_their_revisions() {
         let dir = tempfile::tempdir().expect("tempdir");
         let options = Options {
             flush_interval: Duration::from_secs(3600),
             ..Options::default()
         };
         let (store, mut writer) = open(dir.path(), options.clone()).expect("open");
-        // Revisions 2 to 6. The clock goes back once.
-        for (index, seconds) in [100, 105, 90, 110, 200].into_iter().enumerate() {
+        // Revisions 2 to 7. The clock goes back once.
+        for (index, seconds) in [100, 105, 90, 110, 90_000, 90_001].into_iter().enumerate() {
             let mut txn = writer.txn();
             txn.put("k".into(), "v".into(), 0).expect("put");
             txn.end();
             writer.note_time(seconds);
+            if seconds == 110 {
+                assert_eq!(store.revision_times(), [(2, 100), (3, 105), (5, 110)]);
+            }
             writer.commit(Position {
                 index: index as u64 + 1,
                 ..Position::default()
             });
         }
-        assert_eq!(store.revision_times(), [(2, 100), (5, 110), (6, 200)]);
+        let thinned = [(2, 100), (5, 110), (6, 90_000), (7, 90_001)];
+        assert_eq!(store.revision_times(), thinned);
         writer.compact(5).expect("is new");
         writer.commit(Position {
-            index: 6,
+            index: 7,
             ..Position::default()
         });
-        assert_eq!(store.revision_times(), [(5, 110), (6, 200)]);
+        assert_eq!(store.revision_times(), thinned[1..]);
         store.flush().expect("flush");
         drop((store, writer));
         let (store, _writer) = open(dir.path(), options).expect("open");
-        assert_eq!(store.revision_times(), [(5, 110), (6, 200)]);
+        assert_eq!(store.revision_times(), thinned[1..]);
     }
 }

@@ -1,4 +1,4 @@
-// The times of revisions, to about ten seconds.
+// The times of revisions.
 
 import * as api from './api.js';
 import { prefixRange, toBase64 } from './bytes.js';
@@ -23,7 +23,7 @@ const UNITS = { s: 1, m: 60, h: 3_600, d: 86_400 };
 
 /** Returns the seconds since 1970 of `10m`, which means that long ago, or `07:00`, the last time it was that. */
 function secondsAt(text, now) {
-  const [, number, unit] = /^(\d+) ?([smhd])$/.exec(text) ?? [];
+  const [, number, unit] = /^(\d+) ?([smhd])(?: ago)?$/.exec(text) ?? [];
   if (unit) return now / 1_000 - Number(number) * UNITS[unit];
   const [, hours, minutes] = /^([01]?\d|2[0-3]):([0-5]\d)$/.exec(text) ?? [];
   if (!hours) throw new Error('Write a revision, or a time such as 10m, 2h or 3d ago, or 07:00.');

@@ -8,6 +8,7 @@ mod http;
 mod kvctl;
 mod kvctl_daily;
 mod kvctl_hints;
+mod kvctl_incidents;
 mod kvctl_shells;
 mod kvctl_text;
 mod lease;

@@ -105,13 +105,15 @@ pub(crate) enum MemberCommand {
     List(MemberListArgs),
     /// Promotes a non-voting member in the cluster
     #[command(
-        override_usage = "promote <memberID>",
+        override_usage = "promote <memberID|name>",
         long_about = "Promotes a non-voting learner member to a voting one in the cluster.\n"
     )]
     Promote(Ignored),
     /// Removes a member from the cluster
-    #[command(override_usage = "remove <memberID>")]
+    #[command(override_usage = "remove <memberID|name>")]
     Remove(Ignored),
+    /// Removes a member whose data is lost or damaged, adds it again, and prints the flags for its start
+    Replace(MemberReplaceArgs),
     /// Updates a member in the cluster
     Update(MemberUpdateArgs),
 }
@@ -143,7 +145,7 @@ pub(crate) struct MemberAddArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "update <memberID> [options]")]
+#[command(override_usage = "update <memberID|name> [options]")]
 pub(crate) struct MemberUpdateArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
@@ -154,6 +156,16 @@ pub(crate) struct MemberUpdateArgs {
         help = "comma separated peer URLs for the updated member."
     )]
     pub(crate) peer_urls: String,
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "replace <memberID|name> [options]")]
+pub(crate) struct MemberReplaceArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// comma separated peer URLs for the new member, if they are not those of the old one
+    #[arg(long, value_name = "string")]
+    pub(crate) peer_urls: Option<String>,
 }
 
 #[derive(Args, Clone, Debug)]

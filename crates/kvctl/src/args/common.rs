@@ -20,6 +20,16 @@ pub(crate) fn revision(text: &str) -> Result<i64, String> {
     }
 }
 
+/// Reads seconds, or a duration such as `10m` or `3d`.
+pub(super) fn time_to_live(text: &str) -> Result<i64, String> {
+    let duration = || i64::try_from(humantime::parse_duration(text).ok()?.as_secs()).ok();
+    let seconds = decimal(text)
+        .ok()
+        .or_else(duration)
+        .filter(|seconds| *seconds > 0);
+    seconds.ok_or_else(|| "give one second or more, such as 10, 10m or 3d".to_owned())
+}
+
 /// A command without flags. The words after it are counted by the command, or by [`super::surplus`].
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Ignored {

@@ -122,6 +122,12 @@ pub(crate) struct DoctorArgs {
     /// List every health condition of every member, also the good and the unknown ones
     #[arg(long)]
     pub(crate) all: bool,
+    /// Apply the remedies that lose nothing, after asking: defragment, and disarm NOSPACE if there is room
+    #[arg(long)]
+    pub(crate) fix: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Args, Clone, Debug)]

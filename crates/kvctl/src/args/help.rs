@@ -120,7 +120,8 @@ fn find<'c>(command: &'c Command, word: &str) -> Option<&'c Command> {
     let like = command
         .get_subcommands()
         .filter(|one| one.get_name().starts_with(word));
-    let (ours, etcdctls): (Vec<_>, Vec<_>) = like.partition(|one| DAILY.contains(&one.get_name()));
+    let is_ours = |name| DAILY.contains(&name) || name == "replace";
+    let (ours, etcdctls): (Vec<_>, Vec<_>) = like.partition(|one| is_ours(one.get_name()));
     match (&etcdctls[..], &ours[..]) {
         ([only], _) | ([], [only]) => Some(only),
         _ => None,

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Args, Parser, Subcommand};
 
-use super::common::{Ignored, decimal, revision};
+use super::common::{Ignored, decimal, revision, time_to_live};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "get [options] <key> [range_end]")]
@@ -49,7 +49,7 @@ pub(crate) struct GetArgs {
         value_name = "string",
         default_value = "",
         hide_default_value = true,
-        help = "Specify the time instead of the revision: 10m ago, or 2026-05-04T12:00:00 in UTC"
+        help = "Specify the time instead of the revision: 10m, 3d, 07:00, or 2026-05-04T12:00:00 in UTC"
     )]
     pub(crate) at: String,
     /// Get only the keys
@@ -95,6 +95,9 @@ pub(crate) struct PutArgs {
         allow_hyphen_values = true
     )]
     pub(crate) lease: String,
+    /// give the key a lease of its own with this time to live: seconds, or a duration such as 10m
+    #[arg(long, value_name = "duration", value_parser = time_to_live)]
+    pub(crate) ttl: Option<i64>,
     /// return the previous key-value pair before modification
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,

@@ -30,7 +30,7 @@ pub(crate) use auth::{
 pub(crate) use cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     EndpointCommand, FollowCommand, HashKvArgs, MemberAddArgs, MemberCommand, MemberListArgs,
-    MemberUpdateArgs, SnapshotCommand, TakeOverArgs,
+    MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs,
 };
 pub(crate) use common::revision;
 pub(crate) use daily::{

@@ -30,6 +30,12 @@ pub(crate) fn parse(
     warn: &mut dyn FnMut(String),
 ) -> Result<Parsed, Failure> {
     let root = command();
+    let version = [OsString::from("version")];
+    let words = if words == ["--version"] {
+        &version
+    } else {
+        words
+    };
     let words = &help::move_commands_first(&root, words).1[..];
     let matches = match read(&root, words) {
         Ok(matches) => matches,

@@ -49,12 +49,13 @@ const FILES: [&str; 6] = [
     "dest_cacert",
 ];
 /// The commands whose words are keys, members, leases, files or shells.
-const WORDS: [(&str, Word); 26] = [
+const WORDS: [(&str, Word); 27] = [
     ("get", Word::Key),
     ("put", Word::Key),
     ("del", Word::Key),
     ("watch", Word::Key),
     ("remove", Word::Member),
+    ("replace", Word::Member),
     ("promote", Word::Member),
     ("update", Word::Member),
     ("move-leader", Word::Member),

@@ -354,6 +354,7 @@ fn help_has_cobras_layout() {
     assert_eq!(
         help(&["compaction", "--help"]),
         "Compacts the event history in kvd\n\n\
+         The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.\n\n\
          Usage:\n  kvctl compaction [options] <revision> [flags]\n\n\
          Flags:\n  -h, --help       help for compaction\n      \
          --physical   'true' to wait for compaction to physically remove all old revisions\n\

@@ -50,6 +50,7 @@ pub(crate) enum Command {
     #[command(long_about = TXN_LONG)]
     Txn(TxnArgs),
     /// Compacts the event history in kvd
+    #[command(long_about = COMPACTION_LONG)]
     Compaction(CompactionArgs),
     /// Alarm related commands. Use `kvctl alarm --help` to see subcommands
     #[command(subcommand, long_about = "Alarm related commands")]
@@ -82,7 +83,7 @@ pub(crate) enum Command {
     /// Transfers leadership to another etcd cluster member.
     #[command(
         about = "Transfers leadership to another etcd cluster member.",
-        override_usage = "move-leader <transferee-member-id>"
+        override_usage = "move-leader <transferee-member-id|name>"
     )]
     MoveLeader(Ignored),
     /// Watches events stream on keys or prefixes
@@ -226,6 +227,9 @@ const TXN_LONG: &str = "Txn reads multiple requests from standard input and appl
     put key2 \"some extra key\"\n---\n\n\
     Conditions: ver, create, mod, val or lease (\"key\"), then =, !=, > or <, then a quoted value.";
 
+const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
+    The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.";
+
 const FOLLOW_LONG: &str = "Takes over from the running cluster that this one follows (kvd --follow).\n\n\
     $ kvctl follow status\n$ kvctl follow take-over\n";
 
@@ -259,8 +263,8 @@ const IMPORT_LONG: &str = "Writes the output of `kvctl export` or `etcdctl get -
     others. It can run again after an interruption.\n\n$ kvctl import app.jsonl\n";
 
 const DOCTOR_LONG: &str = "Checks members, quorum, names, alarms, space, disks, network, clocks, \
-    certificates and versions. Prints \
-    each problem with its remedy. The exit status is 0 if there is none.\n\n$ kvctl doctor\n";
+    timers, certificates, versions and load. Prints \
+    each problem with its remedy. The exit status is 0 if there is none.\n\n$ kvctl doctor\n$ kvctl doctor --fix\n";
 
 const TOP_LONG: &str = "Shows members, calls, and the busiest prefixes, clients and users. Counts are those of \
     a second. The busiest names need the role root, and a server that is kvd. q ends it.\n\n\

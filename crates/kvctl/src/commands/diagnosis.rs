@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::session::anonymous;
 use crate::args::Globals;
-use crate::failure::{Diagnosis, Failure, Outcome};
+use crate::failure::{Diagnosis, Failure, Outcome, reason};
 
 /// Time for the question to which cluster an endpoint belongs.
 const BEFORE: Duration = Duration::from_millis(300);
@@ -136,15 +136,6 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
         text.push_str(", although all members can be reached: an election may be under way\n");
     }
     text
-}
-
-fn reason(error: &Error) -> String {
-    match error {
-        Error::NoConnection { tried, .. } => tried
-            .first()
-            .map_or_else(|| error.to_string(), |attempt| attempt.reason.clone()),
-        _ => error.to_string(),
-    }
 }
 
 type StatusResult = Result<kvd_client::pb::StatusResponse, Error>;

@@ -55,7 +55,10 @@ async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
     }
     session.printer.endpoint_health(to, &all)?;
     if is_unhealthy {
-        return Err(Failure::error("unhealthy cluster").with_details(advice));
+        let is_unreached = !advice.is_empty() && all.len() == 1;
+        let mut failure = Failure::error("unhealthy cluster").with_details(advice);
+        failure.diagnosis = is_unreached.then_some(failure::Diagnosis::Unreached);
+        return Err(failure);
     }
     Ok(())
 }

@@ -5,7 +5,9 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_client::{DeleteOptions, Error, GetOptions, PutOptions, SortOrder, SortTarget, Span};
+use kvd_client::{
+    DeleteOptions, Error, GetOptions, PutOptions, SortOrder, SortTarget, Span, WireError,
+};
 
 use super::{Session, bytes, daily, is_serializable, progress};
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
@@ -26,7 +28,7 @@ pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
                 "`--at` and `--rev` cannot be set at the same time",
             ));
         }
-        let revision = daily::revision(&session.client, &args.at).await?;
+        let revision = daily::revision(&session.client, &key, &args.at).await?;
         options = options.revision(revision);
     }
     let request = options.into_request(key);
@@ -140,7 +142,15 @@ fn span(end: Option<&OsString>, prefix: bool, from_key: bool) -> Result<Span, Fa
 pub(super) async fn put(globals: &Globals, args: &PutArgs, to: &mut Streams<'_>) -> Outcome {
     let (key, value, options) = put_request(args, true)?;
     let session = Session::open(globals, to).await?;
-    let answer = session.client.put(key, value, options).await?;
+    let client = &session.client;
+    let Some(ttl) = args.ttl else {
+        return session
+            .printer
+            .put(to, &client.put(key, value, options).await?);
+    };
+    // If the put fails, the lease expires without a key.
+    let lease = client.lease_grant(ttl, 0).await?;
+    let answer = client.put(key, value, options.lease(lease.id)).await?;
     session.printer.put(to, &answer)
 }
 
@@ -178,6 +188,11 @@ pub(super) fn put_request(
     };
     let lease_id = number::parse_int(&args.lease, 16)
         .map_err(|why| Failure::bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
+    if args.ttl.is_some() && (lease_id != 0 || args.ignore_lease) {
+        return Err(Failure::bad_args(
+            "`--ttl` grants a new lease, so `--lease` and `--ignore-lease` cannot be set",
+        ));
+    }
     let mut options = PutOptions::new().lease(lease_id);
     if args.prev_kv {
         options = options.prev_kv();
@@ -238,7 +253,15 @@ pub(super) async fn compaction(
     let [revision] = &args.words[..] else {
         return Err(Failure::bad_args("compaction command needs 1 argument"));
     };
-    let revision = args::revision(&revision.to_string_lossy()).map_err(Failure::error)?;
+    let word = revision.to_string_lossy();
+    let revision = match args::revision(&word) {
+        Ok(revision) => revision,
+        Err(_) if daily::is_time(&word) => return compact_until(globals, &word, to).await,
+        Err(why) => {
+            let hint = "Give a revision, now, or a time such as 10m, 3d or 07:00.\n";
+            return Err(Failure::error(why).with_details(hint));
+        }
+    };
     let session = Session::open(globals, to).await?;
     let mut client = session.client.clone();
     if args.physical {
@@ -253,5 +276,26 @@ pub(super) async fn compaction(
     client.compact(revision, args.physical).await?;
     drop(bar);
     writeln!(to.out, "compacted revision {revision}")?;
+    Ok(())
+}
+
+/// Compacts up to a time, and waits until the revisions are removed. It can run again.
+async fn compact_until(globals: &Globals, time: &str, to: &mut Streams<'_>) -> Outcome {
+    let session = Session::open(globals, to).await?;
+    let Some(revision) = daily::revision_to_compact(&session.client, time).await? else {
+        return Ok(writeln!(
+            to.out,
+            "the history begins later: nothing to compact"
+        )?);
+    };
+    let client = session.without_default_timeout(globals);
+    let what = format!("compacting up to revision {revision}");
+    match progress::during(&what, client.compact(revision, true)).await {
+        Ok(_) => writeln!(to.out, "compacted revision {revision}")?,
+        Err(error) if error.wire() == Some(WireError::Compacted) => {
+            writeln!(to.out, "revision {revision} is compacted already")?;
+        }
+        Err(error) => return Err(error.into()),
+    }
     Ok(())
 }

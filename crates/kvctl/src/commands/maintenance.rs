@@ -9,7 +9,8 @@ use kvd_api::go::format_duration;
 use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::endpoints;
-use super::{Session, progress};
+use super::roster::{self, Contact};
+use super::{Session, member, progress};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::number;
@@ -19,19 +20,24 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let without_default_timeout = session.without_default_timeout(globals);
     let mut has_failed = false;
-    for endpoint in endpoints(&session, args.cluster).await? {
+    for (endpoint, contact) in stores(&session, args.cluster).await? {
         let started = Instant::now();
-        // The limit for a connection is that of all commands.
-        let answer = match session.client.status(&endpoint).await {
-            Err(err @ Error::NoConnection { .. }) => Err(err),
-            _ => {
-                let _bar = progress::busy(format!("defragmenting {endpoint}"));
-                without_default_timeout.defragment(&endpoint).await
-            }
+        let bar = progress::busy(format!("defragmenting {endpoint}"));
+        let answer = match contact {
+            Some(contact) => contact.defragment(&without_default_timeout).await,
+            // The limit for a connection is that of all commands.
+            None => match session.client.status(&endpoint).await {
+                Err(err @ Error::NoConnection { .. }) => Err(err),
+                _ => without_default_timeout
+                    .defragment(&endpoint)
+                    .await
+                    .map(drop),
+            },
         };
+        drop(bar);
         let took = format_duration(started.elapsed());
         match answer {
-            Ok(_) => {
+            Ok(()) => {
                 let text = format!("Finished defragmenting etcd member[{endpoint}]. took {took}");
                 writeln!(to.out, "{text}")?;
                 to.out.flush()?;
@@ -52,6 +58,26 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     Ok(())
 }
 
+/// Returns the endpoints to defragment. With `cluster`, each has its member if that answers.
+///
+/// Differs from etcd: with `--cluster`, etcdctl fails on each URL that it cannot reach.
+async fn stores(
+    session: &Session,
+    cluster: bool,
+) -> Result<Vec<(String, Option<Contact>)>, Failure> {
+    // With `cluster` this needs a quorum, as in etcdctl.
+    let endpoints = endpoints(session, cluster).await?;
+    if !cluster {
+        return Ok(endpoints.into_iter().map(|url| (url, None)).collect());
+    }
+    let contacts = roster::contacts(&session.client).await?;
+    let stores = contacts.iter().flat_map(|contact| {
+        let answering = contact.status().map(|_| contact);
+        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), answering.cloned()))
+    });
+    Ok(stores.collect())
+}
+
 pub(super) async fn move_leader(
     globals: &Globals,
     words: &[OsString],
@@ -60,8 +86,21 @@ pub(super) async fn move_leader(
     let [word] = words else {
         return Err(Failure::bad_args("move-leader command needs 1 argument"));
     };
-    let target = number::parse_uint(&word.to_string_lossy(), 16).map_err(Failure::bad_args)?;
+    let word = word.to_string_lossy();
     let session = Session::open(globals, to).await?;
+    let target = member::member_id(&session.client, &word).await?;
+    let moved = |from: u64, header| {
+        let line = format!("Leadership transferred from {from:x} to {target:x}");
+        Done::without_fields(line, header)
+    };
+    // With an ID, an endpoint must lead, as in etcdctl.
+    if number::parse_uint(&word, 16) != Ok(target) {
+        let contacts = roster::contacts(&session.client).await?;
+        if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
+            leader.move_leader(&session.client, target).await?;
+            return session.printer.done(to, &moved(leader.member.id, None));
+        }
+    }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
     for endpoint in &endpoints {
         let status = session.client.status(endpoint).await?;
@@ -71,10 +110,7 @@ pub(super) async fn move_leader(
         }
         let leader = session.client.only(endpoint)?;
         let answer = leader.move_leader(target).await?;
-        let line = format!("Leadership transferred from {member:x} to {target:x}");
-        return session
-            .printer
-            .done(to, &Done::without_fields(line, answer.header));
+        return session.printer.done(to, &moved(member, answer.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!(

@@ -4,9 +4,11 @@
 
 use std::ffi::OsString;
 
+use kvd_api::health::member_name;
+use kvd_client::Client;
 use kvd_client::pb::{Member, MemberListResponse, ResponseHeader};
 
-use super::{Session, is_serializable, receiving};
+use super::{Session, is_serializable, receiving, replace};
 use crate::args::{Globals, MemberAddArgs, MemberCommand, MemberListArgs, MemberUpdateArgs};
 use crate::failure::{Failure, Outcome};
 use crate::go_text::number;
@@ -23,6 +25,7 @@ pub(super) async fn run(
         MemberCommand::List(args) => list(globals, args, to).await,
         MemberCommand::Promote(args) => promote(globals, &args.words, to).await,
         MemberCommand::Remove(args) => remove(globals, &args.words, to).await,
+        MemberCommand::Replace(args) => replace::replace(globals, args, to).await,
         MemberCommand::Update(args) => update(globals, args, to).await,
     }
 }
@@ -68,18 +71,7 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
         return Ok(());
     }
     let added = answer.member.map_or(0, |member| member.id);
-    let entries = answer.members.iter().flat_map(|member| {
-        let name = if member.id == added {
-            name
-        } else {
-            &member.name[..]
-        };
-        member
-            .peer_ur_ls
-            .iter()
-            .map(move |url| format!("{name}={url}"))
-    });
-    let cluster: Vec<String> = entries.collect();
+    let cluster = initial_cluster(&answer.members, added, name);
     // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
     let quoted = |text: &str| match text.contains(['$', '`', '!']) {
         true => kvd_api::escape::shell_word(text),
@@ -87,20 +79,30 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     };
     writeln!(to.out)?;
     writeln!(to.out, "ETCD_NAME={}", quoted(name))?;
-    writeln!(
-        to.out,
-        "ETCD_INITIAL_CLUSTER={}",
-        quoted(&cluster.join(","))
-    )?;
+    writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quoted(&cluster))?;
     let urls = quoted(&args.peer_urls);
     writeln!(to.out, "ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}")?;
     writeln!(to.out, "ETCD_INITIAL_CLUSTER_STATE=\"existing\"")?;
     Ok(())
 }
 
+/// Returns the value of `--initial-cluster` for the member that was added as `name`.
+pub(super) fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
+    let entries = members.iter().flat_map(|member| {
+        let name = if member.id == added {
+            name
+        } else {
+            &member.name
+        };
+        (member.peer_ur_ls.iter()).map(move |url| format!("{name}={url}"))
+    });
+    entries.collect::<Vec<_>>().join(",")
+}
+
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let id = member_id(words)?;
+    let word = member_word(words)?;
     let session = Session::open(globals, to).await?;
+    let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_remove(id).await?;
     changed(
         &session,
@@ -113,9 +115,10 @@ async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> 
 }
 
 async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>) -> Outcome {
-    let id = member_id(&args.words)?;
+    let word = member_word(&args.words)?;
     let urls = urls(&args.peer_urls)?;
     let session = Session::open(globals, to).await?;
+    let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_update(id, urls).await?;
     changed(
         &session,
@@ -128,8 +131,9 @@ async fn update(globals: &Globals, args: &MemberUpdateArgs, to: &mut Streams<'_>
 }
 
 async fn promote(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
-    let id = member_id(words)?;
+    let word = member_word(words)?;
     let session = Session::open(globals, to).await?;
+    let id = member_id(&session.client, &word).await?;
     let answer = session.client.member_promote(id).await?;
     changed(
         &session,
@@ -156,7 +160,7 @@ fn changed(
     session.printer.member_change(to, &line, &answer)
 }
 
-fn urls(flag: &str) -> Result<Vec<String>, Failure> {
+pub(super) fn urls(flag: &str) -> Result<Vec<String>, Failure> {
     if flag.is_empty() {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
@@ -218,17 +222,60 @@ fn check_url(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn member_id(words: &[OsString]) -> Result<u64, Failure> {
-    let [word] = words else {
-        return Err(Failure::bad_args("member ID is not provided"));
-    };
-    number::parse_uint(&word.to_string_lossy(), 16)
-        .map_err(|why| Failure::bad_args(format!("bad member ID arg ({why}), expecting ID in Hex")))
+/// Returns the only word, the name or ID of a member.
+pub(super) fn member_word(words: &[OsString]) -> Result<String, Failure> {
+    match words {
+        [word] => Ok(word.to_string_lossy().into_owned()),
+        _ => Err(Failure::bad_args("member ID is not provided")),
+    }
+}
+
+/// Returns the ID of the member that `word` names. An unknown ID is left for the server to refuse.
+///
+/// Differs from etcd: etcdctl takes only IDs.
+pub(super) async fn member_id(client: &Client, word: &str) -> Result<u64, Failure> {
+    id_among(&client.member_list(false).await?.members, word)
+}
+
+/// As [`member_id`]. A name such as `db` is also a number, so an ID counts first only if a member has it.
+pub(super) fn id_among(members: &[Member], word: &str) -> Result<u64, Failure> {
+    let id = number::parse_uint(word, 16);
+    let is_named = |member: &&Member| !word.is_empty() && member.name == word;
+    let named: Vec<u64> = members.iter().filter(is_named).map(|it| it.id).collect();
+    match (id, &named[..]) {
+        (Ok(id), _) if named.is_empty() || members.iter().any(|it| it.id == id) => Ok(id),
+        (_, [id]) => Ok(*id),
+        (Err(why), []) => {
+            let names: Vec<String> = members.iter().map(member_name).collect();
+            let message = format!("bad member ID arg ({why}), expecting ID in Hex");
+            let details = format!("No member has that name. There are: {}\n", names.join(", "));
+            Err(Failure::bad_args(message).with_details(details))
+        }
+        _ => Err(Failure::bad_args(format!(
+            "several members are named {word}: give an ID of `kvctl member list`"
+        ))),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::check_url;
+    use super::*;
+
+    #[test]
+    fn members_are_found_by_name_or_id() {
+        let members =
+            [(1, "db"), (2, "1"), (3, "twin"), (4, "twin"), (5, "")].map(|(id, name)| Member {
+                id,
+                name: name.to_owned(),
+                ..Member::default()
+            });
+        let ids =
+            ["db", "1", "5", "ff", "twin", "other", ""].map(|word| id_among(&members, word).ok());
+        assert_eq!(
+            ids,
+            [Some(1), Some(1), Some(5), Some(0xff), None, None, None]
+        );
+    }
 
     #[test]
     fn what_cannot_be_a_members_url_is_refused_in_etcdctls_words() {

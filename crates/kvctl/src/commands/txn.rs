@@ -93,6 +93,11 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
             .with_details(format!("{why}\n"))
     })?;
     Ok(match op {
+        LineOp::Put(args) if args.ttl.is_some() => {
+            return Err(Failure::invalid_input(
+                "a transaction cannot grant a lease: use `kvctl lease grant` before it, and --lease",
+            ));
+        }
         LineOp::Put(args) => {
             let (key, value, options) = kv::put_request(&args, false)?;
             Op::put(key, value, options)

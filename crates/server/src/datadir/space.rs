@@ -132,7 +132,7 @@ impl Space {
                 free = room.free,
                 reserve = room.reserve,
                 "the disk is nearly full: the member starts, and refuses puts. Free some space, or \
-                 delete keys; then `kvctl compact`, `kvctl defrag` and `kvctl alarm disarm`"
+                 delete keys; then `kvctl compaction now`, `kvctl defrag --cluster` and `kvctl alarm disarm`"
             );
         }
         space

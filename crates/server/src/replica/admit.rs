@@ -115,7 +115,7 @@ impl MemberContext {
             free = room.free,
             reserve = room.reserve,
             "the disk is nearly full: raising NOSPACE. Free some space, or delete keys; then `kvctl \
-             compact`, `kvctl defrag` and `kvctl alarm disarm`"
+             compaction now`, `kvctl defrag --cluster` and `kvctl alarm disarm`"
         );
         self.activate_no_space().await
     }

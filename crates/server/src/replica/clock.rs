@@ -1,33 +1,28 @@
 //! The member's clock in the commands that it proposes, so that the store knows the times of revisions.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::SystemTime;
 
-use tokio::time::Instant;
-
 /// Tells the time with the first write of each second. A put needs six bytes for it in the log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Clock {
-    started: Instant,
-    /// The second since the start in which the time was told last, from 1.
-    last_second: AtomicU64,
+    /// The second in which the time was told last.
+    second: AtomicI64,
+    /// The store's revision at the first command of that second.
+    revision: AtomicI64,
 }
 
 impl Clock {
-    pub(super) fn new() -> Self {
-        Clock {
-            started: Instant::now(),
-            last_second: AtomicU64::new(0),
+    /// Returns `now` for a command, or 0 if an earlier command carried this second. The store notes only the
+    /// time of a command that writes, so all commands carry it until `revision` has grown.
+    pub(super) fn stamp(&self, now: i64, revision: i64) -> i64 {
+        if self.second.swap(now, Ordering::Relaxed) != now {
+            self.revision.store(revision, Ordering::Relaxed);
         }
-    }
-
-    /// Returns the seconds since 1970 for a command, or 0 if an earlier command carried this second.
-    pub(super) fn stamp(&self) -> i64 {
-        let second = self.started.elapsed().as_secs() + 1;
-        if self.last_second.fetch_max(second, Ordering::Relaxed) >= second {
-            return 0;
+        match self.revision.load(Ordering::Relaxed) == revision {
+            true => now,
+            false => 0,
         }
-        unix_seconds()
     }
 }
 
@@ -35,4 +30,17 @@ impl Clock {
 pub(crate) fn unix_seconds() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Clock;
+
+    #[test]
+    fn a_second_is_told_until_a_command_has_written() {
+        let clock = Clock::default();
+        let commands = [(100, 5), (100, 5), (100, 6), (101, 6), (101, 7)];
+        let stamps = commands.map(|(now, revision)| clock.stamp(now, revision));
+        assert_eq!(stamps, [100, 100, 0, 101, 0]);
+    }
 }

@@ -20,7 +20,7 @@ use crate::datadir::space::Space;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::budget::Budget;
-use crate::replica::clock::Clock;
+use crate::replica::clock::{Clock, unix_seconds};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
@@ -111,7 +111,7 @@ impl Requests {
             status: node.status(),
             applied,
             waiters,
-            clock: Clock::new(),
+            clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
             is_stopped: AtomicBool::new(false),
             stopping: watch::Sender::new(false),
@@ -278,7 +278,7 @@ impl MemberContext {
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
         let time = match row.is_timed {
-            true => self.requests.clock.stamp(),
+            true => (self.requests.clock).stamp(unix_seconds(), self.store.current_revision()),
             false => 0,
         };
         let (request_id, mut waiting) = self.requests.waiters.register();

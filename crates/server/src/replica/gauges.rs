@@ -27,6 +27,12 @@ impl MemberContext {
             .mvcc_db_size_in_use
             .set(gauge(self.store.size_in_use()));
         metrics.quota_backend_bytes.set(self.config.quota());
+        for (metric, time) in [
+            (&metrics.heartbeat_interval, self.config.heartbeat_interval),
+            (&metrics.election_timeout, self.config.election_timeout),
+        ] {
+            metric.set(gauge(time.as_millis() as u64));
+        }
         metrics
             .debugging_mvcc_keys
             .set(gauge(self.store.keys_count()));

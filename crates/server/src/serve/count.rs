@@ -23,6 +23,7 @@ pub(super) struct Count {
     line: Option<Box<Pending>>,
     span: Option<Box<Span>>,
     visit: Option<Box<Visit>>,
+    is_stream: bool,
 }
 
 impl Count {
@@ -36,6 +37,7 @@ impl Count {
             line: Pending::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             visit: None,
+            is_stream: rpc.counters.is_stream(),
         }
     }
 
@@ -102,6 +104,9 @@ impl Count {
             line.answered(code);
         }
         self.open.handled(code);
+        if let Some(mut visit) = self.visit.take() {
+            visit.ended(code != Code::Ok, self.is_stream);
+        }
         if let Some(span) = &mut self.span {
             span.answered(code);
         }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::head::{On, Rpc};
 use super::{streams, unary};
 use crate::services::{
-    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, snapshot,
-    watch,
+    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, relay,
+    snapshot, watch,
 };
 use crate::state::auth::Rule;
 use crate::telemetry::metrics::Metrics;
@@ -120,6 +120,8 @@ rpcs! {
         unary::handler "Busiest" Admin All operations::busiest;
         unary::handler "Metrics" User All operations::metrics;
         unary::handler "Conditions" User All operations::conditions;
+        unary::handler "Inspect" User All relay::inspect;
+        unary::handler "Relay" Admin All relay::relay;
         unary::handler "Backup" User All operations::backup;
         unary::handler "Follow" AdminIfKnown Voters operations::follow;
         unary::handler "BackupNow" Admin Voters operations::backup_now;

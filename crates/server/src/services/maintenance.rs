@@ -13,6 +13,7 @@ use kvd_api::pb::kvdcommandpb::command;
 
 use super::call::Call;
 use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 use crate::replica::status;
 use crate::state::apply::{Applied, Reply};
@@ -88,7 +89,13 @@ pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse> {
-    let (member, target) = (&call.member, request.target_id);
+    hand_over(&call.member, request.target_id).await?;
+    // etcd answers without a header.
+    Ok(MoveLeaderResponse::default())
+}
+
+/// Hands leadership to the member `target`.
+pub(super) async fn hand_over(member: &MemberContext, target: u64) -> Result<()> {
     let status = member.status();
     if !member.is_leader() {
         return Err(WireError::NotLeader.into());
@@ -96,14 +103,12 @@ pub(crate) async fn move_leader(
     if !status.voters.contains(&target) {
         return Err(WireError::BadLeaderTransferee.into());
     }
-    // etcd answers without a header.
-    let moved = MoveLeaderResponse::default();
     if target == member.member_id {
-        return Ok(moved);
+        return Ok(());
     }
     let transfer = member.node.transfer_leadership(Some(target));
     match tokio::time::timeout(member.request_timeout(), transfer).await {
-        Ok(Ok(leader)) if leader == target => Ok(moved),
+        Ok(Ok(leader)) if leader == target => Ok(()),
         // Another member became leader first. The target may be down.
         Ok(Ok(_) | Err(kvd_raft::Error::Timeout)) | Err(_) => {
             Err(WireError::TimeoutLeaderTransfer.into())
@@ -114,7 +119,12 @@ pub(crate) async fn move_leader(
 
 /// Answers Defragment.
 pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse> {
-    let member = &call.member;
+    defragment_store(&call.member).await?;
+    Ok(DefragmentResponse::default())
+}
+
+/// Returns the unused space of the store to the file system.
+pub(super) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let metrics = &member.metrics;
     let (inflight, times) = (
         metrics.defrag_inflight.clone(),
@@ -136,7 +146,7 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
             Ok(done) => {
                 let (before, after) = (done.before, done.after);
                 tracing::info!(before, after, ?took, "finished defragment");
-                Ok(DefragmentResponse::default())
+                Ok(())
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to defragment");

@@ -19,6 +19,7 @@ mod on_behalf;
 pub(crate) mod operations;
 mod queue;
 mod range_stream;
+pub(crate) mod relay;
 pub(crate) mod snapshot;
 mod validate;
 pub(crate) mod watch;

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::call::Call;
 use crate::error::Result;
 use crate::features::migration;
+use crate::replica::context::MemberContext;
 use crate::telemetry::busiest::Load;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
@@ -21,15 +22,20 @@ pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
     })
 }
 
-/// Answers Busiest. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
+/// Answers Busiest.
 pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
-    let busiest = call.member.busiest.report();
-    Ok(report(&json!({
+    Ok(busiest_names(&call.member))
+}
+
+/// Reports the busiest names. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
+pub(super) fn busiest_names(member: &MemberContext) -> Report {
+    let busiest = member.busiest.report();
+    report(&json!({
         "seconds": busiest.covered.as_secs_f64(),
         "prefixes": loads(&busiest.prefixes, |name| STANDARD.encode(name)),
         "users": loads(&busiest.users, |name| String::from_utf8_lossy(name).into_owned()),
         "addresses": loads(&busiest.addresses, |name| String::from_utf8_lossy(name).into_owned()),
-    })))
+    }))
 }
 
 /// Answers Metrics.
@@ -104,6 +110,9 @@ fn loads(loads: &[(Vec<u8>, Load)], text: fn(&[u8]) -> String) -> Vec<Value> {
             "writes": load.writes,
             "events": load.events,
             "bytes": load.bytes,
+            "errors": load.errors,
+            "timed": load.timed,
+            "microseconds": load.microseconds,
         })
     });
     rows.collect()

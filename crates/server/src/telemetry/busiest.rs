@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 const WINDOW: Duration = Duration::from_secs(5);
 /// Time after the last question at which counting ends.
 const IDLE: Duration = Duration::from_secs(60);
-/// Maximum number of names of a kind in a window. With names of [`NAME_BYTES`], two windows take 3 MB.
+/// Maximum number of names of a kind in a window. With names of [`NAME_BYTES`], two windows take 4 MB.
 const NAMES_MAX: usize = 2000;
 /// Length at which names are cut.
 const NAME_BYTES: usize = 128;
@@ -44,6 +44,12 @@ pub struct Load {
     pub events: u64,
     /// Bytes of all requests, answers and events.
     pub bytes: u64,
+    /// Number of calls that failed.
+    pub errors: u64,
+    /// Number of calls whose time was measured. Streams are left out.
+    pub timed: u64,
+    /// The time of these calls together.
+    pub microseconds: u64,
 }
 
 impl Load {
@@ -52,6 +58,9 @@ impl Load {
         self.writes += other.writes;
         self.events += other.events;
         self.bytes += other.bytes;
+        self.errors += other.errors;
+        self.timed += other.timed;
+        self.microseconds += other.microseconds;
     }
 
     fn calls(&self) -> u64 {
@@ -248,6 +257,7 @@ pub struct Visit {
     client: Client,
     key: Bytes,
     load: Load,
+    began: Instant,
 }
 
 impl Visit {
@@ -266,9 +276,10 @@ impl Visit {
             load: Load {
                 reads: u64::from(!writes),
                 writes: u64::from(writes),
-                events: 0,
                 bytes: bytes as u64,
+                ..Load::default()
             },
+            began: Instant::now(),
         }
     }
 
@@ -277,6 +288,16 @@ impl Visit {
         let mut load = std::mem::take(&mut self.load);
         load.bytes += bytes;
         self.busiest.add(&self.client, &self.key, load);
+    }
+
+    /// Counts the end of the call.
+    pub fn ended(&mut self, has_failed: bool, is_stream: bool) {
+        self.load.errors = u64::from(has_failed);
+        if !is_stream {
+            self.load.timed = 1;
+            self.load.microseconds = self.began.elapsed().as_micros() as u64;
+        }
+        self.answered(0);
     }
 }
 

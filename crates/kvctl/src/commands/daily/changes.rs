@@ -161,8 +161,8 @@ pub(in super::super) async fn diff(
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let (from, until) = (
-        past_revision(client, &args.from).await?,
-        revision(client, &args.to).await?,
+        past_revision(client, &prefix, &args.from).await?,
+        revision(client, &prefix, &args.to).await?,
     );
     let with_values = !args.keys_only;
     let difference = compare(client, &prefix, from, until, with_values).await?;

@@ -2,11 +2,12 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kvd_api::health::{Condition, Figures, State, WATCH_LAG, member_name};
+use kvd_api::health::{Condition, Figures, State, WATCH_LAG};
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
 use serde::Deserialize;
 
+use super::super::roster::Contact;
 use super::metrics::Metrics;
 
 /// Age in seconds of a change that is not in the backup, above which the backup of kvd 0.1 does not work.
@@ -26,15 +27,15 @@ struct Reported {
     remedy: String,
 }
 
-/// Returns the conditions of `member`, which has answered with `status` and `metrics`.
+/// Returns the conditions of a member that has answered with `status` and `metrics`.
 pub(super) async fn of(
     client: &Client,
-    member: &Member,
+    contact: &Contact,
     members: &[Member],
     status: &StatusResponse,
     metrics: &Metrics,
 ) -> Vec<Condition> {
-    if let Some(conditions) = reported(client, member).await {
+    if let Some(conditions) = reported(client, contact).await {
         return conditions;
     }
     let alarms = client.alarm_list().await.ok();
@@ -44,7 +45,7 @@ pub(super) async fn of(
     let expiries = metrics.each("kvd_tls_certificate_not_after_seconds", "port");
     let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
     let figures = Figures {
-        name: &member_name(member),
+        name: &contact.name(),
         status,
         members,
         alarms: alarms.as_ref().map(|listed| &listed.alarms[..]),
@@ -63,8 +64,11 @@ pub(super) async fn of(
 }
 
 /// Returns the member's own list, or `None` if it has none.
-async fn reported(client: &Client, member: &Member) -> Option<Vec<Condition>> {
-    let client = client.only(member.client_ur_ls.first()?).ok()?;
+async fn reported(client: &Client, contact: &Contact) -> Option<Vec<Condition>> {
+    if let Some(inspection) = &contact.inspection {
+        return Some(inspection.conditions.clone()).filter(|it| !it.is_empty());
+    }
+    let client = client.only(contact.url.as_ref()?).ok()?;
     let report = client.report(Subject::Conditions).await.ok()?;
     let Report { conditions } = serde_json::from_str(&report).ok()?;
     let convert = |Reported {

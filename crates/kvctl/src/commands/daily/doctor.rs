@@ -1,17 +1,23 @@
 //! doctor: looks for what is wrong with a cluster, or soon will be, and says what to do.
 //!
-//! Exit code 0: nothing was found.
+//! Exit code 0: nothing was found. A *finding* is a problem of the cluster, with its remedy. A *note* tells
+//! what was not checked, or may be of use.
 
-use std::borrow::Cow;
+mod fix;
+mod flood;
+mod quorum;
+
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use kvd_api::health::{Condition, State, member_name, replacement};
+use futures_util::future::join_all;
+use kvd_api::health::{Condition, State};
+use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
-use kvd_client::{Client, Endpoint, Error};
 use serde_json::{Value, json};
 
-use super::super::receiving::receiving;
+use super::super::receiving::Receiving;
+use super::super::roster::{self, Contact, Presence};
 use super::conditions;
 use super::metrics::Metrics;
 use super::{Session, counted, notify, wants_json};
@@ -19,32 +25,46 @@ use crate::args::{DoctorArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
-/// Time limit of each question unless one is given.
-const PATIENCE: Duration = Duration::from_secs(3);
 /// Number of log entries that a healthy member may be behind.
 const BEHIND_MAX: u64 = 5_000;
 /// Difference of two clocks in seconds above which logs and the times of revisions are misleading.
 const CLOCKS_MAX: f64 = 1.0;
 const CLOCK: &str = "kvd_clock_milliseconds";
+/// The flags that all members must agree on, with their metrics.
+const TIMERS: [(&str, &str); 2] = [
+    (
+        "--heartbeat-interval",
+        "kvd_heartbeat_interval_milliseconds",
+    ),
+    ("--election-timeout", "kvd_election_timeout_milliseconds"),
+];
 
 /// A finding and its remedy.
 struct Finding {
     problem: String,
-    /// Says what to do, with the command. No package holds the manual.
-    remedy: Cow<'static, str>,
+    /// Says what to do, with commands that can be run as they are. No package holds the manual.
+    remedy: String,
 }
 
-/// A member, with its answer if it was reached.
+/// The answers of a member.
 struct MemberReport {
+    id: u64,
     name: String,
-    /// The commands that replace it, if its disk is lost.
-    replacement: String,
-    url: String,
-    status: Result<StatusResponse, Error>,
+    status: StatusResponse,
     metrics: Metrics,
     conditions: Vec<Condition>,
     /// Time when the metrics were asked for, and when they came.
     metrics_read: (SystemTime, SystemTime),
+}
+
+/// The result of one look at the cluster.
+struct Examination {
+    contacts: Vec<Contact>,
+    reports: Vec<MemberReport>,
+    /// True if a majority has confirmed a read.
+    has_quorum: bool,
+    findings: Vec<Finding>,
+    notes: Vec<String>,
 }
 
 pub(in super::super) async fn doctor(
@@ -54,28 +74,17 @@ pub(in super::super) async fn doctor(
 ) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
-    let patience = globals.given_command_timeout().unwrap_or(PATIENCE);
+    let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);
     let client = session.client.with_timeout(patience);
-    let listed = match client.member_list(true).await {
-        Ok(listed) => listed,
-        // Without a leader, a member still knows the others.
-        Err(_) => client.member_list(false).await?,
-    };
-    let mut members = listed.members;
-    // A member that receives the store does nothing else, and that is no problem.
-    let receiving = receiving(&client).await;
-    members.retain(|member| receiving.iter().all(|one| one.id != member.id));
-    let answers = ask(&client, &members).await;
-    let mut findings = Vec::new();
-    of_names(&members, &mut findings).await;
-    of_quorum(&members, &answers, &mut findings);
-    of_conditions(&answers, &mut findings);
-    of_clocks(&answers, &mut findings);
-    of_cluster(&answers, &mut findings);
-    if args.all {
-        list_conditions(&answers, json, to)?;
+    let mut examination = examine(&client).await?;
+    if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
+        examination = examine(&client).await?;
     }
-    for Finding { problem, remedy } in &findings {
+    if args.all {
+        list_conditions(&examination.reports, json, to)?;
+    }
+    let findings = &examination.findings;
+    for Finding { problem, remedy } in findings {
         match json {
             true => writeln!(
                 to.out,
@@ -85,22 +94,10 @@ pub(in super::super) async fn doctor(
             false => writeln!(to.out, "{problem}\n  {remedy}")?,
         }
     }
-    for one in &receiving {
-        notify(to, &one.to_string())?;
+    for note in &examination.notes {
+        notify(to, note)?;
     }
-    for one in answers
-        .iter()
-        .filter(|one| one.status.is_ok() && one.metrics.0.is_empty())
-    {
-        let name = &one.name;
-        notify(
-            to,
-            &format!(
-                "{name} shows no metrics: its disks, network and certificates are not checked"
-            ),
-        )?;
-    }
-    let members = counted(members.len() as u64, "member");
+    let members = counted(examination.contacts.len() as u64, "member");
     if findings.is_empty() {
         return notify(to, &format!("{members}: nothing was found"));
     }
@@ -109,121 +106,81 @@ pub(in super::super) async fn doctor(
     Err(Failure::silent(failure::ERROR))
 }
 
-/// Asks every member that has started for its status, metrics and conditions.
-async fn ask(client: &Client, members: &[Member]) -> Vec<MemberReport> {
-    let questions = members.iter().filter_map(|member| {
-        let url = member.client_ur_ls.first()?.clone();
-        let (name, client) = (member_name(member), client.clone());
-        let replacement = replacement(member);
-        Some(async move {
-            let status = client.status(&url).await;
-            let began = SystemTime::now();
-            let metrics = match &status {
-                Ok(_) => client.metrics(&url).await.unwrap_or_default(),
-                Err(_) => String::new(),
-            };
-            let (metrics, metrics_read) = (Metrics(metrics), (began, SystemTime::now()));
-            let conditions = match &status {
-                Ok(status) => conditions::of(&client, member, members, status, &metrics).await,
-                Err(_) => Vec::new(),
-            };
-            MemberReport {
-                name,
-                conditions,
-                replacement,
-                url,
-                status,
-                metrics,
-                metrics_read,
-            }
-        })
-    });
-    futures_util::future::join_all(questions).await
+async fn examine(client: &Client) -> Result<Examination, Failure> {
+    let is_read_confirmed = client.member_list(true).await.is_ok();
+    let began = SystemTime::now();
+    let contacts = roster::contacts(client).await?;
+    let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
+    let questions = contacts.iter().map(|it| ask(client, it, &members, began));
+    let (reports, load) = tokio::join!(join_all(questions), flood::measure(client, &contacts));
+    let reports: Vec<MemberReport> = reports.into_iter().flatten().collect();
+    // etcd 3.4 lists the members without asking a majority.
+    let has_quorum = is_read_confirmed && reports.iter().any(|it| it.status.leader != 0);
+    let (mut findings, mut notes) = (Vec::new(), notes(&contacts, &reports));
+    quorum::of_names(&contacts, &mut findings).await;
+    quorum::of_members(&contacts, has_quorum, &mut findings);
+    of_conditions(&reports, &mut findings);
+    of_clocks(&reports, &mut findings);
+    of_timers(&reports, &mut findings);
+    of_cluster(&reports, &mut findings);
+    flood::of_load(&load, &mut findings, &mut notes);
+    Ok(Examination {
+        contacts,
+        reports,
+        has_quorum,
+        findings,
+        notes,
+    })
 }
 
-/// Looks up the hosts of all URLs that members and clients use.
-async fn of_names(members: &[Member], findings: &mut Vec<Finding>) {
-    let urls = members
-        .iter()
-        .flat_map(|member| member.peer_ur_ls.iter().chain(&member.client_ur_ls));
-    let hosts: BTreeSet<String> = urls.filter_map(|url| host(url)).collect();
-    for host in hosts {
-        let lookup = tokio::time::timeout(PATIENCE, tokio::net::lookup_host(&host)).await;
-        if !lookup.is_ok_and(|result| result.is_ok_and(|mut addresses| addresses.next().is_some()))
-        {
-            findings.push(Finding {
-                problem: format!("the name {host} is not found from here"),
-                remedy:
-                    "Check the name server, or change the member's URLs with `kvctl member update`."
-                        .into(),
-            });
-        }
-    }
+/// Returns the part of the store that a member has, while it receives one.
+fn receiving(contact: &Contact) -> Option<Receiving> {
+    Some(Receiving {
+        id: contact.member.id,
+        percent: contact.inspection.as_ref()?.received_percent?,
+    })
 }
 
-/// Returns `host:port` of a URL.
-fn host(url: &str) -> Option<String> {
-    Endpoint::parse(url).ok()?;
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.contains(':')
-        .then(|| rest.trim_end_matches('/').to_owned())
+/// Gets the metrics and conditions of a member that answers. It was first asked at `began`.
+async fn ask(
+    client: &Client,
+    contact: &Contact,
+    members: &[Member],
+    began: SystemTime,
+) -> Option<MemberReport> {
+    // A member that receives the store does nothing else, and that is no problem.
+    let status = contact.status().filter(|_| receiving(contact).is_none())?;
+    let metrics = contact.metrics(client).await;
+    Some(MemberReport {
+        id: contact.member.id,
+        name: contact.name(),
+        metrics_read: (began, SystemTime::now()),
+        conditions: conditions::of(client, contact, members, status, &metrics).await,
+        status: status.clone(),
+        metrics,
+    })
 }
 
-fn of_quorum(members: &[Member], examined: &[MemberReport], findings: &mut Vec<Finding>) {
-    for member in members
-        .iter()
-        .filter(|member| member.client_ur_ls.is_empty())
-    {
-        findings.push(Finding {
-            problem: format!("member {} ({}) was added but never started", member_name(member), member.peer_ur_ls.join(", ")),
-            remedy: "Start it with --initial-cluster-state=existing, or remove it with `kvctl member remove`.".into(),
-        });
-    }
-    for one in examined {
-        if let Err(error) = &one.status {
-            findings.push(Finding {
-                problem: format!(
-                    "member {} at {} does not answer: {}",
-                    one.name,
-                    one.url,
-                    failure::text(error)
-                ),
-                remedy: format!(
-                    "Start it again. If its disk is lost, replace it: {}.",
-                    one.replacement
-                )
-                .into(),
-            });
-        }
-    }
-    let voters = members.iter().filter(|member| !member.is_learner).count();
-    let alive = examined
-        .iter()
-        .filter(|one| matches!(&one.status, Ok(status) if !status.is_learner))
-        .count();
-    let quorum = voters / 2 + 1;
-    if alive < quorum {
-        findings.push(Finding {
-            problem: format!("{alive} of {voters} voting members answer, {quorum} are needed: nothing can be written"),
-            remedy: "Start the missing members. If they are lost for good, start one that is left once with --force-new-cluster, and add members to it. If its last start had that flag, start it once without it first.".into(),
-        });
-    } else if voters > 2 && alive == quorum {
-        findings.push(Finding {
-            problem: format!(
-                "{alive} of {voters} voting members answer: one more failure stops all writes"
+/// Tells how the members were reached, and what could not be checked.
+fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
+    let mut notes = Vec::new();
+    for contact in contacts {
+        let (name, urls) = (contact.name(), contact.member.client_ur_ls.join(", "));
+        let unreachable = format!("{name} runs, but {urls} is not reachable from here");
+        notes.extend(match (&contact.presence, receiving(contact)) {
+            (_, Some(receiving)) => Some(receiving.to_string()),
+            (Presence::Connected, _) => Some(format!("{unreachable}: it is not checked")),
+            (Presence::Answers(_), _) if contact.url.is_none() && !urls.is_empty() => Some(
+                format!("{unreachable}: it was asked through another member"),
             ),
-            remedy: "Bring the missing members back before you restart others.".into(),
+            _ => None,
         });
     }
-    if voters > 1 && voters % 2 == 0 {
-        findings.push(Finding {
-            problem: format!(
-                "{voters} members vote: as many may fail as with {}",
-                voters - 1
-            ),
-            remedy: "Add or remove one, so that the number is odd.".into(),
-        });
-    }
+    let without_metrics = reports.iter().filter(|it| it.metrics.0.is_empty());
+    notes.extend(without_metrics.map(|MemberReport { name, .. }| {
+        format!("{name} shows no metrics: its disks, network and certificates are not checked")
+    }));
+    notes
 }
 
 /// Adds the bad conditions. Those of the whole cluster, which each member reports, are added once.
@@ -237,7 +194,7 @@ fn of_conditions(members: &[MemberReport], findings: &mut Vec<Finding>) {
         if seen.insert(cause) {
             findings.push(Finding {
                 problem: cause.clone(),
-                remedy: remedy.clone().into(),
+                remedy: remedy.clone(),
             });
         }
     }
@@ -297,12 +254,28 @@ fn of_clocks(members: &[MemberReport], findings: &mut Vec<Finding>) {
     }
 }
 
-fn of_cluster(members: &[MemberReport], findings: &mut Vec<Finding>) {
-    let answers = || {
-        members
+/// Compares the timers of the members. A follower with shorter ones takes a healthy leader for dead.
+fn of_timers(members: &[MemberReport], findings: &mut Vec<Finding>) {
+    for (flag, metric) in TIMERS {
+        let values = members
             .iter()
-            .filter_map(|one| Some((&one.name, one.status.as_ref().ok()?)))
-    };
+            .map(|it| (it.metrics.sum(metric) as u64, &it.name));
+        let values = values.filter(|(milliseconds, _)| *milliseconds > 0);
+        if let (Some((least, quick)), Some((most, slow))) = (values.clone().min(), values.max())
+            && least != most
+        {
+            findings.push(Finding {
+                problem: format!("{flag} differs: {least} ms on {quick}, {most} ms on {slow}"),
+                remedy: format!(
+                    "Give all members the same {flag}, and restart one after the other."
+                ),
+            });
+        }
+    }
+}
+
+fn of_cluster(members: &[MemberReport], findings: &mut Vec<Finding>) {
+    let answers = || members.iter().map(|one| (&one.name, &one.status));
     let versions: BTreeSet<&str> = answers().map(|(_, status)| &status.version[..]).collect();
     if versions.len() > 1 {
         let versions: Vec<&str> = versions.into_iter().collect();
@@ -331,16 +304,17 @@ fn of_cluster(members: &[MemberReport], findings: &mut Vec<Finding>) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn examined(name: &str, metrics: String) -> MemberReport {
         let now = UNIX_EPOCH + Duration::from_secs(1_000_000_000);
         MemberReport {
             name: name.to_owned(),
-            replacement: String::new(),
+            id: 0,
             conditions: Vec::new(),
-            url: String::new(),
-            status: Err(Error::DeadlineExceeded),
+            status: StatusResponse::default(),
             metrics: Metrics(metrics),
             metrics_read: (now, now + Duration::from_millis(200)),
         }

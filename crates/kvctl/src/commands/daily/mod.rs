@@ -53,7 +53,7 @@ pub(super) use metrics::Metrics;
 pub(super) use playground::playground;
 pub(super) use revert::revert;
 use times::past_revision;
-pub(super) use times::{EventTimes, revision};
+pub(super) use times::{EventTimes, is_time, revision, revision_to_compact};
 pub(super) use tree::tree;
 
 /// Number of characters of a value that a line shows.

@@ -24,6 +24,16 @@ const MEMBERS_MAX: i64 = 9;
 /// The members. Ends them when dropped.
 struct Members(Vec<Child>);
 
+impl Members {
+    /// Names the process of each member, so that the user can stop or pause it.
+    fn processes(&self) -> String {
+        let name =
+            |(number, child): (usize, &Child)| format!("m{number} is process {}", child.id());
+        let names: Vec<String> = self.0.iter().enumerate().map(name).collect();
+        names.join(", ")
+    }
+}
+
 impl Drop for Members {
     fn drop(&mut self) {
         for child in &mut self.0 {
@@ -101,7 +111,8 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
         let file = kvd_api::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
         writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
-    let page = format!("\nThe page is at {}/ui/.", clients[0]);
+    notify(to, &format!("\n{}.", members.processes()))?;
+    let page = format!("The page is at {}/ui/.", clients[0]);
     let end = "Ctrl-C ends the cluster and removes its data.";
     notify(to, &format!("{page} {end}"))?;
     signals.next().await;

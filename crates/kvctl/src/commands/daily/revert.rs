@@ -33,7 +33,7 @@ pub(in super::super) async fn revert(
     let session = Session::open(globals, to).await?;
     // From now to then: an added key is one that was removed since.
     let client = &session.client;
-    let then = past_revision(client, &args.to).await?;
+    let then = past_revision(client, &prefix, &args.to).await?;
     let difference = compare(client, &prefix, then, 0, true).await?;
     if difference.changes.is_empty() {
         writeln!(to.err, "Nothing has changed since revision {then}.")?;

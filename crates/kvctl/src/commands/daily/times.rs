@@ -11,7 +11,7 @@ use crate::go_text::duration;
 /// The revision of a store without keys. The first write is the next one.
 const EMPTY: i64 = 1;
 
-/// The times that a server knows, to within some seconds. None if it is an etcd.
+/// The times that a server knows, exact to a second for a day. None if it is an etcd.
 pub(in super::super) struct Times(Vec<(i64, i64)>);
 
 impl Times {
@@ -88,19 +88,26 @@ impl EventTimes {
 
 /// A point in the history as a user writes it.
 #[derive(Debug, PartialEq, Eq)]
-enum Point {
+pub(super) enum Point {
     /// A revision; 0 is the current one.
     Revision(i64),
     Time(DateTime<Utc>),
 }
 
 impl Point {
+    /// Reads an argument.
+    pub(super) fn of(text: &str) -> Result<Point, Failure> {
+        Point::read(text, Local::now()).map_err(|why| Failure::bad_args(format!("{text}: {why}")))
+    }
+
     /// Reads a revision, a duration before `now`, a time of the last 24 hours, or a date and time.
     fn read(text: &str, now: DateTime<Local>) -> Result<Point, String> {
         if text.parse::<i64>().is_ok() {
             return args::revision(text).map(Point::Revision);
         }
-        let parsed = if let Ok(ago) = duration::parse(text.trim_start_matches('-')) {
+        let parsed = if text == "now" {
+            Some(now.to_utc())
+        } else if let Ok(ago) = duration::parse(text.trim_start_matches('-')) {
             if text.starts_with('-') {
                 return Err("a duration is that long ago, and has no minus sign".to_owned());
             }
@@ -108,11 +115,11 @@ impl Point {
                 .map(|time| time.to_utc())
         } else {
             of_the_clock(text, now)
-                .or_else(|| DateTime::from_timestamp(kvd_backup::read_date(text)?, 0))
+                .or_else(|| DateTime::from_timestamp(kvd_backup::read_time(text, now.into())?, 0))
         };
         let time = parsed.ok_or(
-            "this is no revision, duration (10m), time of the clock (07:00) or time in UTC \
-             (2026-05-04T12:00:00)",
+            "this is no revision, duration (10m, 3d ago), time of the clock (07:00) or time in \
+             UTC (2026-05-04T12:00:00)",
         )?;
         match time > now {
             true => Err("this time is in the future".to_owned()),
@@ -135,55 +142,108 @@ fn of_the_clock(text: &str, now: DateTime<Local>) -> Option<DateTime<Utc>> {
     Some(past.to_utc())
 }
 
-/// Returns the revision of a point in the history. 0 is the current one.
-pub(in super::super) async fn revision(client: &Client, text: &str) -> Result<i64, Failure> {
-    let point = Point::read(text, Local::now())
-        .map_err(|why| Failure::bad_args(format!("{text}: {why}")))?;
-    let time = match point {
-        Point::Revision(revision) => return Ok(revision),
+/// Returns true if `text` is a time, and no revision.
+pub(in super::super) fn is_time(text: &str) -> bool {
+    matches!(Point::of(text), Ok(Point::Time(_)))
+}
+
+/// The place of a point in the history that a server has.
+enum Place {
+    /// A revision; 0 is the current one.
+    At(i64),
+    /// Before the oldest revision with a known time. The text names the oldest revision that can be read.
+    Before(String),
+}
+
+/// Finds a point. `key` is one that the user may read.
+async fn find(client: &Client, key: &[u8], text: &str) -> Result<Place, Failure> {
+    let time = match Point::of(text)? {
+        Point::Revision(revision) => return Ok(Place::At(revision)),
+        Point::Time(_) if text == "now" => return Ok(Place::At(0)),
         Point::Time(time) => time,
     };
     let times = Times::of(client).await;
     if let Some(revision) = times.revision(time.timestamp()) {
-        return Ok(revision);
+        return Ok(Place::At(revision));
     }
     // Distinguishes a server without times from one that does not answer, and from an empty store.
-    let response = client.get("\0", GetOptions::new().keys_only()).await?;
-    if response
-        .header
-        .is_some_and(|header| header.revision <= EMPTY)
-    {
-        return Ok(EMPTY);
+    if current_revision(client, key).await? <= EMPTY {
+        return Ok(Place::At(EMPTY));
     }
     let Some((first, _)) = times.0.first() else {
         let message = "the server does not know the times of revisions: give a revision";
         return Err(Failure::error(message));
     };
-    let oldest = match oldest(client).await {
+    let oldest = match oldest(client, non_empty(key)).await {
         // Nothing was written before the first revision after the empty store.
-        None if *first <= EMPTY + 1 => return Ok(EMPTY),
+        None if *first <= EMPTY + 1 => return Ok(Place::At(EMPTY)),
         compacted => compacted.unwrap_or(*first),
     };
-    let since = times.at(oldest).unwrap_or_default();
-    Err(Failure::error(format!(
-        "{text}: the history begins later, with revision {oldest} of {since}: give that revision"
+    // A restored store lacks the times of its first revisions.
+    let since = times.at(oldest).map(|time| format!(" of {time}"));
+    Ok(Place::Before(format!(
+        "revision {oldest}{}",
+        since.unwrap_or_default()
     )))
 }
 
-/// As [`revision`], for a point that is compared with the current state. So it cannot be that state.
-pub(super) async fn past_revision(client: &Client, text: &str) -> Result<i64, Failure> {
-    match text.parse::<i64>() {
-        Ok(0) => Err(Failure::bad_args(
-            "0: this is the current revision: name an earlier one, or a time such as 10m",
-        )),
-        _ => revision(client, text).await,
+/// Returns the first key for the empty prefix.
+fn non_empty(key: &[u8]) -> &[u8] {
+    if key.is_empty() { b"\0" } else { key }
+}
+
+async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
+    let response = client
+        .get(non_empty(key), GetOptions::new().keys_only())
+        .await?;
+    Ok(response.header.map_or(0, |header| header.revision))
+}
+
+/// Returns the revision of a point in the history of `key`, which may be a prefix. 0 is the current one.
+pub(in super::super) async fn revision(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<i64, Failure> {
+    match find(client, key, text).await? {
+        Place::At(revision) => Ok(revision),
+        Place::Before(oldest) => Err(Failure::error(format!(
+            "{text}: the history begins later, with {oldest}: give that revision"
+        ))),
     }
+}
+
+/// As [`revision`], for a point that is compared with the current state. So it cannot be that state.
+pub(super) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
+    if text.parse::<i64>() == Ok(0) {
+        return Err(Failure::bad_args(
+            "0: this is the current revision: name an earlier one, or a time such as 10m",
+        ));
+    }
+    match revision(client, key, text).await? {
+        0 => current_revision(client, key).await,
+        revision => Ok(revision),
+    }
+}
+
+/// Returns the revision that was current at a time, or `None` if the history begins later.
+pub(in super::super) async fn revision_to_compact(
+    client: &Client,
+    time: &str,
+) -> Result<Option<i64>, Failure> {
+    Ok(match find(client, b"", time).await? {
+        Place::At(0) => Some(current_revision(client, b"").await?),
+        Place::At(revision) => Some(revision),
+        Place::Before(_) => None,
+    })
 }
 
 /// Returns the revision of the last compaction, the oldest that can be read. Returns `None` without one,
 /// or if it is not known.
-async fn oldest(client: &Client) -> Option<i64> {
-    match replay(client, b"\0", EMPTY).await {
+async fn oldest(client: &Client, key: &[u8]) -> Option<i64> {
+    let first = GetOptions::new().keys_only().revision(EMPTY);
+    client.get(key, first).await.err()?;
+    match replay(client, key, EMPTY).await {
         Err(Error::WatchCanceled {
             compact_revision, ..
         }) if compact_revision > 0 => Some(compact_revision),
@@ -232,6 +292,9 @@ mod tests {
         assert_eq!(read("0"), Ok(Point::Revision(0)));
         assert_eq!(read("12"), Ok(Point::Revision(12)));
         assert_eq!(read("2h"), local(4, 10));
+        assert_eq!(read("2h ago"), local(4, 10));
+        assert_eq!(read("3d"), local(1, 12));
+        assert_eq!(read("now"), local(4, 12));
         assert_eq!(read("07:00"), local(4, 7));
         assert_eq!(read("23:00:00"), local(3, 23));
         let utc = Utc.with_ymd_and_hms(2026, 5, 1, 6, 0, 0).unwrap();

@@ -1,113 +1,52 @@
 //! Asks every member, and compares its answers with those before.
 
-use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::time::Instant;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
-use kvd_client::{Client, Error, Subject};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::super::daily::{Metrics, excerpt};
-use crate::failure::{self, Failure};
+use super::super::daily::Metrics;
+use super::super::load::Load;
+use super::super::roster::{self, Contact, Presence};
+use crate::failure::Failure;
 
-/// Time limit of each question.
-const PATIENCE: Duration = Duration::from_secs(2);
 const STARTED: &str = "grpc_server_started_total";
 const METHOD: &str = "grpc_method";
 const EVENTS: &str = "etcd_debugging_mvcc_events_total";
 const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 const KEYS: &str = "etcd_debugging_mvcc_keys_total";
 
-/// The members, with a connection to each.
-pub(super) struct Cluster {
-    client: Client,
-    /// By URL.
-    members: HashMap<String, Client>,
-}
-
 /// The answers of all members at one time.
 pub(super) struct Sample {
     at: Instant,
-    members: Vec<(Member, Result<Figures, String>)>,
+    members: Vec<(Contact, Option<Figures>)>,
+    load: Load,
 }
 
 struct Figures {
     status: StatusResponse,
     metrics: Metrics,
-    /// `None` if the member does not know, or this user may not.
-    busiest: Option<Report>,
 }
 
-/// The answer of `/v1/busiest`.
-#[derive(Deserialize)]
-struct Report {
-    seconds: f64,
-    prefixes: Vec<Load>,
-    users: Vec<Load>,
-    addresses: Vec<Load>,
-}
-
-#[derive(Deserialize)]
-struct Load {
-    name: String,
-    reads: f64,
-    writes: f64,
-    events: f64,
-    bytes: f64,
-}
-
-impl Cluster {
-    pub(super) fn new(client: &Client) -> Cluster {
-        Cluster {
-            client: client.with_timeout(PATIENCE),
-            members: HashMap::new(),
-        }
-    }
-
+impl Sample {
     /// Asks all members.
-    pub(super) async fn sample(&mut self) -> Result<Sample, Failure> {
-        // Without a leader, a member still knows the others.
-        let listed = self.client.member_list(false).await?.members;
-        let mut questions = Vec::new();
-        for member in listed {
-            let Some(url) = member.client_ur_ls.first().cloned() else {
-                let problem = "was never started".to_owned();
-                questions.push((member, Err(problem)));
-                continue;
-            };
-            let client = match self.members.get(&url) {
-                Some(client) => client.clone(),
-                None => self.client.only(&url)?,
-            };
-            self.members.insert(url.clone(), client.clone());
-            questions.push((member, Ok((client, url))));
-        }
-        let answers = questions.into_iter().map(|(member, target)| async {
-            let answer = match target {
-                Ok((client, url)) => ask(&client, &url).await,
-                Err(problem) => Err(problem),
-            };
-            (member, answer)
+    pub(super) async fn take(client: &Client) -> Result<Sample, Failure> {
+        let contacts = roster::contacts(client).await?;
+        let questions = contacts.iter().map(|contact| async {
+            Some(Figures {
+                status: contact.status()?.clone(),
+                metrics: contact.metrics(client).await,
+            })
         });
+        let figures = futures_util::future::join_all(questions).await;
         Ok(Sample {
-            members: futures_util::future::join_all(answers).await,
             at: Instant::now(),
+            load: Load::of(client, &contacts).await,
+            members: contacts.into_iter().zip(figures).collect(),
         })
     }
-}
-
-async fn ask(client: &Client, url: &str) -> Result<Figures, String> {
-    let text = |error: Error| failure::text(&error);
-    let status = client.status(url).await.map_err(text)?;
-    let metrics = Metrics(client.metrics(url).await.map_err(text)?);
-    let busiest = client.report(Subject::Busiest).await.ok();
-    Ok(Figures {
-        status,
-        metrics,
-        busiest: busiest.and_then(|text| serde_json::from_str(&text).ok()),
-    })
 }
 
 /// The state of the cluster, and its work in a second.
@@ -120,9 +59,8 @@ pub(super) struct Overview {
     pub(super) members: Vec<MemberRow>,
     /// Calls by RPC, busiest first.
     pub(super) calls: Vec<(String, f64)>,
-    pub(super) prefixes: Vec<LoadRow>,
-    pub(super) users: Vec<LoadRow>,
-    pub(super) addresses: Vec<LoadRow>,
+    #[serde(flatten)]
+    pub(super) load: Load,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -138,50 +76,32 @@ pub(super) struct MemberRow {
     pub(super) events: f64,
 }
 
-/// The work for a name in a second.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct LoadRow {
-    pub(super) name: String,
-    pub(super) reads: f64,
-    pub(super) writes: f64,
-    pub(super) events: f64,
-    pub(super) bytes: f64,
-}
-
 impl Overview {
     pub(super) fn between(before: &Sample, now: &Sample) -> Overview {
         let seconds = (now.at - before.at).as_secs_f64().max(0.001);
         let mut overview = Overview::default();
         let mut calls: BTreeMap<String, f64> = BTreeMap::new();
-        let answers = || now.members.iter().filter_map(|(_, it)| it.as_ref().ok());
-        let committed = answers().map(|answer| answer.status.raft_index).max();
-        for (member, answer) in &now.members {
-            let name = match &member.name[..] {
-                "" => format!("{:x}", member.id),
-                name => kvd_api::escape::line(name).into_owned(),
-            };
-            let answer = match answer {
-                Ok(answer) => answer,
-                Err(problem) => {
-                    overview.members.push(MemberRow {
-                        name,
-                        role: "unknown",
-                        problem: Some(problem.clone()),
-                        ..MemberRow::default()
-                    });
-                    continue;
-                }
+        let statuses = || now.members.iter().filter_map(|(it, _)| it.status());
+        let committed = statuses().map(|status| status.raft_index).max();
+        let newest = statuses()
+            .filter(|it| it.leader != 0)
+            .max_by_key(|it| it.raft_term);
+        for (contact, answer) in &now.members {
+            let (member, name) = (&contact.member, contact.name());
+            if newest.is_some_and(|status| status.leader == member.id) {
+                overview.leader = Some(name.clone());
+            }
+            let Some(answer) = answer else {
+                overview.members.push(silent_row(contact));
+                continue;
             };
             let earlier = before
                 .members
                 .iter()
-                .find(|(it, _)| it.id == member.id)
-                .and_then(|(_, answer)| answer.as_ref().ok());
+                .find(|(it, _)| it.member.id == member.id)
+                .and_then(|(_, answer)| answer.as_ref());
             let rates = Rates { earlier, seconds };
             let row = answer.row(member, name, committed.unwrap_or(0), &rates, &mut calls);
-            if row.role == "leader" {
-                overview.leader = Some(row.name.clone());
-            }
             overview.members.push(row);
             let status = &answer.status;
             let revision = status.header.as_ref().map_or(0, |header| header.revision);
@@ -191,12 +111,26 @@ impl Overview {
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
         overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
-        let reports: Vec<&Report> = answers().filter_map(|it| it.busiest.as_ref()).collect();
-        let prefix = |name: &str| excerpt(&STANDARD.decode(name).unwrap_or_default());
-        overview.prefixes = loads(&reports, |it| &it.prefixes, prefix);
-        overview.users = loads(&reports, |it| &it.users, str::to_owned);
-        overview.addresses = loads(&reports, |it| &it.addresses, str::to_owned);
+        overview.load = now.load.clone();
         overview
+    }
+}
+
+/// Returns the row of a member that has not answered.
+fn silent_row(contact: &Contact) -> MemberRow {
+    let problem = match &contact.presence {
+        Presence::Down(reason) => reason.clone(),
+        Presence::Unknown(reason) => format!("not reachable from here: {reason}"),
+        Presence::Unstarted => "was never started".to_owned(),
+        Presence::Connected | Presence::Answers(_) => {
+            "runs, but is not reachable from here".to_owned()
+        }
+    };
+    MemberRow {
+        name: contact.name(),
+        role: "unknown",
+        problem: Some(problem),
+        ..MemberRow::default()
     }
 }
 
@@ -253,33 +187,4 @@ impl Figures {
             ),
         }
     }
-}
-
-/// Adds up the loads of all members, busiest first.
-fn loads(
-    reports: &[&Report],
-    part: impl Fn(&Report) -> &Vec<Load>,
-    text: impl Fn(&str) -> String,
-) -> Vec<LoadRow> {
-    let mut rows: BTreeMap<&str, LoadRow> = BTreeMap::new();
-    for report in reports {
-        let seconds = report.seconds.max(0.1);
-        for load in part(report) {
-            let row = rows.entry(&load.name).or_default();
-            row.reads += load.reads / seconds;
-            row.writes += load.writes / seconds;
-            row.events += load.events / seconds;
-            row.bytes += load.bytes / seconds;
-        }
-    }
-    let mut rows: Vec<LoadRow> = rows
-        .into_iter()
-        .map(|(name, row)| LoadRow {
-            name: text(name),
-            ..row
-        })
-        .collect();
-    let calls = |row: &LoadRow| row.reads + row.writes + row.events;
-    rows.sort_by(|a, b| calls(b).total_cmp(&calls(a)));
-    rows
 }

@@ -7,10 +7,11 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
 use super::super::daily::{counted, size};
-use super::cluster::{LoadRow, MemberRow, Overview};
+use super::super::load::LoadRow;
+use super::cluster::{MemberRow, Overview};
 
 /// Size of the text without a terminal.
-const WIDTH: u16 = 104;
+const WIDTH: u16 = 120;
 const ROWS_MAX: usize = 10;
 
 /// Draws into `area`.
@@ -19,9 +20,9 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     let tables = [
         Constraint::Length(2),
         rows(overview.members.len()),
-        rows(overview.prefixes.len().clamp(1, ROWS_MAX)),
-        rows(overview.addresses.len().clamp(1, ROWS_MAX)),
-        rows(overview.users.len().clamp(1, ROWS_MAX)),
+        rows(overview.load.prefixes.len().clamp(1, ROWS_MAX)),
+        rows(overview.load.addresses.len().clamp(1, ROWS_MAX)),
+        rows(overview.load.users.len().clamp(1, ROWS_MAX)),
     ];
     let [head, members, prefixes, addresses, users] = Layout::vertical(tables).areas(area);
     summary(overview).render(head, buffer);
@@ -34,17 +35,21 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
         ..calls
     };
     of_calls(&overview.calls).render(calls, buffer);
-    of_loads("PREFIX", &overview.prefixes).render(prefixes, buffer);
+    of_loads("PREFIX", &overview.load.prefixes).render(prefixes, buffer);
     let [_, addresses] = sides.areas(addresses);
-    of_loads("CLIENT", &overview.addresses).render(addresses, buffer);
+    of_loads("CLIENT", &overview.load.addresses).render(addresses, buffer);
     let [_, users] = sides.areas(users);
-    of_loads("USER", &overview.users).render(users, buffer);
+    of_loads("USER", &overview.load.users).render(users, buffer);
 }
 
 /// Returns the overview as lines of text.
 pub(super) fn text(overview: &Overview) -> String {
-    let loads = [&overview.prefixes, &overview.addresses, &overview.users]
-        .map(|rows| rows.len().clamp(1, ROWS_MAX) + 2);
+    let loads = [
+        &overview.load.prefixes,
+        &overview.load.addresses,
+        &overview.load.users,
+    ]
+    .map(|rows| rows.len().clamp(1, ROWS_MAX) + 2);
     let right: usize = loads.iter().sum();
     let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
     let area = Rect::new(0, 0, WIDTH, u16::try_from(height).unwrap_or(u16::MAX));
@@ -135,11 +140,15 @@ fn of_loads<'r>(kind: &'static str, loads: &'r [LoadRow]) -> Table<'r> {
             rate(load.writes),
             rate(load.events),
             bytes,
+            load.latency_ms.map_or_else(|| "-".to_owned(), rate),
+            rate(load.errors),
         ])
     });
-    let numbers = [8, 9, 9, 10].map(Constraint::Length);
+    let numbers = [8, 9, 9, 10, 6, 8].map(Constraint::Length);
     let widths = [Constraint::Fill(1)].into_iter().chain(numbers);
-    Table::new(rows, widths).header(head([kind, "READS/S", "WRITES/S", "EVENTS/S", "BYTES/S"]))
+    Table::new(rows, widths).header(head([
+        kind, "READS/S", "WRITES/S", "EVENTS/S", "BYTES/S", "MS", "ERRORS/S",
+    ]))
 }
 
 /// Returns a number for a column: one digit after the point below ten.
@@ -153,6 +162,7 @@ fn rate(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::super::load::Load;
     use super::*;
 
     #[test]
@@ -161,6 +171,7 @@ mod tests {
             name: name.to_owned(),
             reads,
             bytes: 2048.0,
+            latency_ms: Some(2.5),
             ..LoadRow::default()
         };
         let overview = Overview {
@@ -185,28 +196,12 @@ mod tests {
                 },
             ],
             calls: vec![("Range".to_owned(), 12.0)],
-            prefixes: vec![load("/registry/pods/", 12.0)],
-            users: vec![load("", 12.0)],
-            addresses: vec![load("10.0.0.7", 1.5)],
+            load: Load {
+                prefixes: vec![load("/registry/pods/", 12.0)],
+                users: vec![load("", 12.0)],
+                addresses: vec![load("10.0.0.7", 1.5)],
+            },
         };
-        assert_eq!(
-            text(&overview),
-            "\
-1 of 2 members answer, leader m0, revision 7, 1 key, 2 watchers
-
-MEMBER           ROLE       STORE                  LAG      CALLS/S   EVENTS/S
-m0               leader     1.0 MiB of 2.0 GiB     0        12        0
-m1               no answer                                                      connection refused
-
-CALL               /S       PREFIX                               READS/S  WRITES/S  EVENTS/S  BYTES/S
-Range              12       /registry/pods/                      12       0         0         2.0 KiB
-
-                            CLIENT                               READS/S  WRITES/S  EVENTS/S  BYTES/S
-                            10.0.0.7                             1.5      0         0         2.0 KiB
-
-                            USER                                 READS/S  WRITES/S  EVENTS/S  BYTES/S
-                            -                                    12       0         0         2.0 KiB
-"
-        );
+        assert_eq!(text(&overview), include_str!("picture.txt"));
     }
 }

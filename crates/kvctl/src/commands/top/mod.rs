@@ -11,14 +11,15 @@ mod draw;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use kvd_client::Client;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::json;
 
-use super::Session;
+use super::{Session, roster};
 use crate::args::{Globals, TopArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-use cluster::{Cluster, Overview, Sample};
+use cluster::{Overview, Sample};
 
 /// Time between the two samples of the first overview.
 const FIRST: Duration = Duration::from_secs(1);
@@ -27,10 +28,10 @@ pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let json = super::daily::wants_json(globals)?;
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;
-    let mut cluster = Cluster::new(&session.client);
-    let before = cluster.sample().await?;
+    let client = session.client.with_timeout(roster::PATIENCE);
+    let before = Sample::take(&client).await?;
     tokio::time::sleep(FIRST.min(interval)).await;
-    let sample = cluster.sample().await?;
+    let sample = Sample::take(&client).await?;
     if json || args.once || !std::io::stdout().is_terminal() {
         let overview = Overview::between(&before, &sample);
         match json {
@@ -40,7 +41,7 @@ pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
         return Ok(());
     }
     let mut terminal = ratatui::try_init()?;
-    let outcome = watch(&mut terminal, cluster, before, sample, interval).await;
+    let outcome = watch(&mut terminal, &client, before, sample, interval).await;
     ratatui::try_restore()?;
     outcome
 }
@@ -48,7 +49,7 @@ pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
 /// Draws until the user leaves.
 async fn watch(
     terminal: &mut ratatui::DefaultTerminal,
-    mut cluster: Cluster,
+    client: &Client,
     mut before: Sample,
     mut sample: Sample,
     interval: Duration,
@@ -66,7 +67,7 @@ async fn watch(
                 Pressed::Other => {}
             }
         }
-        (before, sample) = (sample, cluster.sample().await?);
+        (before, sample) = (sample, Sample::take(client).await?);
     }
 }
 

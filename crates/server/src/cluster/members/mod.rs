@@ -23,5 +23,5 @@ mod status;
 pub(crate) use change::change;
 pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
-pub(crate) use status::ask_until;
 pub use status::{StandingService, standings};
+pub(crate) use status::{ask_until, inspect};

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use kvd_api::PROTOCOL_LEVEL;
+use kvd_api::pb::kvdpb::Inspection;
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
@@ -53,10 +54,7 @@ pub(crate) async fn ask_until(
 ///
 /// Errors: the reason why it did not answer.
 async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatus, String> {
-    let reply = match id == member.member_id {
-        true => own_reply(member).map_err(|error| error.to_string())?,
-        false => ask_peer(member, id).await?,
-    };
+    let reply = reply_of(member, id, StandingRequest::default()).await?;
     Ok(MemberStatus {
         status: reply.status.ok_or("it answered without a status")?,
         kvd_version: reply.kvd_version,
@@ -73,10 +71,34 @@ async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatu
     })
 }
 
-async fn ask_peer(member: &MemberContext, id: u64) -> std::result::Result<StandingReply, String> {
+/// Asks one member for its status, conditions and metrics.
+pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
+    match reply_of(member, id, StandingRequest { with_metrics: true }).await {
+        Ok(reply) => Inspection {
+            failure: String::new(),
+            status: reply.status,
+            conditions: reply.conditions,
+            metrics: reply.metrics,
+            received_percent: reply.received_percent,
+        },
+        Err(failure) => Inspection {
+            failure,
+            ..Inspection::default()
+        },
+    }
+}
+
+async fn reply_of(
+    member: &MemberContext,
+    id: u64,
+    request: StandingRequest,
+) -> std::result::Result<StandingReply, String> {
+    if id == member.member_id {
+        return own_reply(member, request).map_err(|error| error.to_string());
+    }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
     let mut client = StandingClient::new(peer.channel());
-    let asking = client.tell(peer.request(StandingRequest {}));
+    let asking = client.tell(peer.request(request));
     match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
@@ -84,7 +106,7 @@ async fn ask_peer(member: &MemberContext, id: u64) -> std::result::Result<Standi
     }
 }
 
-fn own_reply(member: &MemberContext) -> Result<StandingReply> {
+fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
     let mut reply = StandingReply {
         status: Some(status(member)?),
         kvd_version: member.config.version.to_owned(),
@@ -93,6 +115,9 @@ fn own_reply(member: &MemberContext) -> Result<StandingReply> {
         conditions: member.conditions(),
         ..StandingReply::default()
     };
+    if request.with_metrics {
+        reply.metrics = member.metrics_text();
+    }
     for reporter in member.reporters.all() {
         reporter.add_standing(&mut reply);
     }
@@ -127,6 +152,9 @@ impl standing_server::Standing for StandingService {
         request: Request<StandingRequest>,
     ) -> std::result::Result<Response<StandingReply>, Status> {
         self.member.node.check_sender(request.metadata())?;
-        Ok(Response::new(own_reply(&self.member)?))
+        Ok(Response::new(own_reply(
+            &self.member,
+            request.into_inner(),
+        )?))
     }
 }

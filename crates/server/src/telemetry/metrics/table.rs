@@ -369,6 +369,10 @@ metrics! {
 
     /// The member's clock, in milliseconds since 1970.
     clock: IntGauge = "kvd_clock_milliseconds";
+    /// The value of --heartbeat-interval.
+    heartbeat_interval: IntGauge = "kvd_heartbeat_interval_milliseconds";
+    /// The value of --election-timeout.
+    election_timeout: IntGauge = "kvd_election_timeout_milliseconds";
 
     /// Expiry of the first certificate in a TLS file to expire, in seconds since 1970.
     tls_certificate_expiry: IntGaugeVec = "kvd_tls_certificate_not_after_seconds" ["port", "file"];

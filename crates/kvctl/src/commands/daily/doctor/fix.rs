@@ -1,0 +1,107 @@
+//! doctor --fix: applies the remedies that lose nothing.
+//!
+//! It defragments stores, and disarms NOSPACE if all members have room afterwards. It never compacts, because
+//! that drops history, and never disarms CORRUPT.
+
+use kvd_api::health::State;
+use kvd_client::Client;
+use kvd_client::pb::{AlarmMember, AlarmType};
+
+use super::{Examination, MemberReport};
+use crate::args::Globals;
+use crate::commands::daily::{confirm, notify};
+use crate::commands::roster::{self, Contact};
+use crate::commands::{Session, progress};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// Share of the quota above which the alarm would return at once.
+const NO_ROOM: f64 = 0.95;
+/// The quota of an etcd whose status lacks it.
+const QUOTA: &str = "etcd_server_quota_backend_bytes";
+
+/// Asks, and applies the remedies. Returns true if there were any.
+pub(super) async fn fix(
+    globals: &Globals,
+    session: &Session,
+    examination: &Examination,
+    is_agreed: bool,
+    to: &mut Streams<'_>,
+) -> Result<bool, Failure> {
+    let alarms = match examination.has_quorum {
+        true => session.client.alarm_list().await?.alarms,
+        false => Vec::new(),
+    };
+    let is_no_space = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Nospace;
+    let alarms: Vec<AlarmMember> = alarms.into_iter().filter(is_no_space).collect();
+    let needs_space = |contact: &&Contact| {
+        report_of(examination, contact).is_some_and(|report| {
+            !alarms.is_empty() || is_bad(report, "quota") || is_bad(report, "fragmentation")
+        })
+    };
+    let mut stores: Vec<&Contact> = examination.contacts.iter().filter(needs_space).collect();
+    if stores.is_empty() {
+        notify(to, "There is nothing that --fix can repair.")?;
+        return Ok(false);
+    }
+    stores.sort_by_key(|contact| contact.is_leader());
+    let names: Vec<String> = stores.iter().map(|contact| contact.name()).collect();
+    let mut plan = format!("Defragment {}, one after the other", names.join(", "));
+    if !alarms.is_empty() {
+        plan.push_str(", and disarm NOSPACE if that makes room");
+    }
+    notify(to, &format!("{plan}. Keys and history stay."))?;
+    if !is_agreed && !confirm(&globals.with_profile("Go on?"), to)? {
+        return Err(Failure::error(
+            "nothing was changed; --yes answers the question",
+        ));
+    }
+    let patient = session.without_default_timeout(globals);
+    for (contact, name) in stores.iter().zip(names) {
+        let done = progress::during("defragmenting", contact.defragment(&patient)).await;
+        done.map_err(|error| Failure::because(&format!("cannot defragment {name}"), &error))?;
+        notify(to, &format!("defragmented {name}"))?;
+    }
+    if !alarms.is_empty() {
+        disarm(&session.client, examination, &alarms, to).await?;
+    }
+    Ok(true)
+}
+
+fn report_of<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e MemberReport> {
+    (examination.reports.iter()).find(|report| report.id == contact.member.id)
+}
+
+fn is_bad(report: &MemberReport, condition: &str) -> bool {
+    (report.conditions.iter()).any(|it| it.name == condition && it.state() == State::Bad)
+}
+
+/// Disarms the alarms, unless a member that runs has no room or cannot be checked.
+async fn disarm(
+    client: &Client,
+    before: &Examination,
+    alarms: &[AlarmMember],
+    to: &mut Streams<'_>,
+) -> Outcome {
+    for contact in roster::contacts(client)
+        .await?
+        .iter()
+        .filter(|it| it.is_running())
+    {
+        let name = contact.name();
+        let Some((status, report)) = contact.status().zip(report_of(before, contact)) else {
+            return notify(to, &format!("NOSPACE stays: {name} cannot be checked"));
+        };
+        let quota = (status.db_size_quota as f64).max(report.metrics.sum(QUOTA));
+        let is_disk_full = (contact.inspection.iter())
+            .flat_map(|inspection| &inspection.conditions)
+            .any(|it| it.name == "disk_space" && it.state() == State::Bad);
+        if is_disk_full || quota > 0.0 && status.db_size as f64 > NO_ROOM * quota {
+            return notify(to, &format!("NOSPACE stays: {name} has no room"));
+        }
+    }
+    for alarm in alarms {
+        client.alarm_disarm(alarm).await?;
+    }
+    notify(to, "disarmed NOSPACE")
+}

@@ -1,0 +1,138 @@
+//! Adds up the work that all members do for each prefix, user and client address.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use kvd_client::Client;
+use serde::{Deserialize, Serialize};
+
+use super::daily::excerpt;
+use super::roster::Contact;
+
+/// The answer of `/v1/busiest`.
+#[derive(Deserialize)]
+struct Report {
+    seconds: f64,
+    prefixes: Vec<Counts>,
+    users: Vec<Counts>,
+    addresses: Vec<Counts>,
+}
+
+/// The counts of a name. Older versions lack the last three.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Counts {
+    name: String,
+    reads: f64,
+    writes: f64,
+    events: f64,
+    bytes: f64,
+    errors: f64,
+    timed: f64,
+    microseconds: f64,
+}
+
+/// The work for a name in a second.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct LoadRow {
+    pub(super) name: String,
+    pub(super) reads: f64,
+    pub(super) writes: f64,
+    pub(super) events: f64,
+    pub(super) bytes: f64,
+    pub(super) errors: f64,
+    /// The mean time of its calls, if any was measured.
+    pub(super) latency_ms: Option<f64>,
+    /// Its part of all calls or of all bytes, whichever is larger.
+    pub(super) share: f64,
+}
+
+impl LoadRow {
+    pub(super) fn calls(&self) -> f64 {
+        self.reads + self.writes + self.events
+    }
+}
+
+/// The load of the cluster. Each list begins with the largest share.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(super) struct Load {
+    pub(super) prefixes: Vec<LoadRow>,
+    pub(super) users: Vec<LoadRow>,
+    pub(super) addresses: Vec<LoadRow>,
+}
+
+impl Load {
+    /// Asks the members that answer. A member begins to count at the first question. An etcd adds nothing,
+    /// nor does any member for a user without the role root.
+    pub(super) async fn of(client: &Client, contacts: &[Contact]) -> Load {
+        let answering = contacts.iter().filter(|it| it.status().is_some());
+        let answers = futures_util::future::join_all(answering.map(|it| it.busiest(client))).await;
+        let read = |text: String| serde_json::from_str(&text).ok();
+        let reports: Vec<Report> = answers.into_iter().flatten().filter_map(read).collect();
+        let prefix = |name: &str| excerpt(&STANDARD.decode(name).unwrap_or_default());
+        Load {
+            prefixes: rows(&reports, |it| &it.prefixes, prefix),
+            users: rows(&reports, |it| &it.users, str::to_owned),
+            addresses: rows(&reports, |it| &it.addresses, str::to_owned),
+        }
+    }
+}
+
+fn rows(
+    reports: &[Report],
+    part: impl Fn(&Report) -> &Vec<Counts>,
+    text: impl Fn(&str) -> String,
+) -> Vec<LoadRow> {
+    let mut sums: BTreeMap<&str, (LoadRow, f64, f64)> = BTreeMap::new();
+    for report in reports {
+        let seconds = report.seconds.max(0.1);
+        for counts in part(report) {
+            let (row, timed, microseconds) = sums.entry(&counts.name).or_default();
+            row.reads += counts.reads / seconds;
+            row.writes += counts.writes / seconds;
+            row.events += counts.events / seconds;
+            row.bytes += counts.bytes / seconds;
+            row.errors += counts.errors / seconds;
+            *timed += counts.timed;
+            *microseconds += counts.microseconds;
+        }
+    }
+    let calls: f64 = sums.values().map(|(row, ..)| row.calls()).sum();
+    let bytes: f64 = sums.values().map(|(row, ..)| row.bytes).sum();
+    let share = |part: f64, all: f64| if all > 0.0 { part / all } else { 0.0 };
+    let mut rows: Vec<LoadRow> = sums
+        .into_iter()
+        .map(|(name, (row, timed, microseconds))| LoadRow {
+            name: text(name),
+            latency_ms: (timed > 0.0).then(|| microseconds / timed / 1000.0),
+            share: share(row.calls(), calls).max(share(row.bytes, bytes)),
+            ..row
+        })
+        .collect();
+    rows.sort_by(|a, b| b.share.total_cmp(&a.share));
+    rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_large_calls_rank_above_many_small_ones() {
+        let report = || {
+            let text = r#"{"seconds": 2, "prefixes": [], "users": [], "addresses": [
+                {"name": "a", "reads": 600, "bytes": 6}, {"name": "b", "reads": 398, "bytes": 4},
+                {"name": "c", "reads": 2, "bytes": 990, "errors": 1, "timed": 2, "microseconds": 9000}]}"#;
+            serde_json::from_str(text).unwrap()
+        };
+        let rows = rows(&[report(), report()], |it| &it.addresses, str::to_owned);
+        let names: Vec<&str> = rows.iter().map(|row| &row.name[..]).collect();
+        assert_eq!(names, ["c", "a", "b"]);
+        let first = &rows[0];
+        assert_eq!(
+            (first.share, first.errors, first.latency_ms),
+            (0.99, 1.0, Some(4.5))
+        );
+    }
+}

@@ -1,0 +1,214 @@
+//! Finds all members and a way to each, also if only one can be reached, as through a forwarded port.
+//!
+//! ```text
+//!            ┌─ an endpoint, or its advertised URL ──────────► member
+//!   kvctl ───┤
+//!            └─ an endpoint ─► Inspect, Relay ─► peer port ──► member
+//! ```
+//!
+//! A URL counts only if the right member answers there, because it may mean another server on this machine.
+//! A member that kvctl cannot reach is [down](Presence::Down) only if another member says so. An etcd relays
+//! nothing, but its metrics tell to which members it is connected.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvd_api::health::member_name;
+use kvd_api::pb::kvdpb::ReportRequest;
+use kvd_client::pb::{DefragmentRequest, Member, MoveLeaderRequest, StatusResponse};
+use kvd_client::{Client, Error, Inspection, Subject, Task};
+use tokio::time::timeout;
+
+use super::daily::Metrics;
+use crate::failure::{self, Failure};
+
+/// Time limit of each question. A member waits 2 s for another one.
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+/// Time that a member's URL has after the member has answered through another one.
+const GRACE: Duration = Duration::from_millis(500);
+const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+
+/// The state of a member, as far as it is known.
+#[derive(Clone, Debug)]
+pub(super) enum Presence {
+    /// It has answered, directly or through another member.
+    Answers(Box<StatusResponse>),
+    /// Another member is connected to it, but cannot pass on questions.
+    Connected,
+    /// Neither kvctl nor the member that answers reaches it, for this reason.
+    Down(String),
+    /// kvctl does not reach it for this reason, and no member tells more.
+    Unknown(String),
+    /// It was added, and has not joined.
+    Unstarted,
+}
+
+/// A member, and the ways to it.
+#[derive(Clone)]
+pub(super) struct Contact {
+    pub(super) member: Member,
+    pub(super) presence: Presence,
+    /// The URL at which it has answered.
+    pub(super) url: Option<String>,
+    /// Its answer through the endpoints.
+    pub(super) inspection: Option<Inspection>,
+}
+
+/// An endpoint or URL, with its answer.
+type Probe = (String, Result<StatusResponse, Error>);
+
+/// Lists the members, and asks each for its status. It needs no leader.
+pub(super) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
+    let listed = client.member_list(false).await?;
+    let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
+    let endpoints = join_all(client.endpoints().map(|url| probe(client, url))).await;
+    let locate = |member| locate(client, member, cluster_id, &endpoints);
+    let mut contacts = join_all(listed.members.into_iter().map(locate)).await;
+    if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
+        add_connections(client, &mut contacts).await;
+    }
+    Ok(contacts)
+}
+
+async fn probe(client: &Client, url: &str) -> Probe {
+    (url.to_owned(), client.status(url).await)
+}
+
+async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[Probe]) -> Contact {
+    let (direct, inspection) = {
+        let mut direct = pin!(find_url(client, &member, cluster_id, endpoints));
+        let mut inspecting = pin!(client.inspect(member.id));
+        tokio::select! {
+            direct = &mut direct => (direct, inspecting.await.ok()),
+            inspection = &mut inspecting => match inspection.ok() {
+                Some(inspection) if inspection.status.is_some() => {
+                    let direct = timeout(GRACE, direct).await;
+                    (direct.unwrap_or_else(|late| Err(late.to_string())), Some(inspection))
+                }
+                failed => (direct.await, failed),
+            },
+        }
+    };
+    let relayed = inspection.as_ref().and_then(|it| it.status.clone());
+    let url = direct.as_ref().ok().map(|(url, _)| url.clone());
+    let presence = match (relayed, direct, &inspection) {
+        (Some(status), ..) | (None, Ok((_, status)), _) => Presence::Answers(Box::new(status)),
+        _ if member.client_ur_ls.is_empty() => Presence::Unstarted,
+        (None, Err(_), Some(inspection)) => Presence::Down(inspection.failure.clone()),
+        (None, Err(reason), None) => Presence::Unknown(reason),
+    };
+    Contact {
+        member,
+        presence,
+        url,
+        inspection: inspection.filter(|it| it.status.is_some()),
+    }
+}
+
+/// Returns an endpoint or advertised URL at which `member` answers, with its status, or the reason why there
+/// is none.
+async fn find_url(
+    client: &Client,
+    member: &Member,
+    cluster_id: u64,
+    endpoints: &[Probe],
+) -> Result<(String, StatusResponse), String> {
+    let check = |(url, answer): &Probe| {
+        let status = answer.as_ref().map_err(failure::reason)?;
+        let header = status.header.unwrap_or_default();
+        match (header.cluster_id, header.member_id) == (cluster_id, member.id) {
+            true => Ok((url.clone(), status.clone())),
+            false => Err("another server answers there".to_owned()),
+        }
+    };
+    if let Some(answer) = endpoints.iter().find_map(|it| check(it).ok()) {
+        return Ok(answer);
+    }
+    let url = member.client_ur_ls.first().ok_or("it has no URL")?;
+    match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
+        Some(endpoint) => check(endpoint),
+        None => check(&probe(client, url).await),
+    }
+}
+
+/// Judges the members that kvctl cannot reach by the connections of those that it can.
+async fn add_connections(client: &Client, contacts: &mut [Contact]) {
+    let metrics = join_all(contacts.iter().map(|it| it.metrics(client))).await;
+    let views: Vec<_> = (metrics.iter().map(|it| it.by(ACTIVE_PEERS, "Remote"))).collect();
+    for contact in contacts {
+        let Presence::Unknown(reason) = &contact.presence else {
+            continue;
+        };
+        let id = format!("{:x}", contact.member.id);
+        let connections = views.iter().filter_map(|view| view.get(&id).copied());
+        match connections.reduce(f64::max) {
+            Some(0.0) => contact.presence = Presence::Down(reason.clone()),
+            Some(_) => contact.presence = Presence::Connected,
+            None => {}
+        }
+    }
+}
+
+impl Contact {
+    pub(super) fn name(&self) -> String {
+        member_name(&self.member)
+    }
+
+    pub(super) fn status(&self) -> Option<&StatusResponse> {
+        match &self.presence {
+            Presence::Answers(status) => Some(status),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self.presence, Presence::Answers(_) | Presence::Connected)
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.status().is_some_and(|it| it.leader == self.member.id)
+    }
+
+    /// Returns the URL to ask it at, or `None` to ask through the endpoints. That way is preferred, because
+    /// it also finds the right member behind a load balancer.
+    fn direct_url(&self) -> Option<&str> {
+        // The versions that report their metrics also take tasks.
+        let takes_tasks = (self.inspection.as_ref()).is_some_and(|it| !it.metrics.is_empty());
+        self.url.as_deref().filter(|_| !takes_tasks)
+    }
+
+    /// Returns its metrics. They are empty if it shows none.
+    pub(super) async fn metrics(&self, client: &Client) -> Metrics {
+        Metrics(match (self.direct_url(), &self.inspection) {
+            (Some(url), _) => client.metrics(url).await.unwrap_or_default(),
+            (None, Some(inspection)) => inspection.metrics.clone(),
+            (None, None) => String::new(),
+        })
+    }
+
+    /// Returns its report of the busiest names.
+    pub(super) async fn busiest(&self, client: &Client) -> Result<String, Error> {
+        match self.direct_url() {
+            Some(url) => client.only(url)?.report(Subject::Busiest).await,
+            None => (client.relay(self.member.id, Task::Busiest(ReportRequest {}))).await,
+        }
+    }
+
+    pub(super) async fn defragment(&self, client: &Client) -> Result<(), Error> {
+        let task = Task::Defragment(DefragmentRequest {});
+        match self.direct_url() {
+            Some(url) => client.defragment(url).await.map(drop),
+            None => client.relay(self.member.id, task).await.map(drop),
+        }
+    }
+
+    /// Makes it hand its leadership to another member.
+    pub(super) async fn move_leader(&self, client: &Client, target_id: u64) -> Result<(), Error> {
+        let task = Task::MoveLeader(MoveLeaderRequest { target_id });
+        match self.direct_url() {
+            Some(url) => client.only(url)?.move_leader(target_id).await.map(drop),
+            None => client.relay(self.member.id, task).await.map(drop),
+        }
+    }
+}

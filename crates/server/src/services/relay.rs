@@ -1,0 +1,86 @@
+//! Reaches any member for a client that reaches only this one, as through a forwarded port.
+//!
+//! ```text
+//! client ── Operations.Inspect ─► this member ── Standing.Tell ─► peer port of the named member
+//! client ── Operations.Relay ───► this member ── Tasks.Run ─────► the same
+//! ```
+//!
+//! This member checks the caller. The named member trusts it, as with every call on the peer port.
+
+use std::sync::Arc;
+
+use kvd_api::error::{WireError, peer_malformed};
+use kvd_api::pb::kvdpb::relay_request::Task;
+use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
+use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
+use kvd_api::pb::kvdpeerpb::tasks_server::{Tasks, TasksServer};
+use tonic::{Code, Request, Response, Status};
+
+use super::call::Call;
+use super::{maintenance, operations};
+use crate::cluster::members;
+use crate::error::{Error, Result};
+use crate::replica::context::MemberContext;
+
+/// Answers Inspect.
+pub(crate) async fn inspect(call: Call, request: InspectRequest) -> Result<Inspection> {
+    Ok(members::inspect(&call.member, request.member_id).await)
+}
+
+/// Answers Relay.
+pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
+    let (member, id) = (&call.member, request.member_id);
+    let Some(task) = request.task else {
+        return Err(Error::Refused("kvd: the request names no task".to_owned()));
+    };
+    if id == member.member_id {
+        return run(member, task).await;
+    }
+    let peer = member.node.peer(id).ok_or(WireError::MemberNotFound)?;
+    let mut client = TasksClient::new(peer.channel());
+    let refusal = match client.run(peer.request(request)).await {
+        Ok(report) => return Ok(report.into_inner()),
+        Err(refusal) => refusal,
+    };
+    if let Some(error) = WireError::of(&refusal) {
+        return Err(error.into());
+    }
+    let reason = match refusal.code() {
+        _ if kvd_raft::was_not_sent(&refusal) => "it cannot be reached",
+        Code::Unimplemented => "it runs an older version, so ask it directly",
+        _ => refusal.message(),
+    };
+    Err(Error::Refused(format!("kvd: member {id:x}: {reason}")))
+}
+
+async fn run(member: &MemberContext, task: Task) -> Result<Report> {
+    match task {
+        Task::Busiest(_) => return Ok(operations::busiest_names(member)),
+        Task::Defragment(_) => maintenance::defragment_store(member).await?,
+        Task::MoveLeader(request) => maintenance::hand_over(member, request.target_id).await?,
+    }
+    Ok(Report::default())
+}
+
+/// Runs the tasks that other members pass on.
+#[derive(Clone)]
+pub struct TasksService {
+    member: Arc<MemberContext>,
+}
+
+impl TasksService {
+    /// Makes the service for the peer port.
+    pub fn server(member: Arc<MemberContext>) -> TasksServer<TasksService> {
+        TasksServer::new(TasksService { member })
+    }
+}
+
+#[tonic::async_trait]
+impl Tasks for TasksService {
+    async fn run(&self, request: Request<RelayRequest>) -> Result<Response<Report>, Status> {
+        self.member.node.check_sender(request.metadata())?;
+        let task = request.into_inner().task;
+        let task = task.ok_or_else(|| peer_malformed("a request without a task"))?;
+        Ok(Response::new(run(&self.member, task).await?))
+    }
+}
