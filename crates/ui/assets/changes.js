@@ -17,6 +17,8 @@ const LISTED_MAX = 500;
 const UNDONE_AT_ONCE = 100;
 /** Number of values that are compared at once. All of them are read twice. */
 const COMPARED_AT_ONCE = 50;
+/** Number of keys of each kind that the question names. */
+const NAMED_MAX = 10;
 
 export const title = 'Changes';
 
@@ -139,11 +141,18 @@ class ChangesView {
     return h('li', {}, details);
   }
 
-  /** Writes the keys as they were, in transactions that fail if somebody else has changed one. */
+  /**
+   * Writes the keys as they were, in transactions that fail if somebody else has changed one. Keys with a lease are
+   * left out: without it a lock would stay for ever, and deleting its key would release it.
+   */
   async revert() {
-    const { changes, from } = this;
-    const text = `Write ${plural(changes.length, 'key')} as at revision ${from}? Keys that were added since are deleted.`;
-    if (!(await confirm('Undo these changes', h('p', {}, text), 'Undo'))) return;
+    const { from } = this;
+    const changes = this.changes.filter(({ isLeased }) => !isLeased);
+    if (changes.length === 0) {
+      toast('These keys have or had a lease, so they are left as they are.');
+      return;
+    }
+    if (!(await confirm('Undo these changes', question(this.changes, from), 'Undo'))) return;
     let written = 0;
     try {
       while (written < changes.length) {
@@ -165,9 +174,25 @@ class ChangesView {
     const name = toBase64(key);
     if (kind === 'added') return { request_delete_range: { key: name } };
     const { pair } = await api.getPair(key, { revision: this.from, signal: this.signal });
-    // The lease of a key that is still there stays; that of a removed key has probably gone.
-    return { request_put: { key: name, value: pair.value, ignore_lease: kind === 'changed' } };
+    return { request_put: { key: name, value: pair.value } };
   }
+}
+
+/** Says what an undo will do. What loses data comes first. */
+function question(changes, from) {
+  const of = (wanted) => changes.filter(({ kind, isLeased }) => kind === wanted && !isLeased);
+  const groups = [
+    ['Delete', of('added')],
+    ['Overwrite', of('changed')],
+    ['Restore', of('removed')],
+    ['Leave out, because of a lease,', changes.filter(({ isLeased }) => isLeased)],
+  ];
+  const parts = groups.filter(([, some]) => some.length > 0).flatMap(([verb, some]) => {
+    const names = some.slice(0, NAMED_MAX).map(({ key }) => h('li', {}, escape(key)));
+    if (some.length > NAMED_MAX) names.push(h('li', {}, `… and ${count(some.length - NAMED_MAX)} more`));
+    return [h('p', {}, `${verb} ${plural(some.length, 'key')}:`), h('ul', { class: 'plain mono block' }, names)];
+  });
+  return [h('p', {}, `Go back to revision ${from}?`), ...parts];
 }
 
 function nullIfCompacted(error) {
@@ -175,7 +200,7 @@ function nullIfCompacted(error) {
   throw error;
 }
 
-/** Returns the keys with a prefix at a revision, with the revision of their last change. */
+/** Returns the keys with a prefix at a revision, with the revision of their last change and their lease. */
 async function keysAt(prefix, revision, signal) {
   const keys = new Map();
   let { key, end } = prefixRange(prefix);
@@ -185,7 +210,7 @@ async function keysAt(prefix, revision, signal) {
     if (at) request.revision = at;
     const answer = await api.call('kv/range', request, signal);
     at ??= answer.header.revision;
-    for (const pair of answer.kvs ?? []) keys.set(pair.key, pair.mod_revision);
+    for (const pair of answer.kvs ?? []) keys.set(pair.key, { revision: pair.mod_revision, isLeased: (pair.lease ?? '0') !== '0' });
     if (!answer.more) return { keys, revision: at };
     if (keys.size > KEYS_MAX) throw new Error(`These are more than ${count(KEYS_MAX)} keys. Choose a longer prefix, or use kvctl diff.`);
     key = keyAfter(fromBase64(answer.kvs[answer.kvs.length - 1].key));
@@ -209,15 +234,16 @@ async function withoutRewritten(changes, from, to, signal) {
   return changes.filter((change) => !same.has(change));
 }
 
-/** Returns { key, kind, seen } for each key that differs. `seen` is the revision of its last change. */
+/** Returns { key, kind, seen, isLeased } for each key that differs. `seen` is the revision of its last change. */
 function differences(then, now) {
   const changes = [];
-  for (const [key, revision] of now) {
+  for (const [key, { revision, isLeased }] of now) {
     const before = then.get(key);
-    if (before !== revision) changes.push({ key, kind: before ? 'changed' : 'added', seen: revision });
+    if (before?.revision === revision) continue;
+    changes.push({ key, kind: before ? 'changed' : 'added', seen: revision, isLeased: isLeased || Boolean(before?.isLeased) });
   }
-  for (const key of then.keys()) {
-    if (!now.has(key)) changes.push({ key, kind: 'removed', seen: '0' });
+  for (const [key, { isLeased }] of then) {
+    if (!now.has(key)) changes.push({ key, kind: 'removed', seen: '0', isLeased });
   }
   const order = (change) => escape(fromBase64(change.key));
   changes.sort((a, b) => (order(a) < order(b) ? -1 : 1));

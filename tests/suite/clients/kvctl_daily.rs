@@ -98,9 +98,9 @@ $ kvctl diff --from=5 --keys-only
 0 keys added, 1 removed, 1 changed from revision 5 to 7
 $ kvctl revert --to=5 --yes
 reverted 2 keys
-change back app/color: "red\nand long" -> green
+overwrite app/color: "red\nand long" -> green
 restore jobs/1 = x
-Since revision 5: 0 keys added, 1 removed, 1 changed.
+Going back to revision 5 deletes 0 keys, overwrites 1 and restores 1.
 $ kvctl diff --from=5
 0 keys added, 0 removed, 0 changed from revision 5 to 8
 $ kvctl tree

@@ -11,6 +11,7 @@ mod kvctl_hints;
 mod kvctl_incidents;
 mod kvctl_shells;
 mod kvctl_text;
+mod kvctl_undo;
 mod lease;
 mod lock;
 mod services;

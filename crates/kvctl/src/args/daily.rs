@@ -21,7 +21,14 @@ pub(crate) struct HistoryArgs {
     /// Maximum number of changes, newest first; 0 for all
     #[arg(long, value_name = "int", default_value = "0", value_parser = decimal)]
     pub(crate) limit: i64,
-    /// Read a continuous backup (kvd --backup-to) and no server: s3://BUCKET/PATH or another URL
+    #[command(flatten)]
+    pub(crate) backup: BackupSource,
+}
+
+// The flags that name a backup. A doc comment would replace the help of the commands that have them.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct BackupSource {
+    /// Read the past from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
     #[arg(long, value_name = "URL")]
     pub(crate) from_backup: Option<String>,
     /// File with the keys of an encrypted backup
@@ -57,6 +64,8 @@ pub(crate) struct DiffArgs {
     /// Leave out the values
     #[arg(long)]
     pub(crate) keys_only: bool,
+    #[command(flatten)]
+    pub(crate) backup: BackupSource,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -72,6 +81,14 @@ pub(crate) struct RevertArgs {
         hide_default_value = true
     )]
     pub(crate) to: String,
+    /// Bring back deleted keys, and leave all others as they are
+    #[arg(long)]
+    pub(crate) only_deleted: bool,
+    /// Also bring back keys with a lease, if that has not ended
+    #[arg(long)]
+    pub(crate) with_leases: bool,
+    #[command(flatten)]
+    pub(crate) backup: BackupSource,
     /// Do not ask
     #[arg(long, short)]
     pub(crate) yes: bool,

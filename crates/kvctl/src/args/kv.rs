@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Parser, Subcommand};
 
 use super::common::{Ignored, decimal, revision, time_to_live};
+use super::daily::BackupSource;
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "get [options] <key> [range_end]")]
@@ -80,6 +81,8 @@ pub(crate) struct GetArgs {
     /// Use the RangeStream RPC
     #[arg(long)]
     pub(crate) stream: bool,
+    #[command(flatten)]
+    pub(crate) backup: BackupSource,
 }
 
 #[derive(Args, Clone, Debug)]

@@ -34,8 +34,8 @@ pub(crate) use cluster::{
 };
 pub(crate) use common::revision;
 pub(crate) use daily::{
-    CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs, HistoryArgs,
-    ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
+    HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
 };
 pub(crate) use environment::{Environment, variable};
 pub(crate) use globals::{Discovery, Files, Globals};

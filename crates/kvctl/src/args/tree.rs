@@ -240,8 +240,10 @@ const DIFF_LONG: &str = "Shows the keys below a prefix that differ between two r
     $ kvctl diff app/ --from=10m\n$ kvctl diff --from=120 --to=140 --keys-only\n";
 
 const REVERT_LONG: &str = "Writes the keys below a prefix as they were at an earlier revision.\n\
-    Shows the changes and asks first. Fails if somebody else changes a key meanwhile.\n\n\
-    $ kvctl revert app/ --to=10m\n";
+    Shows the changes and asks first. Fails if somebody else changes a key meanwhile.\n\
+    Keys with a lease are left out.\n\n\
+    $ kvctl revert app/ --to=10m\n\
+    $ kvctl revert app/ --to=7d --only-deleted --from-backup=s3://backups/prod\n";
 
 const FIND_LONG: &str = "Finds keys that contain a text in their name or value, in any case. Shows the \
     first line with it.\n\n$ kvctl find 10.0.0.7\n$ kvctl find color app/ --keys-only\n";

@@ -20,22 +20,25 @@ use crate::print::Streams;
 const DELETE_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>) -> Outcome {
-    let (key, mut options) = get_request(args)?;
+    let (key, options) = get_request(args)?;
+    let mut request = options.into_request(key);
     let mut session = Session::open(globals, to).await?;
-    if !args.at.is_empty() {
-        if args.rev != 0 {
-            return Err(Failure::bad_args(
-                "`--at` and `--rev` cannot be set at the same time",
-            ));
-        }
-        let revision = daily::revision(&session.client, &key, &args.at).await?;
-        options = options.revision(revision);
+    if !args.at.is_empty() && args.rev != 0 {
+        return Err(Failure::bad_args(
+            "`--at` and `--rev` cannot be set at the same time",
+        ));
     }
-    let request = options.into_request(key);
-    let answer = if args.stream {
-        session.client.range_streamed(request).await?
-    } else {
-        session.client.range(request).await?
+    let answer = match daily::range_in_backup(&args.backup, &request, &args.at, to).await? {
+        Some(answer) => answer,
+        None => {
+            if !args.at.is_empty() {
+                request.revision = daily::revision(&session.client, &request.key, &args.at).await?;
+            }
+            match args.stream {
+                true => session.client.range_streamed(request).await?,
+                false => session.client.range(request).await?,
+            }
+        }
     };
     if args.count_only && session.printer.name() != "fields" {
         return Err(Failure::bad_args(

@@ -64,7 +64,13 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
         false => dispatch(globals, command, to),
     };
     match outcome {
-        Err(failure) => {
+        Err(mut failure) => {
+            if matches!(
+                command,
+                Command::Get(_) | Command::Diff(_) | Command::Revert(_)
+            ) {
+                failure = daily::with_backup_hint(failure);
+            }
             let why = match failure.diagnosis {
                 Some(diagnosis) => runtime(1)?.block_on(diagnosis::explain(globals, diagnosis)),
                 None => String::new(),

@@ -102,6 +102,11 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
             let (key, value, options) = kv::put_request(&args, false)?;
             Op::put(key, value, options)
         }
+        LineOp::Get(args) if args.backup.from_backup.is_some() || !args.at.is_empty() => {
+            return Err(Failure::invalid_input(
+                "a transaction takes neither --at nor --from-backup: use --rev",
+            ));
+        }
         LineOp::Get(args) => {
             let (key, options) = kv::get_request(&args)?;
             Op::get(key, options)

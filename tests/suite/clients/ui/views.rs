@@ -238,7 +238,18 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
     for (key, value) in [("/undo/a", "old"), ("/undo/b", "old")] {
         put(address, key, value)?;
     }
+    call(
+        address,
+        "lease/grant",
+        &json!({ "ID": "4711", "TTL": "600" }),
+    )?;
+    call(
+        address,
+        "kv/put",
+        &json!({ "key": encode("/undo/lock"), "lease": "4711" }),
+    )?;
     let last = put(address, "/undo/c", "old")?;
+    call(address, "lease/revoke", &json!({ "ID": "4711" }))?;
     put(address, "/undo/a", "new")?;
     put(address, "/undo/d", "new")?;
     call(
@@ -258,7 +269,7 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
     ))?;
     browser.click("button", "Compare")?;
     browser
-        .until_shown("1 added, 1 removed, 1 changed from revision")
+        .until_shown("1 added, 2 removed, 1 changed from revision")
         .await?;
     browser.eval("(document.querySelector('.events details').open = true, true)")?;
     browser
@@ -266,16 +277,20 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
         .await?;
     look(browser, "changes")?;
     browser.click("button", "Undo these changes…")?;
+    browser
+        .until_shown("Leave out, because of a lease, 1 key:")
+        .await?;
     browser.click("dialog button", "Undo")?;
     browser.until_shown("3 keys written as at revision").await?;
-    // It compares again, and everything is as it was.
+    // It compares again, and everything but the lock is as it was.
     browser
-        .until_shown("No key has changed from revision")
+        .until_shown("0 added, 1 removed, 0 changed from revision")
         .await?;
     for (key, value) in [
         ("/undo/a", Some("old")),
         ("/undo/b", Some("old")),
         ("/undo/d", None),
+        ("/undo/lock", None),
     ] {
         let stored = get(address, key)?.map(|(stored, _)| stored);
         ensure!(stored.as_deref() == value, "{key}: {stored:?}");

@@ -1,17 +1,20 @@
 //! The differences between two revisions, and diff, which prints them.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use kvd_client::{Client, Event, EventType, GetOptions, KeyValue};
+use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
 use serde_json::json;
 use similar::TextDiff;
 
+use super::from_backup::Backup;
+use super::hunks::hunks;
 use super::pages::Pages;
 use super::{
-    EventTimes, Session, as_json, counted, excerpt, notify, past_revision, prefix, revision,
-    wants_json,
+    EventTimes, Session, as_json, counted, excerpt, is_short, key_text, notify, past_revision,
+    prefix, revision, wants_json,
 };
 use crate::args::{DiffArgs, Globals};
 use crate::commands::progress;
@@ -77,6 +80,33 @@ pub(super) async fn compare(
     progress::during("comparing", comparing).await
 }
 
+/// The pairs of a range at one revision.
+pub(super) struct State {
+    pub(super) pairs: BTreeMap<Bytes, KeyValue>,
+    pub(super) revision: i64,
+}
+
+/// Compares the keys below a prefix at a point of a backup with the current ones.
+pub(super) async fn since_backup(
+    client: &Client,
+    backup: &Backup,
+    prefix: &[u8],
+    point: &str,
+    to: &mut Streams<'_>,
+) -> Result<Differences, Failure> {
+    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
+    let older = backup.state(point, bounds, to).await?;
+    let (mut pages, mut pairs) = (Pages::new(client, prefix, 0), BTreeMap::new());
+    loop {
+        let page = pages.next().await?;
+        if page.is_empty() {
+            let revision = pages.revision;
+            return Ok(Differences::of(older, State { pairs, revision }));
+        }
+        pairs.extend(page.into_iter().map(|kv| (kv.key.clone(), kv)));
+    }
+}
+
 /// Reads no values: pairs with the same revision are the same.
 async fn between(
     client: &Client,
@@ -120,6 +150,32 @@ async fn between(
 }
 
 impl Differences {
+    /// Compares values. Revisions tell nothing, because a backup may be that of another cluster.
+    fn of(older: State, mut newer: State) -> Differences {
+        let mut changes = Vec::new();
+        for (key, before) in older.pairs {
+            let after = newer.pairs.remove(&key);
+            if after
+                .as_ref()
+                .is_none_or(|after| after.value != before.value)
+            {
+                let before = Some(before);
+                changes.push(Change { key, before, after });
+            }
+        }
+        changes.extend(newer.pairs.into_iter().map(|(key, after)| Change {
+            key,
+            before: None,
+            after: Some(after),
+        }));
+        changes.sort_by(|a, b| a.key.cmp(&b.key));
+        Differences {
+            changes,
+            from: older.revision,
+            to: newer.revision,
+        }
+    }
+
     /// Reads the values, and drops the keys that have the same one at both revisions.
     async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
         let reads = stream::iter(self.changes).map(|mut change| async move {
@@ -158,14 +214,24 @@ pub(in super::super) async fn diff(
     }
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
-    let session = Session::open(globals, to).await?;
-    let client = &session.client;
-    let (from, until) = (
-        past_revision(client, &prefix, &args.from).await?,
-        revision(client, &prefix, &args.to).await?,
-    );
     let with_values = !args.keys_only;
-    let difference = compare(client, &prefix, from, until, with_values).await?;
+    let difference = match Backup::open(&args.backup).await? {
+        Some(backup) if !matches!(&args.to[..], "0" | "now") => {
+            let bounds = Span::Prefix.bounds(prefix.into());
+            let older = backup.state(&args.from, bounds.clone(), to).await?;
+            Differences::of(older, backup.state(&args.to, bounds, to).await?)
+        }
+        Some(backup) => {
+            let client = &Session::open(globals, to).await?.client;
+            since_backup(client, &backup, &prefix, &args.from, to).await?
+        }
+        None => {
+            let client = &Session::open(globals, to).await?.client;
+            let from = past_revision(client, &prefix, &args.from).await?;
+            let until = revision(client, &prefix, &args.to).await?;
+            compare(client, &prefix, from, until, with_values).await?
+        }
+    };
     for change in &difference.changes {
         if json {
             let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| as_json(&kv.value));
@@ -199,7 +265,7 @@ fn name(change: &Change) -> &'static str {
 }
 
 /// Returns the number of keys for each kind of change.
-pub(super) fn summary(changes: &[Change]) -> String {
+fn summary(changes: &[Change]) -> String {
     let count = |kind| changes.iter().filter(|change| name(change) == kind).count() as u64;
     let (added, removed, changed) = (count("added"), count("removed"), count("changed"));
     format!(
@@ -219,7 +285,7 @@ fn coloured(sign: char, text: &str) -> String {
 }
 
 fn write_change(change: &Change, with_values: bool, to: &mut Streams<'_>) -> Outcome {
-    let key = excerpt(&change.key);
+    let key = key_text(&change.key);
     match (&change.before, &change.after) {
         (Some(_), Some(_)) if !with_values => writeln!(to.out, "~ {key}")?,
         (Some(before), Some(after)) => {
@@ -247,31 +313,46 @@ pub(in super::super) fn write_events(
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
         let time = times.of(kv.mod_revision);
-        let before = event.prev_kv.as_ref().map(|kv| excerpt(&kv.value));
-        let (key, value) = (excerpt(&kv.key), excerpt(&kv.value));
+        let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
+        let (key, value) = (key_text(&kv.key), excerpt(&kv.value));
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
-                let (before, value) = (coloured('-', &before), coloured('+', &value));
-                format!("~ {key}: {before} -> {value}")
+                format!("~ {key}: {}", arrows(before, &kv.value).join("; "))
             }
             (EventType::Put, None) => coloured('+', &format!("+ {key} = {value}")),
-            (EventType::Delete, before) => {
-                coloured('-', &format!("- {key} = {}", before.unwrap_or_default()))
-            }
+            (EventType::Delete, before) => coloured(
+                '-',
+                &format!("- {key} = {}", excerpt(before.unwrap_or_default())),
+            ),
         };
         writeln!(to.out, "{time} {line}")?;
     }
     Ok(())
 }
 
-/// Prints the changed lines of a text, or both values if they are short or no text.
+/// Returns `old -> new` for each part in which two values differ.
+fn arrows(before: &[u8], after: &[u8]) -> Vec<String> {
+    let arrow = |(old, new): (String, String)| {
+        format!("{} -> {}", coloured('-', &old), coloured('+', &new))
+    };
+    hunks(before, after).into_iter().map(arrow).collect()
+}
+
+/// Prints the changed lines of a text, or the changed parts of a single line or of other bytes.
 pub(super) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
+    // A long line is still one if it ends with a line break.
+    let has_lines = |text: &str| match is_short(text.as_bytes()) {
+        true => text.contains('\n'),
+        false => text.trim_end().contains('\n'),
+    };
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
-        (Ok(old), Ok(new)) if old.contains('\n') || new.contains('\n') => (old, new),
+        (Ok(old), Ok(new)) if has_lines(old) || has_lines(new) => (old, new),
         _ => {
-            let before = coloured('-', &excerpt(before));
-            let after = coloured('+', &excerpt(after));
-            return Ok(writeln!(to.out, "  {before} -> {after}")?);
+            return Ok(writeln!(
+                to.out,
+                "  {}",
+                arrows(before, after).join("\n  ")
+            )?);
         }
     };
     for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {

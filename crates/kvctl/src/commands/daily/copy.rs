@@ -3,12 +3,14 @@
 //! Up to [`KEYS_MAX`] keys are one transaction, so other clients see all or nothing. Larger folders are
 //! copied in several, and the old keys are deleted at the end.
 
+use bytes::Bytes;
+use kvd_client::pb::response_op::Response;
 use kvd_client::{
     Client, Compare, DeleteOptions, GetOptions, KeyValue, Op, PutOptions, Txn, prefix_end,
 };
 
 use super::pages::Pages;
-use super::{Session, bytes, counted, excerpt, folder_hint};
+use super::{Session, bytes, counted, excerpt, folder_hint, notify_of_keys};
 use crate::args::{CopyArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -48,7 +50,11 @@ pub(in super::super) async fn copy(
         overwrite: args.overwrite,
     };
     let parts = parts(&pairs);
-    progress::during("writing the keys", job.run(client, &parts)).await?;
+    let mut unleased = Vec::new();
+    let outcome =
+        progress::during("writing the keys", job.run(client, &parts, &mut unleased)).await;
+    notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
+    outcome?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
     let how = match parts.len() {
@@ -120,11 +126,23 @@ struct Job<'j> {
 }
 
 impl Job<'_> {
-    async fn run(&self, client: &Client, parts: &[&[KeyValue]]) -> Outcome {
+    /// Adds the keys that had a lease and were overwritten without one to `unleased`.
+    async fn run(
+        &self,
+        client: &Client,
+        parts: &[&[KeyValue]],
+        unleased: &mut Vec<Bytes>,
+    ) -> Outcome {
         let is_whole = parts.len() == 1;
         for (number, part) in parts.iter().enumerate() {
             let txn = self.copy(part, is_whole, number == 0);
-            if !client.txn(txn).await?.succeeded {
+            let answer = client.txn(txn).await?;
+            for (pair, answer) in part.iter().zip(answer.responses) {
+                if let (0, Some(Response::ResponsePut(put))) = (pair.lease, answer.response) {
+                    unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
+                }
+            }
+            if !answer.succeeded {
                 let done = match number {
                     0 => "nothing was written".to_owned(),
                     _ => format!("{number} of {} parts are copied", parts.len()),
@@ -159,7 +177,11 @@ impl Job<'_> {
         }
         let puts = part.iter().map(|pair| {
             let key = [self.into, &pair.key[self.from.len()..]].concat();
-            Op::put(key, &pair.value, PutOptions::new().lease(pair.lease))
+            Op::put(
+                key,
+                &pair.value,
+                PutOptions::new().lease(pair.lease).prev_kv(),
+            )
         });
         let mut operations: Vec<Op> = puts.collect();
         if self.is_move && is_whole {

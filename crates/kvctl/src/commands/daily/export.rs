@@ -1,7 +1,7 @@
 //! export: all pairs of a prefix as JSON, one a line, for `import` or other programs.
 //!
 //! `{"key": "a", "value": "1"}`; bytes that are no text are `{"base64": …}`. A key with a lease also has
-//! the lease's ID and its time to live in seconds.
+//! the lease's ID and its time to live in seconds, which is 0 if the lease has ended.
 
 use std::collections::HashMap;
 use std::io::IsTerminal as _;
@@ -48,10 +48,8 @@ pub(in super::super) async fn export(
                         lease.granted_ttl
                     }
                 };
-                if ttl > 0 {
-                    line["lease"] = json!(format!("{:x}", kv.lease));
-                    line["ttl"] = json!(ttl);
-                }
+                line["lease"] = json!(format!("{:x}", kv.lease));
+                line["ttl"] = json!(ttl.max(0));
             }
             writeln!(to.out, "{line}")?;
             keys += 1;

@@ -1,12 +1,20 @@
-//! The changes of keys in a continuous backup, without a server.
+//! Reads keys from a continuous backup, without a server: their changes, or their state at one point.
 
-use kvd_backup::{Choice, Entry, History, Keyring, Location, Pages, Repository};
-use kvd_client::{Event, EventType, KeyValue};
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvd_backup::{
+    Choice, Entry, History, Keyring, Location, Pages, Plan, Replay, Repository, Target,
+};
+use kvd_client::pb::{RangeRequest, ResponseHeader};
+use kvd_client::{Event, EventType, KeyValue, RangeResponse, WireError};
 use prost::Message;
+use tokio::runtime::Handle;
 
+use super::changes::State;
 use super::notify;
-use super::times::Times;
-use crate::args::HistoryArgs;
+use super::times::{BEGINS_LATER, Point, Times};
+use crate::args::BackupSource;
 use crate::commands::progress;
 use crate::failure::Failure;
 use crate::print::Streams;
@@ -23,29 +31,163 @@ pub(super) struct Changes {
     pub(super) times: Times,
 }
 
-/// Reads all records of the backup at `url`. `is_wanted` selects keys.
+/// The chosen history of a backup.
+pub(super) struct Backup(History);
+
+fn failed(error: kvd_backup::Error) -> Failure {
+    Failure::error(error.to_string())
+}
+
+impl Backup {
+    /// Lists the backup in `--from-backup`. Returns `None` without that flag.
+    pub(super) async fn open(source: &BackupSource) -> Result<Option<Backup>, Failure> {
+        let Some(url) = &source.from_backup else {
+            return Ok(None);
+        };
+        let keys = Keyring::read(&source.backup_key_file).map_err(failed)?;
+        let destination = Location::parse(url).and_then(|destination| destination.open());
+        let repository = Repository::new(
+            destination.map_err(failed)?,
+            keys.allow_unencrypted(source.allow_unencrypted),
+        );
+        let choice = Choice {
+            history: source.backup_history.as_deref(),
+            branch: source.backup_branch.as_deref(),
+            flag_prefix: "backup-",
+        };
+        let listing = History::open(&repository, choice);
+        let history = progress::during("listing the backup", listing).await;
+        Ok(Some(Backup(history.map_err(failed)?)))
+    }
+
+    /// Returns the pairs between two bounds, as a range request has them, at a revision or time. It reads
+    /// what a restore of that point would read, and keeps only these pairs in memory.
+    pub(super) async fn state(
+        &self,
+        point: &str,
+        bounds: (Bytes, Bytes),
+        to: &mut Streams<'_>,
+    ) -> Result<State, Failure> {
+        let target = match Point::of(point)? {
+            Point::Revision(0) => Target::Newest,
+            Point::Revision(revision) => Target::Revision(revision),
+            Point::Time(time) => Target::Time(time.timestamp()),
+        };
+        let (history, runtime) = (self.0.clone(), Handle::current());
+        let reading = tokio::task::spawn_blocking(move || {
+            let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
+            history.restore(target, &runtime, |error| Some(error), read)
+        });
+        let restored = progress::during("reading the backup", reading).await;
+        let restored = restored
+            .map_err(|error| Failure::error(error.to_string()))?
+            .map_err(failed)?;
+        for warning in &restored.warnings {
+            notify(to, &format!("Warning: {warning}"))?;
+        }
+        Ok(State {
+            pairs: restored.output,
+            revision: restored.revision,
+        })
+    }
+}
+
+/// Replays the records of a plan.
+async fn pairs(
+    history: &History,
+    plan: Plan,
+    (first, end): &(Bytes, Bytes),
+) -> kvd_backup::Result<BTreeMap<Bytes, KeyValue>> {
+    let is_wanted = |key: &Bytes| match &end[..] {
+        [] => key == first,
+        [0] => key >= first,
+        _ => key >= first && key < end,
+    };
+    let (mut replay, mut pairs) = (Replay::new(&plan), BTreeMap::new());
+    let mut pages = Pages::new(&history.repository, &history.name, plan.segments);
+    while let Some(entries) = pages.next().await? {
+        for (revision, record) in entries.into_iter().filter_map(|entry| replay.apply(entry)) {
+            // Decoding a slice copies it. Otherwise a pair would keep its whole chunk in memory.
+            let kv = KeyValue::decode(&record[..]).map_err(|error| {
+                kvd_backup::Error::Unreachable(format!("a record is damaged: {error}"))
+            })?;
+            if is_deletion(&revision) {
+                pairs.remove(&kv.key);
+            } else if is_wanted(&kv.key) {
+                pairs.insert(kv.key.clone(), kv);
+            }
+        }
+    }
+    Ok(pairs)
+}
+
+/// Answers a range request from the backup in `--from-backup`, at the time `at` or else at the request's
+/// revision. Returns `None` without that flag.
+pub(in super::super) async fn range_in_backup(
+    source: &BackupSource,
+    request: &RangeRequest,
+    at: &str,
+    to: &mut Streams<'_>,
+) -> Result<Option<RangeResponse>, Failure> {
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+        request.sort_order.into(),
+        request.sort_target.into(),
+    ];
+    if source.from_backup.is_some() && filters != [0; 6] {
+        return Err(Failure::bad_args(
+            "`--from-backup` cannot sort, or filter by revision: leave out these flags",
+        ));
+    }
+    let Some(backup) = Backup::open(source).await? else {
+        return Ok(None);
+    };
+    let revision = request.revision.to_string();
+    let point = if at.is_empty() { &revision } else { at };
+    let bounds = (request.key.clone(), request.range_end.clone());
+    let State { pairs, revision } = backup.state(point, bounds, to).await?;
+    let count = pairs.len();
+    let limit = match usize::try_from(request.limit) {
+        _ if request.count_only => 0,
+        Ok(limit @ 1..) => limit,
+        _ => count,
+    };
+    let encode = |mut kv: KeyValue| {
+        if request.keys_only {
+            kv.value.clear();
+        }
+        Bytes::from(kv.encode_to_vec())
+    };
+    Ok(Some(RangeResponse {
+        header: Some(ResponseHeader {
+            revision,
+            ..ResponseHeader::default()
+        }),
+        kvs: pairs.into_values().take(limit).map(encode).collect(),
+        more: limit < count && !request.count_only,
+        count: count as i64,
+    }))
+}
+
+/// Names `--from-backup` in a failure about a point that the server no longer has.
+pub(in super::super) fn with_backup_hint(failure: Failure) -> Failure {
+    match failure.message == WireError::Compacted.message() || failure.message.contains(BEGINS_LATER) {
+        true => failure.with_more(
+            "A continuous backup may have it: add --from-backup=URL, with the URL in --backup-to of kvd.\n",
+        ),
+        false => failure,
+    }
+}
+
+/// Reads all records of a backup. `is_wanted` selects keys.
 pub(super) async fn changes(
-    url: &str,
-    args: &HistoryArgs,
+    Backup(history): &Backup,
     is_wanted: impl Fn(&[u8]) -> bool,
     to: &mut Streams<'_>,
 ) -> Result<Changes, Failure> {
-    let failed = |error: kvd_backup::Error| Failure::error(error.to_string());
-    let keys = Keyring::read(&args.backup_key_file).map_err(failed)?;
-    let destination = Location::parse(url).and_then(|destination| destination.open());
-    let repository = Repository::new(
-        destination.map_err(failed)?,
-        keys.allow_unencrypted(args.allow_unencrypted),
-    );
-    let choice = Choice {
-        history: args.backup_history.as_deref(),
-        branch: args.backup_branch.as_deref(),
-        flag_prefix: "backup-",
-    };
-    let listing = History::open(&repository, choice);
-    let history = progress::during("listing the backup", listing)
-        .await
-        .map_err(failed)?;
     let ranges = history.planner.record_ranges();
     for pair in ranges.windows(2) {
         let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
@@ -55,7 +197,7 @@ pub(super) async fn changes(
         )?;
     }
     let segments = history.planner.all_records();
-    let mut pages = Pages::new(&repository, &history.name, segments);
+    let mut pages = Pages::new(&history.repository, &history.name, segments);
     let (mut events, mut times, mut last) = (Vec::new(), Vec::new(), Vec::new());
     let _sign = progress::busy("reading the backup".to_owned());
     while let Some(entries) = pages.next().await.map_err(failed)? {
@@ -85,9 +227,13 @@ pub(super) async fn changes(
     })
 }
 
+fn is_deletion(revision: &[u8]) -> bool {
+    revision.get(REVISION_LEN) == Some(&TOMBSTONE)
+}
+
 /// Makes an event from a record. That of a deletion has only its key.
 fn event(revision: &[u8], kv: KeyValue) -> Event {
-    if revision.len() <= REVISION_LEN || revision[REVISION_LEN] != TOMBSTONE {
+    if !is_deletion(revision) {
         return Event {
             kv: Some(kv),
             ..Event::default()

@@ -6,10 +6,10 @@ use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use serde_json::json;
 
 use super::changes::write_difference;
-use super::from_backup::{self, Changes};
+use super::from_backup::{self, Backup, Changes};
 use super::replay::{replay, span};
 use super::times::Times;
-use super::{Session, as_json, bytes, excerpt, folder_hint, notify, size, wants_json};
+use super::{Session, as_json, bytes, excerpt, folder_hint, key_text, notify, size, wants_json};
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -38,11 +38,11 @@ pub(in super::super) async fn history(
         events,
         compacted,
         times,
-    } = match &args.from_backup {
-        Some(url) => {
+    } = match Backup::open(&args.backup).await? {
+        Some(backup) => {
             let is_wanted =
                 |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
-            from_backup::changes(url, args, is_wanted, to).await?
+            from_backup::changes(&backup, is_wanted, to).await?
         }
         None => from_server(&Session::open(globals, to).await?.client, &key).await?,
     };
@@ -129,7 +129,7 @@ fn show(change: &PastEvent, is_folder: bool, diff: bool, to: &mut Streams<'_>) -
         .as_ref()
         .map_or_else(String::new, |time| format!(" at {time}"));
     let key = match is_folder {
-        true => format!("{} ", excerpt(&kv.key)),
+        true => format!("{} ", key_text(&kv.key)),
         false => String::new(),
     };
     if change.event.r#type() == EventType::Delete {

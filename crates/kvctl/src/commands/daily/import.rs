@@ -13,7 +13,7 @@ use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, 
 use tokio::task::JoinSet;
 
 use super::records::{Record, Records, invalid};
-use super::{Session, confirm, counted, excerpt};
+use super::{Session, confirm, counted, excerpt, notify_of_keys};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -24,7 +24,8 @@ const AT_ONCE: usize = 64;
 
 /// The outcome for one pair.
 enum Written {
-    New,
+    /// The key was written. It is named if it has lost a lease.
+    New(Option<Vec<u8>>),
     Same,
     /// The key has another value, which was left.
     Other(Record),
@@ -37,12 +38,19 @@ struct Tally {
     same: u64,
     /// Pairs whose keys have another value.
     others: Vec<Record>,
+    /// Keys that were skipped, because their lease had ended at the export.
+    expired: Vec<Vec<u8>>,
+    /// Keys that had a lease, in the input or in the store, and were written without one.
+    unleased: Vec<Vec<u8>>,
 }
 
 impl Tally {
     fn add(&mut self, written: Written) {
         match written {
-            Written::New => self.new += 1,
+            Written::New(unleased) => {
+                self.new += 1;
+                self.unleased.extend(unleased);
+            }
             Written::Same => self.same += 1,
             Written::Other(pair) => self.others.push(pair),
         }
@@ -60,7 +68,23 @@ pub(in super::super) async fn import(
     let input = Records::new(input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let Tally { new, same, others } = write_new(client, input).await?;
+    let Tally {
+        new,
+        same,
+        others,
+        expired,
+        mut unleased,
+    } = write_new(client, input).await?;
+    notify_of_keys(
+        to,
+        &expired,
+        "left out, because the lease had ended at the export",
+    )?;
+    notify_of_keys(
+        to,
+        &std::mem::take(&mut unleased),
+        "had a lease without \"ttl\", and will not expire",
+    )?;
     let replaced = others.len();
     if !others.is_empty() {
         let keys = counted(others.len() as u64, "key");
@@ -79,8 +103,15 @@ pub(in super::super) async fn import(
     }
     for pair in others {
         let options = PutOptions::new().lease(pair.lease);
-        client.put(&pair.key, &pair.value, options).await?;
+        let before = client
+            .put(&pair.key, &pair.value, options.prev_kv())
+            .await?
+            .prev_kv;
+        if pair.has_dropped_lease || pair.lease == 0 && before.is_some_and(|kv| kv.lease != 0) {
+            unleased.push(pair.key);
+        }
     }
+    notify_of_keys(to, &unleased, "had a lease, and will no longer expire")?;
     writeln!(
         to.err,
         "{new} written, {replaced} replaced, {same} already there"
@@ -116,6 +147,11 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
         if batch.is_empty() {
             return Ok(tally);
         }
+        let has_expired = |pair: &Record| pair.lease != 0 && pair.ttl == Some(0);
+        let (expired, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(has_expired);
+        tally
+            .expired
+            .extend(expired.into_iter().map(|pair| pair.key));
         for pair in &batch {
             if pair.lease != 0 && leases.insert(pair.lease) {
                 prepare_lease(client, pair).await?;
@@ -180,7 +216,7 @@ async fn write(client: Client, pair: Record) -> kvd_client::Result<Written> {
         .or_else([Op::get(&pair.key, GetOptions::new())]);
     let answer = client.txn(txn).await?;
     if answer.succeeded {
-        return Ok(Written::New);
+        return Ok(Written::New(pair.has_dropped_lease.then_some(pair.key)));
     }
     let there = match answer
         .responses

@@ -14,6 +14,7 @@ mod export;
 mod find;
 mod from_backup;
 mod history;
+mod hunks;
 mod import;
 mod metrics;
 mod pages;
@@ -47,6 +48,7 @@ pub(super) use doctor::doctor;
 pub(super) use edit::edit;
 pub(super) use export::export;
 pub(super) use find::find;
+pub(super) use from_backup::{range_in_backup, with_backup_hint};
 pub(super) use history::history;
 pub(super) use import::import;
 pub(super) use metrics::Metrics;
@@ -58,6 +60,8 @@ pub(super) use tree::tree;
 
 /// Number of characters of a value that a line shows.
 const SHOWN: usize = 60;
+/// The same for a key that is changed. Keys often differ only at their end.
+const KEY_SHOWN: usize = 256;
 
 /// Returns true for `--write-out=json`, and false for `simple`.
 pub(super) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
@@ -106,17 +110,54 @@ fn as_json(bytes: &[u8]) -> Value {
 /// Returns a key or value for a line of text. What a terminal would act on is quoted, and what is long
 /// is cut.
 pub(super) fn excerpt(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(bytes);
-    let is_plain = !text.contains(is_special) && std::str::from_utf8(bytes).is_ok();
-    let cut: String = text.chars().take(SHOWN).collect();
-    let mut line = match is_plain {
-        true => cut.clone(),
-        false => quote(cut.as_bytes()),
+    excerpt_of(bytes, SHOWN)
+}
+
+/// As [`excerpt`], for a key that must not be mistaken for another one.
+fn key_text(key: &[u8]) -> String {
+    excerpt_of(key, KEY_SHOWN)
+}
+
+/// Returns true if [`excerpt`] shows all of a value.
+fn is_short(bytes: &[u8]) -> bool {
+    cut_at(bytes, SHOWN) == bytes.len()
+}
+
+/// Returns the length of the first characters. A byte that is no text counts as one.
+fn cut_at(bytes: &[u8], characters: usize) -> usize {
+    let lengths = bytes.utf8_chunks().flat_map(|chunk| {
+        let valid = chunk.valid().chars().map(char::len_utf8);
+        valid.chain(chunk.invalid().iter().map(|_| 1))
+    });
+    lengths.take(characters).sum()
+}
+
+fn excerpt_of(bytes: &[u8], characters: usize) -> String {
+    let cut = &bytes[..cut_at(bytes, characters)];
+    let mut line = match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(is_special) => text[..cut.len()].to_owned(),
+        _ => quote(cut),
     };
-    if cut.len() < text.len() {
+    if cut.len() < bytes.len() {
         line.push_str(&format!("… ({})", size(bytes.len() as u64)));
     }
     line
+}
+
+/// Says which keys were treated in a special way, if there are any. It names the first ones.
+fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -> Outcome {
+    const NAMED: usize = 3;
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<String> = keys
+        .iter()
+        .take(NAMED)
+        .map(|key| key_text(key.as_ref()))
+        .collect();
+    let more = if keys.len() > NAMED { ", …" } else { "" };
+    let count = counted(keys.len() as u64, "key");
+    notify(to, &format!("{count} {what}: {}{more}", names.join(", ")))
 }
 
 /// Writes a line to standard error, after all data that was written before.

@@ -33,6 +33,8 @@ pub(super) struct Record {
     pub(super) lease: i64,
     /// The lease's time to live in seconds. etcdctl does not print it.
     pub(super) ttl: Option<i64>,
+    /// True if the input names a lease in the form of `export`, but without a time to live.
+    pub(super) has_dropped_lease: bool,
     ambiguity: Option<Ambiguity>,
 }
 
@@ -218,6 +220,8 @@ impl Object {
             line,
             key: key.decode(is_base64)?,
             value: value.transpose()?.unwrap_or_default(),
+            has_dropped_lease: lease == Some(0)
+                && (self.lease.as_ref()).is_some_and(|id| id.is_string() && id != "0"),
             lease: lease
                 .ok_or_else(|| format!("lease {} is no ID", self.lease.unwrap_or_default()))?,
             ttl: self.ttl,

@@ -1,12 +1,17 @@
 //! revert: writes the keys and values of an earlier revision again.
 //!
-//! Each key is written only if it has not changed since it was compared. The keys that a lease had
-//! removed come back without it.
+//! Each key is written only if it has not changed since it was compared. A key with a lease belongs to a
+//! running program, such as the holder of a lock. Without its lease it would stay for ever, and deleting it
+//! would release the lock. So such keys are left out.
 
-use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
+use std::collections::HashMap;
 
-use super::changes::{Change, Differences, compare, summary};
-use super::{Session, confirm, counted, excerpt, past_revision, prefix};
+use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
+
+use super::changes::{Change, compare, since_backup};
+use super::from_backup::Backup;
+use super::hunks::hunks;
+use super::{Session, confirm, counted, excerpt, key_text, past_revision, prefix};
 use crate::args::{Globals, RevertArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -14,10 +19,20 @@ use crate::print::Streams;
 
 /// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
 const KEYS_MAX: usize = 100;
-/// Number of bytes of values after which a transaction ends.
+/// Maximum number of bytes of values in a transaction with several keys.
 const BYTES_MAX: usize = 512 << 10;
-/// Number of keys that are listed before the question.
+/// Number of keys of each kind that are listed before the question.
 const LISTED: usize = 20;
+
+/// The changes to undo, by what will happen to their keys.
+#[derive(Default)]
+struct Plan {
+    deleted: Vec<Change>,
+    overwritten: Vec<Change>,
+    restored: Vec<Change>,
+    /// Keys that stay as they are because of a lease, with the reason.
+    left_out: Vec<(Change, &'static str)>,
+}
 
 pub(in super::super) async fn revert(
     globals: &Globals,
@@ -31,83 +46,174 @@ pub(in super::super) async fn revert(
     }
     let prefix = prefix(&args.words)?;
     let session = Session::open(globals, to).await?;
-    // From now to then: an added key is one that was removed since.
     let client = &session.client;
-    let then = past_revision(client, &prefix, &args.to).await?;
-    let difference = compare(client, &prefix, then, 0, true).await?;
-    if difference.changes.is_empty() {
-        writeln!(to.err, "Nothing has changed since revision {then}.")?;
-        return Ok(());
-    }
-    for change in difference.changes.iter().take(LISTED) {
-        let key = excerpt(&change.key);
-        match (&change.before, &change.after) {
-            (Some(then), Some(now)) => {
-                let (then, now) = (excerpt(&then.value), excerpt(&now.value));
-                writeln!(to.err, "change back {key}: {now} -> {then}")?;
-            }
-            (Some(then), None) => {
-                writeln!(to.err, "restore {key} = {}", excerpt(&then.value))?;
-            }
-            (None, now) => {
-                let now = now.as_ref().map(|kv| excerpt(&kv.value));
-                writeln!(to.err, "remove {key} = {}", now.unwrap_or_default())?;
-            }
+    let mut difference = match Backup::open(&args.backup).await? {
+        Some(backup) => since_backup(client, &backup, &prefix, &args.to, to).await?,
+        None => {
+            let then = past_revision(client, &prefix, &args.to).await?;
+            compare(client, &prefix, then, 0, true).await?
         }
+    };
+    let then = difference.from;
+    if args.only_deleted {
+        difference.changes.retain(|change| change.after.is_none());
     }
-    if let Some(more @ 1..) = difference.changes.len().checked_sub(LISTED) {
-        writeln!(to.err, "… and {more} more")?;
+    if difference.changes.is_empty() {
+        let what = if args.only_deleted {
+            "was deleted"
+        } else {
+            "has changed"
+        };
+        return Ok(writeln!(to.err, "Nothing {what} since revision {then}.")?);
     }
-    let since = summary(&difference.changes);
-    writeln!(to.err, "Since revision {then}: {since}.")?;
-    let keys = counted(difference.changes.len() as u64, "key");
-    if !args.yes && !confirm(&globals.with_profile(&format!("Write {keys}?")), to)? {
+    let plan = Plan::new(client, difference.changes, args.with_leases).await?;
+    plan.show(then, to)?;
+    let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
+        .into_iter()
+        .flatten()
+        .collect();
+    let keys = counted(changes.len() as u64, "key");
+    let question = globals.with_profile(&format!("Revert {keys}?"));
+    if !changes.is_empty() && !args.yes && !confirm(&question, to)? {
         return Err(Failure::error(
             "nothing was written; --yes answers the question",
         ));
     }
-    let written = progress::during("writing the keys", write(client, difference)).await?;
-    writeln!(to.out, "reverted {}", counted(written as u64, "key"))?;
+    progress::during("writing the keys", write(client, &changes)).await?;
+    Ok(writeln!(to.out, "reverted {keys}")?)
+}
+
+fn lease_of(kv: &Option<KeyValue>) -> i64 {
+    kv.as_ref().map_or(0, |kv| kv.lease)
+}
+
+fn value_of(kv: &Option<KeyValue>) -> &[u8] {
+    kv.as_ref().map_or(&[], |kv| &kv.value)
+}
+
+impl Plan {
+    async fn new(
+        client: &Client,
+        changes: Vec<Change>,
+        with_leases: bool,
+    ) -> Result<Plan, Failure> {
+        let (mut plan, mut is_alive) = (Plan::default(), HashMap::from([(0, true)]));
+        for change in changes {
+            let (then, now) = (lease_of(&change.before), lease_of(&change.after));
+            if !is_alive.contains_key(&then) {
+                is_alive.insert(then, client.lease_time_to_live(then, false).await?.ttl >= 0);
+            }
+            let reason = match (&change.before, now) {
+                _ if !is_alive[&then] => Some("its lease has ended"),
+                (None, _) if now != 0 => Some("it is new and has a lease, which will remove it"),
+                _ if with_leases || (then, now) == (0, 0) => None,
+                _ => Some("it has a lease; --with-leases brings it back as it was"),
+            };
+            match (reason, &change.before, &change.after) {
+                (Some(reason), ..) => plan.left_out.push((change, reason)),
+                (_, None, _) => plan.deleted.push(change),
+                (_, _, None) => plan.restored.push(change),
+                _ => plan.overwritten.push(change),
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Lists what will happen. What loses data comes first.
+    fn show(&self, revision: i64, to: &mut Streams<'_>) -> Outcome {
+        let lease = |change: &Change| match (lease_of(&change.before), lease_of(&change.after)) {
+            (0, 0) => String::new(),
+            (0, _) => ", without its lease".to_owned(),
+            (lease, _) => format!(", with lease {lease:x}"),
+        };
+        list(to, "delete", &self.deleted, |it| {
+            format!("{} = {}", key_text(&it.key), excerpt(value_of(&it.after)))
+        })?;
+        list(to, "overwrite", &self.overwritten, |it| {
+            let hunks = hunks(value_of(&it.after), value_of(&it.before));
+            let arrows: Vec<String> = hunks
+                .iter()
+                .map(|(now, then)| format!("{now} -> {then}"))
+                .collect();
+            format!("{}: {}{}", key_text(&it.key), arrows.join("; "), lease(it))
+        })?;
+        list(to, "restore", &self.restored, |it| {
+            format!(
+                "{} = {}{}",
+                key_text(&it.key),
+                excerpt(value_of(&it.before)),
+                lease(it)
+            )
+        })?;
+        list(to, "leave out", &self.left_out, |(it, reason)| {
+            format!("{}: {reason}", key_text(&it.key))
+        })?;
+        let left_out = match self.left_out.len() {
+            0 => String::new(),
+            count => format!(
+                " It leaves out {} with a lease.",
+                counted(count as u64, "key")
+            ),
+        };
+        Ok(writeln!(
+            to.err,
+            "Going back to revision {revision} deletes {}, overwrites {} and restores {}.{left_out}",
+            counted(self.deleted.len() as u64, "key"),
+            self.overwritten.len(),
+            self.restored.len()
+        )?)
+    }
+}
+
+fn list<T>(to: &mut Streams<'_>, verb: &str, items: &[T], text: impl Fn(&T) -> String) -> Outcome {
+    for item in items.iter().take(LISTED) {
+        writeln!(to.err, "{verb} {}", text(item))?;
+    }
+    if let Some(more @ 1..) = items.len().checked_sub(LISTED) {
+        writeln!(to.err, "… and {verb} {more} more")?;
+    }
     Ok(())
 }
 
-/// Writes all changes back. Returns their number.
-async fn write(client: &Client, difference: Differences) -> Result<usize, Failure> {
-    let (all, mut written) = (difference.changes.len(), 0);
-    let (mut conditions, mut operations, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for (place, change) in difference.changes.into_iter().enumerate() {
-        let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
-        conditions.push(Compare::mod_revision(&change.key).equal(revision));
-        bytes += change.before.as_ref().map_or(0, |kv| kv.value.len());
-        operations.push(undo(change));
-        let is_last = place + 1 == all;
-        if is_last || operations.len() == KEYS_MAX || bytes >= BYTES_MAX {
-            let count = operations.len();
-            let txn = Txn::new()
-                .when(std::mem::take(&mut conditions))
-                .and_then(std::mem::take(&mut operations));
-            bytes = 0;
-            if !client.txn(txn).await?.succeeded {
-                let message = format!(
-                    "a key was changed meanwhile; {written} of {all} keys were written: run it again"
-                );
-                return Err(Failure::error(message));
-            }
-            written += count;
+/// Undoes all changes, in as few transactions as the limits allow.
+async fn write(client: &Client, changes: &[Change]) -> Outcome {
+    let mut written = 0;
+    while written < changes.len() {
+        let mut bytes = 0;
+        let fitting = changes[written..]
+            .iter()
+            .take(KEYS_MAX)
+            .take_while(|change| {
+                bytes += 2 * change.key.len() + value_of(&change.before).len();
+                bytes <= BYTES_MAX
+            });
+        let part = &changes[written..written + fitting.count().max(1)];
+        let is_unchanged = |change: &Change| {
+            let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
+            Compare::mod_revision(&change.key).equal(revision)
+        };
+        let txn = Txn::new().when(part.iter().map(is_unchanged));
+        let done = format!("{written} of {} keys were written", changes.len());
+        let answer = client.txn(txn.and_then(part.iter().map(undo))).await;
+        let stopped = |error| Failure::from(error).with_more(&format!("Before that, {done}.\n"));
+        if !answer.map_err(stopped)?.succeeded {
+            return Err(Failure::error(format!(
+                "a key was changed meanwhile; {done}: run it again"
+            )));
         }
+        written += part.len();
     }
-    Ok(written)
+    Ok(())
 }
 
 /// Returns the operation that undoes a change.
-fn undo(change: Change) -> Op {
-    let Some(before) = change.before else {
-        return Op::delete(&change.key, DeleteOptions::new());
-    };
-    let mut options = PutOptions::new();
-    // The lease of a key that is still there stays; that of a removed key has probably gone.
-    if change.after.is_some() {
-        options = options.ignore_lease();
+fn undo(change: &Change) -> Op {
+    match &change.before {
+        Some(before) => Op::put(
+            &change.key,
+            &before.value,
+            PutOptions::new().lease(before.lease),
+        ),
+        None => Op::delete(&change.key, DeleteOptions::new()),
     }
-    Op::put(&change.key, before.value, options)
 }

@@ -10,6 +10,8 @@ use crate::go_text::duration;
 
 /// The revision of a store without keys. The first write is the next one.
 const EMPTY: i64 = 1;
+/// Words of the error about a time before the history.
+pub(super) const BEGINS_LATER: &str = "the history begins later";
 
 /// The times that a server knows, exact to a second for a day. None if it is an etcd.
 pub(in super::super) struct Times(Vec<(i64, i64)>);
@@ -208,7 +210,7 @@ pub(in super::super) async fn revision(
     match find(client, key, text).await? {
         Place::At(revision) => Ok(revision),
         Place::Before(oldest) => Err(Failure::error(format!(
-            "{text}: the history begins later, with {oldest}: give that revision"
+            "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
         ))),
     }
 }
