@@ -7,7 +7,9 @@
 
 use std::borrow::Cow;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::{fmt, fs, io};
 
 use kvd_tls::{Roots, ServerTrust, provider};
@@ -15,6 +17,7 @@ use rustls::ClientConfig;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 
 use crate::duplex::{Duplex, H2};
@@ -120,7 +123,7 @@ impl TlsOptions {
             .map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::new(config));
         let secured = connector.connect(name, plain).await.map_err(explained)?;
-        Ok(Box::new(secured))
+        Ok(Box::new(Explaining(secured)))
     }
 
     /// Returns the name that the certificate of the server at `host` must have.
@@ -153,8 +156,10 @@ impl TlsOptions {
             None => builder.with_no_client_auth(),
             Some((cert, key)) => {
                 let chain = certificates(cert)?;
-                let identity = kvd_tls::identity(chain, private_key(key)?, &provider)
-                    .map_err(|err| failed(format!("{cert} and its key: {err}")))?;
+                let identity =
+                    kvd_tls::identity(chain, private_key(key)?, &provider).map_err(|err| {
+                        failed(format!("{cert} and its key: {}", kvd_tls::explain(&err)))
+                    })?;
                 builder.with_client_cert_resolver(identity)
             }
         };
@@ -192,7 +197,52 @@ fn explained(err: io::Error) -> io::Error {
         _ if err.kind() == io::ErrorKind::UnexpectedEof => {
             io::Error::other("the server ended the TLS handshake; does it speak TLS on this port?")
         }
-        _ => err,
+        _ => kvd_tls::explain_io(err),
+    }
+}
+
+/// A stream that explains its errors. In TLS 1.3 a server refuses a certificate after the handshake.
+struct Explaining<S>(S);
+
+impl<S: Duplex> AsyncRead for Explaining<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0)
+            .poll_read(context, buffer)
+            .map_err(kvd_tls::explain_io)
+    }
+}
+
+impl<S: Duplex> AsyncWrite for Explaining<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
     }
 }
 

@@ -1,8 +1,9 @@
-//! Checks certificates that Go accepts and webpki cannot read:
+//! Checks certificates that Go accepts and webpki refuses:
 //!
 //! - those of version 1, which old releases of `openssl x509 -req` create without `-extfile`,
 //! - those with a critical policy,
-//! - those whose extended key usage is "any".
+//! - those whose extended key usage is "any",
+//! - those that are marked as a CA, which `openssl req -x509 -CA` does by default.
 //!
 //! Such a certificate is accepted if a trusted certificate has issued it directly and may issue
 //! certificates. Longer chains are left to webpki.
@@ -16,7 +17,7 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use crate::certificate::Certificate;
 
-/// Returns true if webpki cannot read `certificate`.
+/// Returns true if webpki refuses `certificate` for its form.
 fn is_odd(certificate: &X509Certificate<'_>) -> bool {
     let has_policy = |extension: &ParsedExtension<'_>| {
         matches!(extension, ParsedExtension::CertificatePolicies(_))
@@ -26,6 +27,7 @@ fn is_odd(certificate: &X509Certificate<'_>) -> bool {
     certificate.version() != X509Version::V3
         || critical.any(|one| has_policy(one.parsed_extension()))
         || usage.is_some_and(|usage| usage.value.any)
+        || certificate.is_ca()
 }
 
 /// Returns true if this module understands all critical extensions of `certificate`. It does not support
@@ -63,7 +65,7 @@ fn may_issue(certificate: &X509Certificate<'_>) -> bool {
 }
 
 /// Returns true if a certificate in `trusted` has issued `leaf`, and `leaf` is one that webpki
-/// cannot read. Both must be valid at `now`, in seconds since 1970, and allowed for clients or for
+/// refuses for its form. Both must be valid at `now`, in seconds since 1970, and allowed for clients or for
 /// servers.
 pub(crate) fn is_issued(
     leaf: &CertificateDer<'_>,
@@ -90,6 +92,21 @@ pub(crate) fn is_issued(
                 && has_signed(&issuer, leaf, algorithms).is_some()
         })
     })
+}
+
+/// Returns true if `issuer` has signed `leaf`, and `leaf` names it. Checks neither validity nor uses.
+pub fn has_issued(issuer: &CertificateDer<'_>, leaf: &CertificateDer<'_>) -> bool {
+    let algorithms = crate::provider::all().signature_verification_algorithms;
+    match (
+        X509Certificate::from_der(issuer),
+        X509Certificate::from_der(leaf),
+    ) {
+        (Ok((_, issuer)), Ok((_, certificate))) => {
+            issuer.subject().as_raw() == certificate.issuer().as_raw()
+                && has_signed(&issuer, leaf, &algorithms).is_some()
+        }
+        _ => false,
+    }
 }
 
 /// Returns `Some` if the key of `issuer` has signed `leaf`.

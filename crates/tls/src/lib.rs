@@ -5,13 +5,14 @@
 //! checks a server's certificate as Go's `crypto/x509` does: webpki finds a chain to a trusted
 //! certificate, and [`names`] compares the name. [`Certificate`] reads the parts of a certificate
 //! that rules and log lines need. [`identity()`] and [`signature`] also accept certificates that Go
-//! accepts and webpki cannot read.
+//! accepts and webpki cannot read. [`explain()`] puts the errors of rustls into words.
 //!
 //! Files, their renewal while running, and etcd's rules for admitting clients are in the member
 //! (`kvd/tls`). The client's options are in `kvd-client`.
 
 mod certificate;
 mod direct;
+mod explain;
 mod identity;
 pub mod names;
 pub mod provider;
@@ -19,5 +20,7 @@ pub mod signature;
 mod trust;
 
 pub use certificate::{Certificate, Usable, read_revoked};
+pub use direct::has_issued;
+pub use explain::{explain, explain_io};
 pub use identity::{identity, is_encrypted};
 pub use trust::{Roots, ServerTrust};

@@ -19,7 +19,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::certificate::Certificate;
-use crate::{direct, names, signature};
+use crate::{direct, explain, names, signature};
 
 /// The trusted certificates.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl Roots {
         let mut store = RootCertStore::empty();
         for (at, certificate) in certificates.iter().enumerate() {
             let added = store.add(certificate.clone());
-            added.map_err(|error| format!("certificate {}: {error}", at + 1))?;
+            added.map_err(|error| format!("certificate {}: {}", at + 1, explain(&error)))?;
         }
         Ok(Roots {
             store: Arc::new(store),

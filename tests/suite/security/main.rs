@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod auth;
+mod certs;
 mod secrets;
 mod tls;
 mod tls_ports;

@@ -150,7 +150,7 @@ async fn only_certificates_that_fit_are_let_in() -> Result<()> {
         (
             "another authority",
             Identity::new(&roots, Some(&other.issue(&alice)?))?,
-            "UnknownIssuer",
+            "certificate signed by unknown authority",
         ),
         ("expired", setup.identity(&expired)?, "certificate expired"),
         (

@@ -15,6 +15,7 @@ const NAMES_WIDTH: usize = 11;
 
 /// Commands that etcdctl does not have. A shortened name means one of etcdctl's if it can.
 const DAILY: &[&str] = &[
+    "certs",
     "cp",
     "diff",
     "doctor",

@@ -1,13 +1,14 @@
 //! The command line: every flag defined once, for parsing, environment, help and completions.
 //!
 //! - `globals`: the flags of every command
-//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `daily` and `common`: their arguments
+//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `daily`, `certs` and `common`: their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
 //! - `surplus`: refuses words that a command would ignore
 //! - `help`: usage texts; `habits`: words of other tools; `suggest`: suggestions for shells
 
 mod auth;
+mod certs;
 mod cluster;
 mod common;
 mod daily;
@@ -27,6 +28,7 @@ pub(crate) use auth::{
     AuthCommand, GrantPermissionArgs, RevokePermissionArgs, RoleCommand, UserAddArgs, UserCommand,
     UserGetArgs, UserPasswdArgs,
 };
+pub(crate) use certs::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};
 pub(crate) use cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     EndpointCommand, FollowCommand, HashKvArgs, MemberAddArgs, MemberCommand, MemberListArgs,

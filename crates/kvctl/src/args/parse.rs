@@ -57,7 +57,7 @@ pub(crate) fn parse(
         Command::Endpoint(ref endpoint) if endpoint.command.is_none() => {
             Ok(Parsed::Help(help::of(&help::path(&root, words))))
         }
-        Command::Version(_) | Command::Completion(_) | Command::Options(_) => {
+        Command::Version(_) | Command::Completion(_) | Command::Options(_) | Command::Certs(_) => {
             Ok(Parsed::Run(Box::new(line.globals), Box::new(command)))
         }
         Command::Profile(mut profile) => {

@@ -4,6 +4,7 @@ use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 
 use super::Globals;
 use super::auth::{AuthCommand, RoleCommand, UserCommand};
+use super::certs::CertsCommand;
 use super::cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     FollowCommand, MemberCommand, SnapshotCommand,
@@ -163,6 +164,9 @@ pub(crate) enum Command {
     /// Names for endpoints and certificates. Use `kvctl profile --help` to see subcommands
     #[command(subcommand, long_about = PROFILE_LONG)]
     Profile(ProfileCommand),
+    /// Makes and renews certificates for TLS. Use `kvctl certs --help` to see subcommands
+    #[command(subcommand, long_about = CERTS_LONG)]
+    Certs(CertsCommand),
 }
 
 impl Command {
@@ -185,6 +189,7 @@ impl Command {
                 | Command::Import(_)
                 | Command::Doctor(_)
                 | Command::Top(_)
+                | Command::Certs(_)
                 | Command::Playground(_)
                 | Command::Profile(_)
         )
@@ -201,6 +206,7 @@ impl Command {
                 | Command::Completion(_)
                 | Command::Options(_)
                 | Command::Help(_)
+                | Command::Certs(_)
                 | Command::Playground(_)
                 | Command::Profile(_)
         )
@@ -279,6 +285,9 @@ const PROFILE_LONG: &str = "Keeps endpoints, certificates and users under a name
     Flags and variables win over the profile.\n\n\
     $ kvctl profile add prod --endpoints=10.0.0.1:2379,10.0.0.2:2379 --cacert=ca.crt\n\
     $ kvctl profile use prod\n$ kvctl --profile=test get app/color\n";
+
+const CERTS_LONG: &str = "Makes and renews certificates in a directory. The first command also makes a CA.\n\n\
+    $ kvctl certs member m0 10.0.0.1 m0.example.com\n$ kvctl certs user root\n$ kvctl certs renew\n";
 
 const COMPLETION_LONG: &str = "To load completions:\n\n\
     Bash:\n\n  $ source <(kvctl completion bash)\n\n\

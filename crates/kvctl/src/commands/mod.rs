@@ -14,6 +14,7 @@ use crate::print::{Escaping, Streams};
 mod alarm;
 mod auth;
 mod autopilot;
+mod certs;
 mod check;
 mod child;
 mod completion;
@@ -137,6 +138,7 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         Command::Top(args) => Box::pin(top::top(globals, args, to)),
         Command::Playground(args) => Box::pin(daily::playground(args, to)),
         Command::Profile(command) => return profile::profile(command, to),
+        Command::Certs(command) => return certs::run(command, to),
         Command::User(command) => Box::pin(auth::user(globals, command, to)),
         Command::Role(command) => Box::pin(auth::role(globals, command, to)),
     };

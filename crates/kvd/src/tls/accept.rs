@@ -13,7 +13,6 @@ use tokio_rustls::server::TlsStream;
 use super::live::Live;
 use super::registry::{Closing, End, Open, Registration};
 use super::san;
-use super::verify::explain;
 
 /// The client of a handshake, and the rules for it.
 #[derive(Clone, Copy, Debug)]
@@ -70,7 +69,7 @@ impl Rejected {
             ip_addresses: Vec::new(),
             dns_names: Vec::new(),
             error: match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(inner) => explain(inner),
+                Some(inner) => kvd_tls::explain(inner),
                 None => error.to_string(),
             },
             has_ended,
@@ -154,7 +153,7 @@ impl Live {
             && let Some(verifier) = &self.material().client_verifier
             && let Err(error) = verifier.verify_again(certificates)
         {
-            return Err(reject(&certificate, explain(&error)));
+            return Err(reject(&certificate, kvd_tls::explain(&error)));
         }
         if client.check_san
             && let Some(address) = client.from

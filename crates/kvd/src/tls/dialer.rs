@@ -20,7 +20,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::live::Live;
 use super::registry::{Closing, End, Open, Registration};
-use super::verify::{explain, verify_again};
+use super::verify::verify_again;
 use crate::urls::Url;
 
 /// Most time for a handshake with another member.
@@ -129,7 +129,8 @@ impl PeerDialer {
             // The files may have changed during the handshake, before the registry knew the
             // connection.
             let dialling = live.material().dialling().map_err(io::Error::other)?;
-            verify_again(&dialling.trust, certificates, &name).map_err(io::Error::other)?;
+            verify_again(&dialling.trust, certificates, &name)
+                .map_err(|error| io::Error::other(kvd_tls::explain(&error)))?;
         }
         Ok(Box::new(Watched {
             stream,
@@ -151,8 +152,7 @@ fn explained(error: io::Error) -> io::Error {
                 "the member's peer URL is https, but its listener serves plain HTTP",
             )
         }
-        Some(inner) => io::Error::new(error.kind(), explain(inner)),
-        None => error,
+        _ => kvd_tls::explain_io(error),
     }
 }
 
@@ -212,7 +212,10 @@ impl AsyncRead for Watched {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check(context)?;
-        Pin::new(&mut self.stream).poll_read(context, buffer)
+        // In TLS 1.3 the refusal of this member's certificate comes after the handshake.
+        Pin::new(&mut self.stream)
+            .poll_read(context, buffer)
+            .map_err(kvd_tls::explain_io)
     }
 }
 

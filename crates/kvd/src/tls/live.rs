@@ -15,7 +15,7 @@ use super::files::{Contents, FileStamps};
 use super::material::Material;
 use super::options::Options;
 use super::registry::{End, Open, Registry};
-use super::verify::{explain, verify_again};
+use super::verify::verify_again;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
 /// have coarse timestamps.
@@ -284,7 +284,7 @@ impl Live {
                 port = self.port.name(),
                 "remote-addr" = open.remote,
                 "common-name" = open.common_name(),
-                error = explain(error),
+                error = kvd_tls::explain(error),
                 "closing a connection: its certificate is no longer accepted"
             );
         }

@@ -86,7 +86,7 @@ impl Identity {
             rustls::Error::InconsistentKeys(_) => {
                 format!("tls: private key does not match public key (cert: {cert}, key: {key})")
             }
-            source => format!("{cert}, {key}: {source}"),
+            source => format!("{cert}, {key}: {}", kvd_tls::explain(&source)),
         })
     }
 }

@@ -54,15 +54,6 @@ impl fmt::Display for Refusal {
 
 impl std::error::Error for Refusal {}
 
-/// Returns the text of an error. rustls prints a refusal by these rules as a debug value, so that
-/// is unwrapped.
-pub(super) fn explain(error: &Error) -> String {
-    match error {
-        Error::InvalidCertificate(CertificateError::Other(OtherError(why))) => why.to_string(),
-        other => other.to_string(),
-    }
-}
-
 fn refuse(refusal: Refusal) -> Error {
     let other = OtherError(Arc::new(refusal));
     Error::InvalidCertificate(CertificateError::Other(other))

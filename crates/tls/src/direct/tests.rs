@@ -89,7 +89,8 @@ fn certificates_that_webpki_cannot_read_follow_gos_rules() {
         assert!(ParsedCertificate::try_from(unreadable).is_err());
         assert!(key_of(unreadable).is_some());
     }
-    for leaf in [old, policy, authority.issue(with_any_use)] {
+    let marked = authority.issue(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained));
+    for leaf in [old, policy, authority.issue(with_any_use), marked] {
         assert!(is_good(&leaf, &trusted, true));
         assert!(is_good(&leaf, &trusted, false));
         // Changes one bit of the signature.

@@ -1,0 +1,201 @@
+//! certs: makes and renews certificates, and prints the settings that use them.
+//!
+//! One CA signs those of members and of users. The peer port admits only the common name of members,
+//! because a user who reached it could do everything.
+
+mod authority;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use kvd_api::escape::shell_word;
+use rustls::pki_types::DnsName;
+
+use crate::args::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+use authority::{Authority, CA, DAY, Subject};
+
+const DAYS_MAX: u32 = 3650;
+/// The hosts that every member has, for a client on its machine and for a forwarded port.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+pub(super) fn run(command: &CertsCommand, to: &mut Streams<'_>) -> Outcome {
+    match command {
+        CertsCommand::Member(args) => member(&args.certs, &args.common_name, to),
+        CertsCommand::User(args) => user(args, to),
+        CertsCommand::Renew(args) => renew(args, to),
+    }
+}
+
+fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome {
+    let words = words(args);
+    let Some((name, hosts @ [_, ..])) = words.split_first() else {
+        return Err(Failure::bad_args(
+            "certs member needs a name, and the hosts in the member's URLs: m0 10.0.0.1 m0.example.com",
+        ));
+    };
+    let hosts = hosts
+        .iter()
+        .flat_map(|hosts| hosts.split(','))
+        .chain(LOOPBACK);
+    let subject = Subject {
+        common_name: common_name.to_owned(),
+        hosts: hosts.map(host).collect::<Result<_, _>>()?,
+    };
+    let [cert, key, ca] = issue(args, name, &subject, to)?;
+    // JSON's strings are also YAML's.
+    let [cert, key, ca, common_name] = [&cert, &key, &ca, common_name].map(serde_json::Value::from);
+    let port = format!(
+        "  cert-file: {cert}\n  key-file: {key}\n  trusted-ca-file: {ca}\n  client-cert-auth: true"
+    );
+    writeln!(
+        to.err,
+        "Copy these three files to the member, give it https:// URLs, and add to its config file:"
+    )?;
+    writeln!(to.out, "client-transport-security:\n{port}")?;
+    writeln!(
+        to.out,
+        "peer-transport-security:\n{port}\n  allowed-cn: [{common_name}]"
+    )?;
+    Ok(())
+}
+
+fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
+    let [name] = &words(args)[..] else {
+        return Err(Failure::bad_args("certs user needs one name, such as root"));
+    };
+    if name == MEMBER_COMMON_NAME {
+        return Err(Failure::bad_args(format!(
+            "{name} is the common name of members: choose another name"
+        )));
+    }
+    let subject = Subject {
+        common_name: name.clone(),
+        hosts: BTreeSet::new(),
+    };
+    let [cert, key, ca] = issue(args, name, &subject, to)?.map(shell_word);
+    writeln!(
+        to.out,
+        "export KVCTL_CACERT={ca} KVCTL_CERT={cert} KVCTL_KEY={key}"
+    )?;
+    Ok(())
+}
+
+fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
+    let (validity, mut names) = (validity(args)?, words(args));
+    let mut authority = Authority::open(&args.dir)?;
+    if names.is_empty() {
+        names = authority.names()?;
+    }
+    if names.iter().any(|name| name == CA) {
+        authority.renew_own()?;
+        writeln!(to.err, "Renewed {}.", authority.file(CA, "crt"))?;
+    }
+    for name in names.iter().filter(|name| *name != CA) {
+        check_name(name)?;
+        let subject = authority.subject(name)?;
+        let subject = subject
+            .ok_or_else(|| Failure::error(format!("{} is missing", authority.file(name, "crt"))))?;
+        authority.issue(name, &subject, validity)?;
+        writeln!(
+            to.err,
+            "Renewed {} for {} days.",
+            authority.file(name, "crt"),
+            args.days
+        )?;
+    }
+    writeln!(
+        to.err,
+        "Copy the files over the old ones. Members read them without a restart."
+    )?;
+    warn_of_expiry(&authority, validity, to)
+}
+
+/// Makes a certificate, and the CA if there is none. Returns the files of certificate, key and CA.
+fn issue(
+    args: &CertsArgs,
+    name: &str,
+    subject: &Subject,
+    to: &mut Streams<'_>,
+) -> Result<[String; 3], Failure> {
+    check_name(name)?;
+    let validity = validity(args)?;
+    let is_new = Authority::create_if_missing(&args.dir)?;
+    let authority = Authority::open(&args.dir)?;
+    if is_new {
+        writeln!(
+            to.err,
+            "Made a CA. Keep {} secret: no member needs it.",
+            authority.file(CA, "key")
+        )?;
+    }
+    let files =
+        [(name, "crt"), (name, "key"), (CA, "crt")].map(|(name, kind)| authority.file(name, kind));
+    if authority
+        .subject(name)?
+        .is_some_and(|old| old.is_member() != subject.is_member())
+    {
+        return Err(Failure::error(format!(
+            "{} is of another kind: choose another name",
+            files[0]
+        )));
+    }
+    authority.issue(name, subject, validity)?;
+    writeln!(to.err, "Made {} for {} days.", files[0], args.days)?;
+    warn_of_expiry(&authority, validity, to)?;
+    Ok(files)
+}
+
+fn warn_of_expiry(authority: &Authority, validity: Duration, to: &mut Streams<'_>) -> Outcome {
+    if authority.expires_within(validity) {
+        writeln!(
+            to.err,
+            "The CA expires before that. `kvctl certs renew {CA}` renews it, with the same key."
+        )?;
+    }
+    Ok(())
+}
+
+fn words(args: &CertsArgs) -> Vec<String> {
+    args.words
+        .iter()
+        .map(|word| word.to_string_lossy().into_owned())
+        .collect()
+}
+
+fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
+    match u32::try_from(args.days) {
+        Ok(days @ 1..=DAYS_MAX) => Ok(DAY * days),
+        _ => Err(Failure::bad_args(format!("--days is from 1 to {DAYS_MAX}"))),
+    }
+}
+
+/// Refuses a name that cannot be that of a file in the directory.
+fn check_name(name: &str) -> Outcome {
+    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_.@:".contains(letter);
+    if name.is_empty()
+        || name.eq_ignore_ascii_case(CA)
+        || name.starts_with('.')
+        || !name.chars().all(is_allowed)
+    {
+        return Err(Failure::bad_args(format!(
+            "{name:?} cannot name a certificate: use letters, digits and -_.@:, and not {CA}"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks an IP address, or a DNS name that may begin with `*.`.
+fn host(text: &str) -> Result<String, Failure> {
+    if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok(address.to_string());
+    }
+    match DnsName::try_from(text.strip_prefix("*.").unwrap_or(text)) {
+        Ok(_) => Ok(text.trim_end_matches('.').to_owned()),
+        Err(_) => Err(Failure::bad_args(format!(
+            "{text:?} is no host: give a DNS name or an IP address, without scheme and port"
+        ))),
+    }
+}

@@ -1,0 +1,246 @@
+//! A CA in a directory, and the certificates that it has issued.
+//!
+//! ```text
+//! DIR/ca.crt    ca.key       the CA, valid for ten years
+//! DIR/NAME.crt  NAME.key     a member or a user
+//! ```
+//!
+//! A key is never replaced. So a renewal changes one file, and a member never sees a certificate with the
+//! wrong key.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use kvd_tls::Certificate;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SerialNumber,
+};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+
+use crate::failure::{Failure, Outcome};
+
+/// The name of the CA's files.
+pub(super) const CA: &str = "ca";
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
+const CA_COMMON_NAME: &str = "kvd-ca";
+const CA_DAYS: u32 = 3653;
+/// A certificate is valid a little earlier than it was made, because clocks differ.
+const BACKDATED: Duration = Duration::from_secs(3600);
+
+/// The holder of a certificate.
+pub(super) struct Subject {
+    pub(super) common_name: String,
+    /// DNS names and IP addresses. A user has none.
+    pub(super) hosts: BTreeSet<String>,
+}
+
+impl Subject {
+    pub(super) fn is_member(&self) -> bool {
+        !self.hosts.is_empty()
+    }
+}
+
+pub(super) struct Authority {
+    dir: PathBuf,
+    der: CertificateDer<'static>,
+    certificate: Certificate,
+    key: KeyPair,
+}
+
+impl Authority {
+    /// Makes the directory and a CA in it. Returns false if it has one.
+    pub(super) fn create_if_missing(dir: &Path) -> Result<bool, Failure> {
+        if path(dir, CA, "crt").exists() {
+            return Ok(false);
+        }
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+            .map_err(failed(dir))?;
+        let key = read_or_make_key(&path(dir, CA, "key"))?;
+        let certificate = own_parameters(CA_COMMON_NAME)
+            .self_signed(&key)
+            .map_err(failed(dir))?;
+        write(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
+        Ok(true)
+    }
+
+    pub(super) fn open(dir: &Path) -> Result<Authority, Failure> {
+        let dir = std::path::absolute(dir).map_err(failed(dir))?;
+        let hint = "Name the directory with the CA's certificate and key with --dir.\n";
+        let with_hint = |failure: Failure| failure.with_details(hint);
+        let (der, certificate) = read_certificate(&path(&dir, CA, "crt")).map_err(with_hint)?;
+        let key = read_key(&path(&dir, CA, "key")).map_err(with_hint)?;
+        Ok(Authority {
+            dir,
+            der,
+            certificate,
+            key,
+        })
+    }
+
+    /// Returns the absolute path of a `crt` or `key`.
+    pub(super) fn file(&self, name: &str, kind: &str) -> String {
+        path(&self.dir, name, kind).display().to_string()
+    }
+
+    pub(super) fn expires_within(&self, time: Duration) -> bool {
+        let end = Duration::from_secs(self.certificate.not_after.max(0).unsigned_abs());
+        UNIX_EPOCH + end < SystemTime::now() + time
+    }
+
+    /// Returns the names of all certificates but its own.
+    pub(super) fn names(&self) -> Result<Vec<String>, Failure> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(failed(&self.dir))? {
+            let file = entry.map_err(failed(&self.dir))?.file_name();
+            let name = file.to_str().and_then(|file| file.strip_suffix(".crt"));
+            names.extend(name.filter(|name| *name != CA).map(str::to_owned));
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// Returns the holder of a certificate, or `None` if there is no such file.
+    pub(super) fn subject(&self, name: &str) -> Result<Option<Subject>, Failure> {
+        let file = path(&self.dir, name, "crt");
+        if !file.exists() {
+            return Ok(None);
+        }
+        let (der, certificate) = read_certificate(&file)?;
+        if !kvd_tls::has_issued(&self.der, &der) {
+            return Err(failed(&file)(
+                "another CA has signed it: move it out of this directory",
+            ));
+        }
+        // With a new key, the copies of the old one would not fit.
+        read_key(&path(&self.dir, name, "key"))?;
+        let addresses = certificate.addresses.iter().map(ToString::to_string);
+        Ok(Some(Subject {
+            hosts: addresses.chain(certificate.dns_names).collect(),
+            common_name: certificate.common_name.unwrap_or_default(),
+        }))
+    }
+
+    /// Writes a certificate, and a key if it has none.
+    pub(super) fn issue(&self, name: &str, subject: &Subject, validity: Duration) -> Outcome {
+        let file = path(&self.dir, name, "crt");
+        let hosts = Vec::from_iter(subject.hosts.iter().cloned());
+        let mut parameters = parameters(&subject.common_name, validity);
+        parameters.subject_alt_names = CertificateParams::new(hosts)
+            .map_err(failed(&file))?
+            .subject_alt_names;
+        parameters.is_ca = IsCa::ExplicitNoCa;
+        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if subject.is_member() {
+            parameters
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let key = read_or_make_key(&path(&self.dir, name, "key"))?;
+        let issuer = Issuer::new(self.parameters(), &self.key);
+        let certificate = parameters.signed_by(&key, &issuer).map_err(failed(&file))?;
+        self.check(certificate.der())?;
+        write(&file, &certificate.pem(), 0o644)
+    }
+
+    /// Renews the CA's certificate. What it has signed stays valid.
+    pub(super) fn renew_own(&mut self) -> Outcome {
+        let file = path(&self.dir, CA, "crt");
+        let certificate = self
+            .parameters()
+            .self_signed(&self.key)
+            .map_err(failed(&file))?;
+        self.check(certificate.der())?;
+        write(&file, &certificate.pem(), 0o644)?;
+        (self.der, self.certificate) = read_certificate(&file)?;
+        Ok(())
+    }
+
+    fn parameters(&self) -> CertificateParams {
+        own_parameters(self.certificate.common_name.as_deref().unwrap_or_default())
+    }
+
+    /// Refuses a new certificate that no one would accept with the CA's file.
+    fn check(&self, issued: &CertificateDer<'_>) -> Outcome {
+        match kvd_tls::has_issued(&self.der, issued) {
+            true => Ok(()),
+            false => Err(failed(&self.dir)(
+                "ca.key does not belong to ca.crt, or the CA's subject has more than a common name: use \
+                 another --dir",
+            )),
+        }
+    }
+}
+
+fn parameters(common_name: &str, validity: Duration) -> CertificateParams {
+    let now = SystemTime::now();
+    let mut parameters = CertificateParams::default();
+    parameters.distinguished_name = DistinguishedName::new();
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    (parameters.not_before, parameters.not_after) =
+        ((now - BACKDATED).into(), (now + validity).into());
+    // By default it would follow from the key, and a revocation would also hit the renewed certificate.
+    parameters.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+    parameters
+}
+
+fn own_parameters(common_name: &str) -> CertificateParams {
+    let mut parameters = parameters(common_name, DAY * CA_DAYS);
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    parameters
+}
+
+fn path(dir: &Path, name: &str, kind: &str) -> PathBuf {
+    dir.join(format!("{name}.{kind}"))
+}
+
+fn failed<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
+    move |error| Failure::error(format!("{}: {error}", file.display()))
+}
+
+fn read_certificate(file: &Path) -> Result<(CertificateDer<'static>, Certificate), Failure> {
+    let der = CertificateDer::from_pem_file(file).map_err(failed(file))?;
+    let certificate = Certificate::read(&der).map_err(failed(file))?;
+    Ok((der, certificate))
+}
+
+fn read_key(file: &Path) -> Result<KeyPair, Failure> {
+    KeyPair::from_pem(&fs::read_to_string(file).map_err(failed(file))?).map_err(failed(file))
+}
+
+fn read_or_make_key(file: &Path) -> Result<KeyPair, Failure> {
+    if file.exists() {
+        return read_key(file);
+    }
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed(file))?;
+    write(file, &key.serialize_pem(), 0o600)?;
+    Ok(key)
+}
+
+/// Replaces a file at once, because a member may read it.
+fn write(file: &Path, text: &str, mode: u32) -> Outcome {
+    let dir = file.parent().unwrap_or(file);
+    let replace = || -> io::Result<()> {
+        let mut new = tempfile::NamedTempFile::new_in(dir)?;
+        new.write_all(text.as_bytes())?;
+        new.as_file()
+            .set_permissions(Permissions::from_mode(mode))?;
+        new.as_file().sync_all()?;
+        new.persist(file)?;
+        kvd_api::directory::sync(dir)
+    };
+    replace().map_err(failed(file))
+}

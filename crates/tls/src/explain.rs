@@ -1,0 +1,160 @@
+//! Puts the errors of rustls into words, with a remedy. rustls prints most of them as names of its types.
+//!
+//! Each text has the word "TLS" or "certificate", so that a reader can tell it from an error of the network.
+
+use std::io;
+
+use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
+
+/// Returns the cause of an error and what to change.
+pub fn explain(error: &Error) -> String {
+    let text = match error {
+        Error::InvalidCertificate(error) => return of_certificate(error),
+        Error::AlertReceived(alert) => return of_alert(*alert),
+        Error::NoCertificatesPresented => {
+            "peer sent no certificates: it needs one that a trusted CA has signed, as with --cert and --key"
+        }
+        Error::InvalidMessage(_) | Error::InappropriateMessage { .. } => {
+            "the other side does not speak TLS on this port: compare http:// and https:// in the URLs"
+        }
+        Error::PeerIncompatible(
+            PeerIncompatible::NoCipherSuitesInCommon | PeerIncompatible::NoKxGroupsInCommon,
+        ) => "both sides have no TLS cipher suite in common: see --cipher-suites",
+        Error::PeerIncompatible(_) => {
+            "both sides have no TLS version or algorithm in common: see --tls-min-version and \
+             --tls-max-version"
+        }
+        Error::InconsistentKeys(_) => "the private key does not belong to the certificate",
+        Error::NoApplicationProtocol => "the TLS client offers neither HTTP/2 nor HTTP/1.1",
+        Error::General(text) => return format!("TLS: {text}"),
+        Error::DecryptError => "a TLS record was damaged on its way",
+        other => return format!("the other side broke the TLS protocol ({other})"),
+    };
+    text.to_owned()
+}
+
+/// Replaces an error of rustls within `error` by its explanation. Returns other errors as they are.
+pub fn explain_io(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(inner) => io::Error::new(error.kind(), explain(inner)),
+        None => error,
+    }
+}
+
+fn of_certificate(error: &CertificateError) -> String {
+    use CertificateError::*;
+    let text = match error {
+        UnknownIssuer => {
+            "certificate signed by unknown authority: name the CA that signed it with --cacert, or for kvd \
+             with --trusted-ca-file or --peer-trusted-ca-file"
+        }
+        BadSignature => {
+            "the certificate's signature is wrong: another CA of the same name has signed it, so compare \
+             the CA files of both sides"
+        }
+        Expired | ExpiredContext { .. } => {
+            "certificate expired: renew it, or correct this machine's clock"
+        }
+        NotValidYet | NotValidYetContext { .. } => {
+            "certificate not valid yet: compare the clocks of this machine and of the one that issued it"
+        }
+        NotValidForNameContext {
+            expected,
+            presented,
+        } => {
+            // rustls wraps each name in that of its type: `DnsName("a")`.
+            let bare = |name: &String| {
+                name.split(['(', ')'])
+                    .nth(1)
+                    .unwrap_or(name)
+                    .replace('"', "")
+            };
+            let names: Vec<String> = presented.iter().map(bare).collect();
+            let names = if names.is_empty() {
+                "no name".to_owned()
+            } else {
+                names.join(", ")
+            };
+            return format!(
+                "certificate is valid for {names}, not for {}: use one of its names, or add this one to \
+                 its subjectAltName",
+                expected.to_str()
+            );
+        }
+        NotValidForName => {
+            "the certificate lacks the name of this host: add it to its subjectAltName"
+        }
+        InvalidPurpose | InvalidPurposeContext { .. } => {
+            "the certificate's extended key usage does not allow this: a server needs serverAuth, a client \
+             clientAuth, and a member both"
+        }
+        Revoked => "the certificate is revoked: issue a new one",
+        BadEncoding => "the certificate is damaged: issue a new one",
+        UnhandledCriticalExtension => UNKNOWN_EXTENSION,
+        Other(OtherError(why)) => return of_chain(&why.to_string()),
+        UnsupportedSignatureAlgorithmContext { .. }
+        | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "the certificate is signed with an unsupported algorithm, such as SHA-1: issue it with SHA-256"
+        }
+        other => return format!("the certificate is refused ({other})"),
+    };
+    text.to_owned()
+}
+
+const UNKNOWN_EXTENSION: &str =
+    "the certificate has an unknown critical extension: issue it without that";
+
+/// Explains the errors of webpki that rustls passes on, by their names. Other texts stay as they are.
+fn of_chain(name: &str) -> String {
+    let text = match name {
+        "CaUsedAsEndEntity" => {
+            "the certificate is marked CA:TRUE, and is not valid or not signed directly by a trusted CA: \
+             check the CA file and the dates, or issue it with basicConstraints=CA:FALSE"
+        }
+        "EndEntityUsedAsCa" => {
+            "the issuer of the certificate is no CA: issue that one with basicConstraints=CA:TRUE"
+        }
+        "UnsupportedCertVersion" => {
+            "the certificate has version 1, and is not valid or not signed directly by a trusted CA: check \
+             the CA file and the dates, or issue it with a subjectAltName"
+        }
+        "UnsupportedCriticalExtension" => UNKNOWN_EXTENSION,
+        "PathLenConstraintViolated" => {
+            "the certificate's chain is longer than the pathlen of its CA allows"
+        }
+        "NameConstraintViolation" => "the certificate has a name that its CA may not sign",
+        _ if name.contains(' ') => name,
+        _ => return format!("the certificate is malformed ({name}): issue a new one"),
+    };
+    text.to_owned()
+}
+
+fn of_alert(alert: AlertDescription) -> String {
+    use AlertDescription::*;
+    let text = match alert {
+        CertificateRequired => {
+            "the server requires a client certificate: give one with --cert and --key"
+        }
+        UnknownCA | DecryptError => {
+            "the other side does not trust the CA of this side's certificate: compare its CA file"
+        }
+        CertificateExpired => {
+            "this side's certificate has expired or is not valid yet, by the other side's clock: renew it"
+        }
+        CertificateRevoked => "this side's certificate is revoked: issue a new one",
+        BadCertificate | UnsupportedCertificate | CertificateUnknown | AccessDenied => {
+            "the other side refuses this side's certificate, or requires one: its log has the reason"
+        }
+        ProtocolVersion => {
+            "both sides have no TLS version in common: see --tls-min-version and --tls-max-version"
+        }
+        HandshakeFailure | InsufficientSecurity => {
+            "the other side ended the TLS handshake: it may require a certificate or other cipher suites"
+        }
+        other => {
+            let number = u8::from(other);
+            return format!("the other side ended TLS with alert {number}: its log has the reason");
+        }
+    };
+    text.to_owned()
+}

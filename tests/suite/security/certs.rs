@@ -1,0 +1,159 @@
+//! `kvctl certs`: a cluster runs with what it makes and prints, and failed handshakes are explained.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::binary;
+use kvd_tests::{process, wait};
+
+/// Runs a line of a shell in `folder`, with kvctl on the search path. Returns true if it succeeds, its
+/// output and its errors.
+fn shell(folder: &Path, line: &str) -> Result<(bool, String, String)> {
+    let programs = binary("kvctl")?.with_file_name("");
+    let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
+    let mut command = Command::new("sh");
+    command
+        .current_dir(folder)
+        .env("PATH", path)
+        .args(["-ec", line]);
+    let output = process::run_with(&mut command, "")?;
+    let (out, err) = (
+        String::from_utf8(output.stdout)?,
+        String::from_utf8(output.stderr)?,
+    );
+    Ok((output.status.success(), out, err))
+}
+
+fn succeed(folder: &Path, line: &str) -> Result<String> {
+    let (is_ok, out, err) = shell(folder, line)?;
+    ensure!(is_ok, "{line}: {err}");
+    Ok(out)
+}
+
+#[tokio::test]
+async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Result<()> {
+    let mut cluster = Cluster::prepare_with_tls(3, &[], (true, true))?;
+    let (folder, initial_cluster) = (
+        cluster.folder().to_owned(),
+        cluster.initial_cluster().to_owned(),
+    );
+    for member in &mut cluster.members {
+        let mut config = succeed(
+            &folder,
+            &format!("kvctl certs member {} 127.0.0.1", member.name()),
+        )?;
+        for pair in member.command_line(&initial_cluster).chunks(2) {
+            config += &format!("{}: {}\n", pair[0].trim_start_matches('-'), pair[1]);
+        }
+        let file = folder.join(format!("{}.yaml", member.name()));
+        fs::write(&file, config)?;
+        member.add_arguments(&[&format!("--config-file={}", file.display())]);
+    }
+    cluster.start_all().await?;
+    let variables = succeed(&folder, "kvctl certs user ann")?;
+    let other = succeed(&folder, "kvctl certs user ann --dir=other")?;
+    let (url, peer_url) = (
+        cluster.members[0].client_url(),
+        cluster.members[0].peer_url(),
+    );
+    let put = format!("kvctl --endpoints={url} put a 1");
+    succeed(&folder, &format!("{variables}{put}"))?;
+    let mode = fs::metadata(folder.join("certs/ca.key"))?
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o777, 0o600);
+
+    for (line, cause) in [
+        (
+            format!("{put} --cacert=certs/ca.crt"),
+            "requires a client certificate",
+        ),
+        (format!("{other}{put}"), "another CA of the same name"),
+        (
+            format!("{other}{put} --cacert=certs/ca.crt"),
+            "does not trust the CA",
+        ),
+        (
+            format!("{variables}{put} --endpoints={peer_url}")
+                .replace(&format!("--endpoints={url}"), ""),
+            "refuses this side's certificate",
+        ),
+    ] {
+        wait::until(cause, Duration::from_secs(30), || async {
+            let (is_ok, _, err) = shell(&folder, &format!("{line} --command-timeout=500ms"))?;
+            ensure!(
+                !is_ok && err.contains(cause) && !err.contains("Is a server running"),
+                "{err}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
+
+    succeed(&folder, "kvctl certs renew --days=3; kvctl certs renew ca")?;
+    wait::until(
+        "the renewed certificate",
+        Duration::from_secs(30),
+        || async {
+            let (_, out, err) = shell(
+                &folder,
+                &format!("{variables}kvctl --endpoints={url} doctor"),
+            )?;
+            ensure!(
+                out.contains("client port of m2 expires in 2 days"),
+                "{out}{err}"
+            );
+            Ok(())
+        },
+    )
+    .await
+}
+
+#[test]
+fn names_that_would_replace_a_file_or_pass_for_a_member_are_refused() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    succeed(folder.path(), "kvctl certs member m0 m0.example.com")?;
+    for (line, cause) in [
+        ("user ca", "cannot name a certificate"),
+        ("user ../x", "cannot name a certificate"),
+        ("user m0", "is of another kind"),
+        ("user kvd-member", "common name of members"),
+        ("member m1 https://m1:2379", "is no host"),
+        ("member m1 m1 --days=0", "--days is from 1"),
+        ("renew m9", "is missing"),
+        ("renew --dir=nowhere", "--dir"),
+    ] {
+        let (is_ok, _, err) = shell(folder.path(), &format!("kvctl certs {line}"))?;
+        ensure!(!is_ok && err.contains(cause), "{line}: {err}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn the_script_for_kubernetes_keeps_a_ca_that_openssl_has_made() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let script = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../deploy/k8s/components/tls/make-certs.sh"
+    );
+    let lines = format!(
+        "openssl ecparam -name prime256v1 -genkey -noout -out ca.key
+         openssl req -x509 -new -key ca.key -days 3650 -subj /CN=kvd-ca -out ca.crt
+         cp ca.crt first-ca
+         '{script}' . prod; '{script}' . prod; '{script}' new
+         cmp ca.crt first-ca
+         openssl verify -CAfile ca.crt -verify_hostname etcd-1.etcd.prod.svc etcd-server.crt etcd-peer.crt
+         openssl verify -CAfile new/ca.crt -purpose sslclient new/etcd-client.crt
+         openssl x509 -in etcd-client.crt -noout -subject | grep -q root"
+    );
+    succeed(folder.path(), &lines)?;
+    let secrets = fs::read_to_string(folder.path().join("secrets.yaml"))?;
+    assert_eq!(secrets.matches("\n  tls.crt: LS0t").count(), 3, "{secrets}");
+    Ok(())
+}
