@@ -10,6 +10,7 @@ mod args;
 mod commands;
 mod failure;
 mod go_text;
+mod kubernetes;
 mod print;
 mod profiles;
 mod v2;

@@ -11,6 +11,7 @@ use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::programs::etcd;
 use kvd_tests::{http, wait};
+use serde_json::json;
 
 /// Time between two faults.
 const CALM: Duration = Duration::from_secs(3);
@@ -133,7 +134,56 @@ fn under_load<T>(
 async fn an_api_server_lists_nothing_again_while_members_are_killed() -> Result<()> {
     let mut cluster = Cluster::start(3, FLAGS).await?;
     let api = ApiServer::start(&cluster.client_urls()).await?;
-    under_load(&[&api], "faults", faults(&mut cluster)).map(drop)
+    under_load(&[&api], "faults", faults(&mut cluster))?;
+    objects_are_readable(&api, &cluster)
+}
+
+/// Checks that kvctl shows the objects that the API server has written as YAML, without the data of Secrets.
+fn objects_are_readable(api: &ApiServer, cluster: &Cluster) -> Result<()> {
+    let kvctl = |line: &str| {
+        let output = cluster.members[0].kvctl(&line.split(' ').collect::<Vec<_>>())?;
+        ensure!(output.status.success(), "{line}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    let secret = |password| {
+        let metadata = json!({ "name": "db", "labels": { "app": "shop" } });
+        json!({ "metadata": metadata, "stringData": { "password": password } })
+    };
+    api.call(
+        "POST",
+        "/api/v1/namespaces/default/secrets",
+        &secret("hunter2"),
+    )?;
+    api.call(
+        "PUT",
+        "/api/v1/namespaces/default/secrets/db",
+        &secret("hunter3"),
+    )?;
+    for (line, part) in [
+        (
+            "get /registry/pods/default/faults-last --pretty",
+            "kind: Pod\nmetadata:\n  name: faults-last\n",
+        ),
+        (
+            "history /registry/secrets/default/db --diff",
+            "+  password: <hidden",
+        ),
+        (
+            "find shop /registry/secrets/",
+            "/registry/secrets/default/db: app: shop",
+        ),
+    ] {
+        let text = kvctl(line)?;
+        ensure!(
+            text.contains(part) && !text.contains("hunter"),
+            "{line}: {text}"
+        );
+    }
+    let text = kvctl("get /registry/secrets/default/db --pretty --show-secrets")?;
+    ensure!(text.contains("password: hunter3"), "{text}");
+    let all = kvctl("get /registry/ --prefix --pretty")?;
+    ensure!(!all.contains("k8s\0") && !all.contains("damaged: mark"));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

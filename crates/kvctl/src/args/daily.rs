@@ -23,6 +23,19 @@ pub(crate) struct HistoryArgs {
     pub(crate) limit: i64,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
+}
+
+// The flags about objects of Kubernetes.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct ViewArgs {
+    /// Protobuf descriptor set with the names of the fields of Kubernetes objects
+    #[arg(long, value_name = "file")]
+    pub(crate) schema: Option<PathBuf>,
+    /// Show the data of Kubernetes Secrets
+    #[arg(long)]
+    pub(crate) show_secrets: bool,
 }
 
 // The flags that name a backup. A doc comment would replace the help of the commands that have them.
@@ -66,6 +79,8 @@ pub(crate) struct DiffArgs {
     pub(crate) keys_only: bool,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -89,6 +104,8 @@ pub(crate) struct RevertArgs {
     pub(crate) with_leases: bool,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
     /// Do not ask
     #[arg(long, short)]
     pub(crate) yes: bool,
@@ -99,6 +116,8 @@ pub(crate) struct RevertArgs {
 pub(crate) struct FindArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
     /// Search the names of the keys alone, which is faster
     #[arg(long)]
     pub(crate) keys_only: bool,

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use clap::{Args, Parser, Subcommand};
 
 use super::common::{Ignored, decimal, revision, time_to_live};
-use super::daily::BackupSource;
+use super::daily::{BackupSource, ViewArgs};
 
 #[derive(Args, Clone, Debug)]
 #[command(override_usage = "get [options] <key> [range_end]")]
@@ -83,6 +83,11 @@ pub(crate) struct GetArgs {
     pub(crate) stream: bool,
     #[command(flatten)]
     pub(crate) backup: BackupSource,
+    /// Show Kubernetes objects as YAML
+    #[arg(long)]
+    pub(crate) pretty: bool,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -177,6 +182,8 @@ pub(crate) struct WatchArgs {
     /// print one line for each event, with the time, the old value and the new one
     #[arg(long)]
     pub(crate) diff: bool,
+    #[command(flatten)]
+    pub(crate) view: ViewArgs,
     /// get periodic watch progress notification from server
     #[arg(long)]
     pub(crate) progress_notify: bool,
@@ -206,7 +213,7 @@ pub(crate) struct Line {
 #[derive(Subcommand, Debug)]
 pub(crate) enum LineOp {
     Put(PutArgs),
-    Get(GetArgs),
+    Get(Box<GetArgs>),
     Del(DelArgs),
 }
 

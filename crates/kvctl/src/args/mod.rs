@@ -38,6 +38,7 @@ pub(crate) use common::revision;
 pub(crate) use daily::{
     BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
+    ViewArgs,
 };
 pub(crate) use environment::{Environment, variable};
 pub(crate) use globals::{Discovery, Files, Globals};

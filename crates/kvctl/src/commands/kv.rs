@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_client::{
-    DeleteOptions, Error, GetOptions, PutOptions, SortOrder, SortTarget, Span, WireError,
+    DeleteOptions, Error, GetOptions, PutOptions, RangeResponse, SortOrder, SortTarget, Span,
+    WireError,
 };
+use prost::Message as _;
 
 use super::{Session, bytes, daily, is_serializable, progress};
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
 use crate::failure::{Failure, Outcome};
 use crate::go_text::number;
 use crate::go_text::quote::quote;
+use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Time in which the user can interrupt a range delete.
@@ -28,7 +31,7 @@ pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
             "`--at` and `--rev` cannot be set at the same time",
         ));
     }
-    let answer = match daily::range_in_backup(&args.backup, &request, &args.at, to).await? {
+    let mut answer = match daily::range_in_backup(&args.backup, &request, &args.at, to).await? {
         Some(answer) => answer,
         None => {
             if !args.at.is_empty() {
@@ -50,7 +53,24 @@ pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
             "print-value-only is only for `--write-out=simple`",
         ));
     }
+    if args.pretty {
+        prettify(&mut answer, &Viewer::new(&args.view)?)?;
+    }
     session.printer.get(to, &answer)
+}
+
+/// Replaces the values that are objects of Kubernetes by YAML.
+fn prettify(answer: &mut RangeResponse, viewer: &Viewer) -> Outcome {
+    let pairs = answer
+        .decode_kvs()
+        .map_err(|error| Failure::error(error.to_string()))?;
+    for (encoded, mut kv) in answer.kvs.iter_mut().zip(pairs) {
+        if let Some(yaml) = viewer.yaml(&kv.value) {
+            kv.value = kvd_api::escape::json(yaml.trim_end()).into_owned().into();
+            *encoded = kv.encode_to_vec().into();
+        }
+    }
+    Ok(())
 }
 
 /// Turns the arguments of `get` into a request.

@@ -18,6 +18,7 @@ use crate::args::{Globals, WatchArgs, watch_line};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::argify::argify;
 use crate::go_text::quote::quote;
+use crate::kubernetes::Viewer;
 use crate::print::{Streams, Watched};
 
 /// Most responses that wait to be printed, of all watches together.
@@ -47,6 +48,7 @@ pub(super) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     let display = Display {
         session: &session,
         by_line: args.diff,
+        viewer: Viewer::new(&args.view)?,
         replays: args.rev > 0,
         times: OnceCell::new(),
     };
@@ -125,6 +127,7 @@ struct Display<'s> {
     session: &'s Session,
     /// True for one line an event, as `--diff` wants it.
     by_line: bool,
+    viewer: Viewer,
     /// True if a watch may begin in the past.
     replays: bool,
     times: OnceCell<EventTimes>,
@@ -164,7 +167,7 @@ impl Display<'_> {
             };
             let reading = EventTimes::until(until, &self.session.client);
             let times = self.times.get_or_init(|| reading).await;
-            daily::write_events(&watched.events, times, to)?;
+            daily::write_events(&watched.events, times, &self.viewer, to)?;
         } else {
             printer.watch(to, &watched)?;
         }
@@ -225,6 +228,7 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
     let display = Display {
         session: &session,
         by_line: args.diff,
+        viewer: Viewer::new(&args.view)?,
         replays: true,
         times: OnceCell::new(),
     };

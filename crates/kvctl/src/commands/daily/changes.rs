@@ -19,6 +19,7 @@ use super::{
 use crate::args::{DiffArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
+use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Number of keys whose values are read at the same time.
@@ -214,7 +215,7 @@ pub(in super::super) async fn diff(
     }
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
-    let with_values = !args.keys_only;
+    let (viewer, with_values) = (Viewer::new(&args.view)?, !args.keys_only);
     let difference = match Backup::open(&args.backup).await? {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
@@ -243,7 +244,7 @@ pub(in super::super) async fn diff(
             writeln!(to.out, "{line}")?;
             continue;
         }
-        write_change(change, with_values, to)?;
+        write_change(change, with_values.then_some(&viewer), to)?;
     }
     let summary = summary(&difference.changes);
     notify(
@@ -284,46 +285,70 @@ fn coloured(sign: char, text: &str) -> String {
     }
 }
 
-fn write_change(change: &Change, with_values: bool, to: &mut Streams<'_>) -> Outcome {
+/// Prints a change, and with a `viewer` its values.
+fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) -> Outcome {
     let key = key_text(&change.key);
-    match (&change.before, &change.after) {
-        (Some(_), Some(_)) if !with_values => writeln!(to.out, "~ {key}")?,
+    let (sign, kv) = match (&change.before, &change.after) {
         (Some(before), Some(after)) => {
             writeln!(to.out, "~ {key}")?;
-            write_difference(&before.value, &after.value, to)?;
+            return viewer.map_or(Ok(()), |it| {
+                write_difference(&it.text(&before.value), &it.text(&after.value), to)
+            });
         }
-        (before, after) => {
-            let sign = if before.is_some() { '-' } else { '+' };
-            let line = match before.as_ref().or(after.as_ref()) {
-                Some(kv) if with_values => format!("{sign} {key} = {}", excerpt(&kv.value)),
-                _ => format!("{sign} {key}"),
-            };
-            writeln!(to.out, "{}", coloured(sign, &line))?;
-        }
+        (Some(before), None) => ('-', before),
+        (None, Some(after)) => ('+', after),
+        (None, None) => return Ok(()),
+    };
+    let value = viewer.map(|viewer| format!(" = {}", excerpt(&viewer.title(&kv.value))));
+    writeln!(
+        to.out,
+        "{}",
+        coloured(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
+    )?;
+    // An encrypted value has only its title.
+    match viewer.and_then(|viewer| viewer.yaml(&kv.value)) {
+        Some(yaml) if yaml.lines().count() > 1 => write_indented(&yaml, to),
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn write_indented(text: &str, to: &mut Streams<'_>) -> Outcome {
+    for line in text.lines() {
+        writeln!(to.out, "  {}", kvd_api::escape::json(line))?;
     }
     Ok(())
 }
 
-/// Prints one line for each event, with the time on this machine.
+/// Prints one line for each event, with the time on this machine. The changed lines of a Kubernetes object
+/// follow it.
 pub(in super::super) fn write_events(
     events: &[Event],
     times: &EventTimes,
+    viewer: &Viewer,
     to: &mut Streams<'_>,
 ) -> Outcome {
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
-        let time = times.of(kv.mod_revision);
+        let (time, key) = (times.of(kv.mod_revision), key_text(&kv.key));
         let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
-        let (key, value) = (key_text(&kv.key), excerpt(&kv.value));
+        let whole = |sign, value| {
+            coloured(
+                sign,
+                &format!("{sign} {key} = {}", excerpt(&viewer.title(value))),
+            )
+        };
         let line = match (event.r#type(), before) {
             (EventType::Put, Some(before)) => {
-                format!("~ {key}: {}", arrows(before, &kv.value).join("; "))
+                let before = viewer.text(before);
+                if let Some(yaml) = viewer.yaml(&kv.value) {
+                    writeln!(to.out, "{time} ~ {key}")?;
+                    write_difference(&before, yaml.as_bytes(), to)?;
+                    continue;
+                }
+                format!("~ {key}: {}", arrows(&before, &kv.value).join("; "))
             }
-            (EventType::Put, None) => coloured('+', &format!("+ {key} = {value}")),
-            (EventType::Delete, before) => coloured(
-                '-',
-                &format!("- {key} = {}", excerpt(before.unwrap_or_default())),
-            ),
+            (EventType::Put, None) => whole('+', &kv.value),
+            (EventType::Delete, before) => whole('-', before.unwrap_or_default()),
         };
         writeln!(to.out, "{time} {line}")?;
     }

@@ -4,10 +4,11 @@ use kvd_client::KeyValue;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, bytes, counted, excerpt, notify, prefix, wants_json};
+use super::{Session, as_json, bytes, counted, excerpt, key_text, notify, prefix, wants_json};
 use crate::args::{FindArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
+use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 pub(in super::super) async fn find(
@@ -20,6 +21,7 @@ pub(in super::super) async fn find(
     };
     let json = wants_json(globals)?;
     let (text, prefix) = (bytes(text).to_ascii_lowercase(), prefix(below)?);
+    let viewer = Viewer::new(&args.view)?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, 0);
     if args.keys_only {
@@ -32,7 +34,7 @@ pub(in super::super) async fn find(
             break;
         }
         bar.inc(page.len() as u64);
-        count += bar.suspend(|| write_matches(&page, &text, json, to))?;
+        count += bar.suspend(|| write_matches(&page, &text, json, &viewer, to))?;
     }
     drop(bar);
     let keys = counted(count, "key");
@@ -48,18 +50,19 @@ fn write_matches(
     page: &[KeyValue],
     text: &[u8],
     json: bool,
+    viewer: &Viewer,
     to: &mut Streams<'_>,
 ) -> Result<u64, Failure> {
     let mut count = 0;
     for kv in page {
-        match line_with(&kv.value, text) {
+        match line_with(&viewer.text(&kv.value), text) {
             None if line_with(&kv.key, text).is_none() => continue,
             _ if json => {
                 let (key, value) = (as_json(&kv.key), as_json(&kv.value));
                 writeln!(to.out, "{}", json!({ "key": key, "value": value }))?;
             }
-            Some(line) => writeln!(to.out, "{}: {}", excerpt(&kv.key), excerpt(line))?,
-            None => writeln!(to.out, "{}", excerpt(&kv.key))?,
+            Some(line) => writeln!(to.out, "{}: {}", key_text(&kv.key), excerpt(line))?,
+            None => writeln!(to.out, "{}", key_text(&kv.key))?,
         }
         count += 1;
     }

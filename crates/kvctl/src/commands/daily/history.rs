@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use serde_json::json;
 
-use super::changes::write_difference;
+use super::changes::{write_difference, write_indented};
 use super::from_backup::{self, Backup, Changes};
 use super::replay::{replay, span};
 use super::times::Times;
@@ -13,6 +13,7 @@ use super::{Session, as_json, bytes, excerpt, folder_hint, key_text, notify, siz
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
+use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// A change, with the pair before it.
@@ -32,7 +33,7 @@ pub(in super::super) async fn history(
         return Err(Failure::bad_args("history needs one argument as key"));
     };
     let json = wants_json(globals)?;
-    let key = bytes(key);
+    let (key, viewer) = (bytes(key), Viewer::new(&args.view)?);
     let is_folder = key.ends_with(b"/");
     let Changes {
         events,
@@ -70,7 +71,7 @@ pub(in super::super) async fn history(
     for change in changes.iter().rev().take(count) {
         match json {
             true => writeln!(to.out, "{}", to_json(change, is_folder))?,
-            false => show(change, is_folder, args.diff, to)?,
+            false => show(change, is_folder, args.diff, &viewer, to)?,
         }
     }
     match compacted {
@@ -120,7 +121,13 @@ async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>)
     Ok((events, Some(at)))
 }
 
-fn show(change: &PastEvent, is_folder: bool, diff: bool, to: &mut Streams<'_>) -> Outcome {
+fn show(
+    change: &PastEvent,
+    is_folder: bool,
+    diff: bool,
+    viewer: &Viewer,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let Some(kv) = &change.event.kv else {
         return Ok(());
     };
@@ -148,8 +155,13 @@ fn show(change: &PastEvent, is_folder: bool, diff: bool, to: &mut Streams<'_>) -
     writeln!(to.out)?;
     let before = change.before.as_ref().filter(|_| diff);
     match before {
-        Some(before) => write_difference(&before.value, &kv.value, to),
-        None => Ok(writeln!(to.out, "  {}", excerpt(&kv.value))?),
+        Some(before) => write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to),
+        None => write_indented(
+            &viewer
+                .yaml(&kv.value)
+                .unwrap_or_else(|| excerpt(&kv.value) + "\n"),
+            to,
+        ),
     }
 }
 

@@ -4,7 +4,7 @@
 //! running program, such as the holder of a lock. Without its lease it would stay for ever, and deleting it
 //! would release the lock. So such keys are left out.
 
-use std::collections::HashMap;
+use std::collections::hash_map::{Entry, HashMap};
 
 use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
 
@@ -15,6 +15,7 @@ use super::{Session, confirm, counted, excerpt, key_text, past_revision, prefix}
 use crate::args::{Globals, RevertArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
+use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
@@ -45,6 +46,7 @@ pub(in super::super) async fn revert(
         ));
     }
     let prefix = prefix(&args.words)?;
+    let viewer = Viewer::new(&args.view)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let mut difference = match Backup::open(&args.backup).await? {
@@ -67,7 +69,7 @@ pub(in super::super) async fn revert(
         return Ok(writeln!(to.err, "Nothing {what} since revision {then}.")?);
     }
     let plan = Plan::new(client, difference.changes, args.with_leases).await?;
-    plan.show(then, to)?;
+    plan.show(then, &viewer, to)?;
     let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
         .into_iter()
         .flatten()
@@ -100,8 +102,8 @@ impl Plan {
         let (mut plan, mut is_alive) = (Plan::default(), HashMap::from([(0, true)]));
         for change in changes {
             let (then, now) = (lease_of(&change.before), lease_of(&change.after));
-            if !is_alive.contains_key(&then) {
-                is_alive.insert(then, client.lease_time_to_live(then, false).await?.ttl >= 0);
+            if let Entry::Vacant(unknown) = is_alive.entry(then) {
+                unknown.insert(client.lease_time_to_live(then, false).await?.ttl >= 0);
             }
             let reason = match (&change.before, now) {
                 _ if !is_alive[&then] => Some("its lease has ended"),
@@ -120,17 +122,24 @@ impl Plan {
     }
 
     /// Lists what will happen. What loses data comes first.
-    fn show(&self, revision: i64, to: &mut Streams<'_>) -> Outcome {
+    fn show(&self, revision: i64, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
         let lease = |change: &Change| match (lease_of(&change.before), lease_of(&change.after)) {
             (0, 0) => String::new(),
             (0, _) => ", without its lease".to_owned(),
             (lease, _) => format!(", with lease {lease:x}"),
         };
         list(to, "delete", &self.deleted, |it| {
-            format!("{} = {}", key_text(&it.key), excerpt(value_of(&it.after)))
+            format!(
+                "{} = {}",
+                key_text(&it.key),
+                excerpt(&viewer.title(value_of(&it.after)))
+            )
         })?;
         list(to, "overwrite", &self.overwritten, |it| {
-            let hunks = hunks(value_of(&it.after), value_of(&it.before));
+            let hunks = hunks(
+                &viewer.text(value_of(&it.after)),
+                &viewer.text(value_of(&it.before)),
+            );
             let arrows: Vec<String> = hunks
                 .iter()
                 .map(|(now, then)| format!("{now} -> {then}"))
@@ -141,7 +150,7 @@ impl Plan {
             format!(
                 "{} = {}{}",
                 key_text(&it.key),
-                excerpt(value_of(&it.before)),
+                excerpt(&viewer.title(value_of(&it.before))),
                 lease(it)
             )
         })?;
