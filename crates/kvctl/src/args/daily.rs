@@ -31,7 +31,7 @@ pub(crate) struct HistoryArgs {
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ViewArgs {
     /// Protobuf descriptor set with the names of the fields of Kubernetes objects
-    #[arg(long, value_name = "file")]
+    #[arg(long, value_name = "string")]
     pub(crate) schema: Option<PathBuf>,
     /// Show the data of Kubernetes Secrets
     #[arg(long)]
@@ -42,16 +42,16 @@ pub(crate) struct ViewArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BackupSource {
     /// Read the past from a continuous backup (kvd --backup-to): s3://BUCKET/PATH or another URL
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "string")]
     pub(crate) from_backup: Option<String>,
     /// File with the keys of an encrypted backup
-    #[arg(long, value_name = "file", requires = "from_backup")]
+    #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_key_file: Option<PathBuf>,
     /// The history to read, if the backup has several
-    #[arg(long, value_name = "name", requires = "from_backup")]
+    #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_history: Option<String>,
     /// The end of the history to read, if two clusters have written to it
-    #[arg(long, value_name = "id", requires = "from_backup")]
+    #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_branch: Option<String>,
     /// Accept unencrypted objects of the backup although a key is given
     #[arg(long, requires = "from_backup")]

@@ -8,9 +8,10 @@ use http::StatusCode;
 use kvd_client::{Client, Error};
 use tokio::task::JoinSet;
 
+use super::roster::{self, Contact, Presence};
 use super::session::anonymous;
 use crate::args::Globals;
-use crate::failure::{Diagnosis, Failure, Outcome, reason};
+use crate::failure::{Diagnosis, Failure, Outcome};
 
 /// Time for the question to which cluster an endpoint belongs.
 const BEFORE: Duration = Duration::from_millis(300);
@@ -106,25 +107,21 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
     if status.leader != 0 {
         return String::new();
     }
-    let members = client
-        .member_list(false)
-        .await
-        .map(|answer| answer.members)
-        .unwrap_or_default();
-    let mut missing = Vec::new();
-    for member in &members {
-        let urls = member.client_ur_ls.clone();
-        let name = match &member.name[..] {
-            "" => format!("{:x}", member.id),
-            name => name.to_owned(),
+    // With authentication on, the members stay unknown.
+    let Ok(members) = roster::contacts(client).await else {
+        return format!("{endpoint} answers but has no leader: see `kvctl doctor`\n");
+    };
+    let absence = |contact: &Contact| {
+        let reason = match &contact.presence {
+            Presence::Answers(_) | Presence::Connected => return None,
+            Presence::Unstarted => "it was never started".to_owned(),
+            Presence::Down(reason) | Presence::Unknown(reason) => {
+                format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
+            }
         };
-        let reason = match each(client, urls, AFTER).await.into_iter().next() {
-            None => "it was never started".to_owned(),
-            Some((_, Ok(_))) => continue,
-            Some((url, Err(error))) => format!("{url}: {}", reason(&error)),
-        };
-        missing.push(format!("  {name}: {reason}\n"));
-    }
+        Some(format!("  {}: {reason}\n", contact.name()))
+    };
+    let missing: Vec<String> = members.iter().filter_map(absence).collect();
     let (all, missing_count) = (members.len(), missing.len());
     let mut text = format!("{endpoint} answers but has no leader");
     if missing_count > 0 {

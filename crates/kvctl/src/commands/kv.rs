@@ -280,10 +280,7 @@ pub(super) async fn compaction(
     let revision = match args::revision(&word) {
         Ok(revision) => revision,
         Err(_) if daily::is_time(&word) => return compact_until(globals, &word, to).await,
-        Err(why) => {
-            let hint = "Give a revision, now, or a time such as 10m, 3d or 07:00.\n";
-            return Err(Failure::error(why).with_details(hint));
-        }
+        Err(why) => return Err(Failure::error(why)),
     };
     let session = Session::open(globals, to).await?;
     let mut client = session.client.clone();
