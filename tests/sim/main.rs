@@ -11,6 +11,7 @@
 //!      ├ member     log on a SimDisk, store, apply, leases, watches; threads that can be killed
 //!      ├ net        streams with latency, loss and cuts
 //!      ├ faults     what goes wrong
+//!      ├ damage     a run of its own, in which the files of logs are damaged
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
 //!      ├ paused     no stale read from a leader that was paused
@@ -41,6 +42,7 @@ mod checks;
 mod clients;
 mod cluster;
 mod control;
+mod damage;
 mod faults;
 mod leases;
 mod logs;
@@ -65,6 +67,28 @@ fn clusters_survive_their_faults() -> Result<()> {
 #[test]
 fn a_take_over_loses_nothing() -> Result<()> {
     seeds::all("two_clusters", 4)
+}
+
+#[test]
+fn damaged_logs_lose_no_write() -> Result<()> {
+    seeds::all("damaged_logs", 2)
+}
+
+#[test]
+fn a_member_that_forgets_its_doubt_is_caught() -> Result<()> {
+    seeds::all("forgotten_doubt", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see damaged_logs_lose_no_write"]
+fn damaged_logs() -> Result<()> {
+    seeds::play(damage::play)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_member_that_forgets_its_doubt_is_caught"]
+fn forgotten_doubt() -> Result<()> {
+    seeds::play(damage::play_without_doubt)
 }
 
 #[test]

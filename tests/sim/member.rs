@@ -11,11 +11,12 @@ use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
-use kvd_raft::{Connection, Dialer, Dialing, Role};
+use kvd_raft::{Connection, Dialer, Dialing, Role, wal};
 use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::{AutoCompaction, Config};
+use kvd_server::datadir::log_location::VOTE_COPY;
 use kvd_server::features::migration::SourceCluster;
 use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
@@ -31,6 +32,8 @@ use crate::{control, operator};
 pub const CLIENT_PORTS: Place = 1_000;
 /// Offset of the ports for the [`operator`].
 pub const OPERATOR_PORTS: Place = 3_000;
+/// Size of a log's files.
+const SEGMENT_BYTES: u64 = 1 << 18;
 /// Interval of pings to peers, and the longest time for an answer, as in `kvd`.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
 
@@ -81,6 +84,8 @@ pub struct Machine {
     pub disk: SimDisk,
     /// Allows the process to end by itself, because its disk fails.
     pub may_end: bool,
+    /// True from damage to its log until the member has repaired it.
+    pub is_damaged: bool,
     folder: PathBuf,
     ids: Option<Ids>,
     lives: u32,
@@ -117,6 +122,7 @@ impl Machine {
             number,
             disk: SimDisk::new(),
             may_end: false,
+            is_damaged: false,
             folder: folder.to_owned(),
             ids: None,
             lives: 0,
@@ -125,7 +131,24 @@ impl Machine {
     }
 
     fn data_dir(&self) -> PathBuf {
-        self.folder.join(format!("m{}.{}", self.number, self.lives))
+        self.folder.join(format!("m{}", self.number))
+    }
+
+    fn wal_dir(&self) -> PathBuf {
+        self.data_dir().join("member").join("wal")
+    }
+
+    /// Returns the options that open the log while the machine is off.
+    ///
+    /// Errors: the member has never run.
+    pub fn log_options(&self) -> Result<wal::Options> {
+        let (cluster, member) = self.ids.context("the member has no IDs")?;
+        Ok(wal::Options {
+            disk: Arc::new(self.disk.clone()),
+            vote_copy: Some(self.data_dir().join("member").join(VOTE_COPY)),
+            segment_bytes: SEGMENT_BYTES,
+            ..wal::Options::new(self.wal_dir(), cluster, member)
+        })
     }
 
     /// Starts the process.
@@ -180,7 +203,7 @@ impl Machine {
         Config {
             name: name(&self.number),
             data_dir: self.data_dir(),
-            wal_dir: Some(self.folder.join(format!("m{}.wal", self.number))),
+            wal_dir: None,
             peer_urls: urls(&self.number),
             client_urls: vec![format!("http://m{}:2379", self.number)],
             initial_cluster: BTreeMap::from_iter(first.iter().map(|it| (name(it), urls(it)))),
@@ -212,7 +235,7 @@ impl Machine {
             bootstrap_defrag_bytes: 0,
             wal_stall: Default::default(),
             wal_disk: Arc::new(self.disk.clone()),
-            wal_segment_bytes: 1 << 18,
+            wal_segment_bytes: SEGMENT_BYTES,
             dialer: Arc::new(dialer),
             store: kvd_mvcc::Options {
                 engine_cache_bytes: 1 << 20,
@@ -274,7 +297,8 @@ impl Machine {
         for ports in [0, CLIENT_PORTS, OPERATOR_PORTS] {
             net.gone(ports + self.number, is_off);
         }
-        let old = self.data_dir();
+        let old = self.folder.join("old");
+        std::fs::rename(self.data_dir(), &old)?;
         self.lives += 1;
         // The killed process never runs again but still holds locks on its files, so they are
         // copied.
@@ -285,7 +309,9 @@ impl Machine {
 
     fn read_log(&self, world: &World) -> Result<()> {
         // A member without IDs has committed nothing.
-        let Some(ids) = self.ids else { return Ok(()) };
+        let Some(ids) = self.ids.filter(|_| !self.is_damaged) else {
+            return Ok(());
+        };
         let folder = self.folder.join("log");
         let mut committed = lock(&world.ledger.committed);
         let read = committed.read(&self.disk, ids, &folder);

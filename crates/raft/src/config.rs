@@ -35,6 +35,10 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         // interruption.
         enable_leader_restore: Some(false),
         removed_leader_step_down: StepDownPolicy::After(millis(limits.round_trip_max())),
+        // Node::open turns them on, unless the log is in doubt.
+        enable_elect: false,
+        // The transport passes a lost entry on only if the follower is in doubt; see doubt.rs.
+        allow_log_reversion: Some(true),
         // See quorum.rs.
         quorum_loss_probe_interval: None,
         ..Config::default()

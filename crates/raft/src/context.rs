@@ -88,6 +88,17 @@ impl NodeContext {
         before
     }
 
+    /// Lets this member start elections, unless its disk stalls or its log may lack entries.
+    pub(crate) fn allow_elections(&self) {
+        // Under the status's lock, so that the last of two callers decides.
+        self.status.send_if_modified(|status| {
+            let is_whole = status.doubt.is_none() && status.outdated.is_none();
+            let may_lead = is_whole && !*self.stalled.borrow();
+            self.raft().runtime_config().elect(may_lead);
+            false
+        });
+    }
+
     /// Time limit for a read index.
     pub(crate) fn read_timeout(&self) -> Duration {
         REQUEST_TIMEOUT + 2 * self.options.election

@@ -50,6 +50,18 @@ pub enum Error {
     /// The membership change is not possible.
     #[error("membership: {0}")]
     Membership(String),
+    /// The state machine lacks entries that the log has purged.
+    #[error(
+        "the store is {}, but the log begins only after entry {purged}: the store's files are missing \
+         or older than the log; restore them, or remove the member and add it again",
+        applied.map_or("empty".into(), |index| format!("at entry {index}"))
+    )]
+    StoreBehindLog {
+        /// The state machine's last entry.
+        applied: Option<u64>,
+        /// The last purged entry.
+        purged: u64,
+    },
     /// An option, a peer URL, or the state machine's stored position cannot be used.
     #[error("{0}")]
     Unusable(String),

@@ -37,6 +37,7 @@
 //!   order.
 //! - `purged ≤ snapshot ≤ applied ≤ committed ≤ last`. `purged` never passes the index that the
 //!   application calls durable.
+//! - A member whose log may have lost entries does not vote as if it had never had them ([`doubt`]).
 //! - A fault of the state machine or of the log stops the node. [`Status::fault`] holds the reason.
 //!
 //! # Terms
@@ -65,6 +66,7 @@ mod commands;
 mod config;
 mod context;
 pub mod disk;
+mod doubt;
 mod error;
 mod events;
 mod force;
@@ -109,5 +111,5 @@ pub use options::{IsRemoved, OnFailed, Options, ProposeFailure};
 pub use peer_service::PeerService;
 pub use seed::{StoredPosition, read_entry, read_position, seed_log};
 pub use state_machine::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
-pub use status::{Role, Status};
+pub use status::{Damage, Role, Status};
 pub use transport::{Connection, Dialer, Dialing, PeerHandle, PlainDialer, lookup, was_not_sent};

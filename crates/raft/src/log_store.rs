@@ -69,43 +69,26 @@ impl LogStore {
     /// after a replaced one was ever committed. So the log is emptied and continues after
     /// `applied`.
     ///
-    /// Errors: [`Error::Unusable`] if the log begins after the state machine's last entry, or if
-    /// the log has lost a vote or everything. A vote is durable before anything of its term, so such
-    /// a log cannot be trusted.
+    /// Errors: [`Error::StoreBehindLog`].
     pub(crate) fn reconcile(&self, applied: Option<LogId>) -> crate::error::Result<()> {
         let (purged, last) = self.wal.bounds();
         let applied = applied.map(id_out);
         if let Some(purged) =
             purged.filter(|purged| Some(purged.index) > applied.map(|id| id.index))
         {
-            let stands = applied.map_or("empty".into(), |id| format!("at entry {}", id.index));
-            return Err(Error::position(format!(
-                "the store is {stands}, but the log begins only after entry {}: the store's files \
-                 are missing or older than the log; restore them, or remove the member and add it again",
-                purged.index
-            )));
+            let (applied, purged) = (applied.map(|id| id.index), purged.index);
+            return Err(Error::StoreBehindLog { applied, purged });
         }
         let Some(applied) = applied else {
             return Ok(());
         };
-        if last.is_none() && self.wal.vote().is_none() {
-            return Err(Error::position(format!(
-                "the store is at entry {}, but the log in {} is empty: the log of this member is \
-                 elsewhere or lost",
-                applied.index,
-                self.wal.options().dir.display()
-            )));
-        }
-        if let Some(vote) = self.wal.vote().filter(|vote| vote.term < applied.term) {
-            return Err(Error::position(format!(
-                "the store has entries of term {}, but the log has only votes up to term {}: the \
-                 log is older than the store, or its disk lost synced data; restore both, or \
-                 remove the member and add it again",
-                applied.term, vote.term
-            )));
-        }
         let held = self.wal.last_of_each_term(applied.index, applied.index);
-        if held.first() != Some(&applied) && last.is_some() {
+        let is_held = held.first() == Some(&applied);
+        if !is_held || self.wal.committed() < Some(applied) {
+            self.wal.save_committed(Some(applied));
+            self.commit_end.store(applied.index + 1, Ordering::Release);
+        }
+        if !is_held {
             tracing::warn!(
                 applied = applied.index,
                 last = last.map(|id| id.index),
@@ -119,8 +102,14 @@ impl LogStore {
 
     /// Compares the log with the data that a peer knows this member once had: a vote in `term`, and
     /// the entry `last` from that term's leader. Returns a description of the missing part, or
-    /// `None` if the log has both.
+    /// `None` if the log has both or its doubt covers them.
     pub(crate) fn lost(&self, term: u64, last: Option<LogId>) -> Option<String> {
+        // Read first, because the doubt ends after the entries have come.
+        let doubt = self.doubt();
+        if doubt.is_some_and(|doubt| doubt.has_lost_vote()) {
+            return None;
+        }
+        let last = last.filter(|last| doubt.is_none_or(|doubt| id_out(*last) > doubt.bound));
         // The order matters. Entries are replaced only after a vote of a later term, and a purge
         // only moves them from one to the other.
         let is_held = last.is_none_or(|last| {
@@ -145,6 +134,48 @@ impl LogStore {
             last.index,
             end.map_or(0, |end| end.index)
         ))
+    }
+
+    /// Returns the doubt about the log's end; see [`crate::doubt`].
+    pub(crate) fn doubt(&self) -> Option<wal::Doubt> {
+        self.wal.doubt()
+    }
+
+    /// Lowers the bound of the doubt, and waits until that is durable. `None` ends the doubt.
+    pub(crate) async fn limit_doubt(&self, bound: Option<wal::LogId>) -> io::Result<()> {
+        durably(|done| self.wal.limit_doubt(bound, done)).await
+    }
+
+    /// Returns the last entry, or the purged one if none follows it.
+    pub(crate) fn last(&self) -> Option<wal::LogId> {
+        self.wal.bounds().1
+    }
+
+    /// Describes the first of a leader's `ids` whose index is committed here with another term.
+    pub(crate) fn contradiction(
+        &self,
+        term: u64,
+        ids: impl Iterator<Item = LogId>,
+    ) -> Option<String> {
+        let (theirs, own) = self.wal.contradiction(ids.map(id_out))?;
+        // A deposed leader may have other entries.
+        (term >= self.voted_term()).then(|| {
+            format!(
+                "the leader of term {term} has entry {} of term {}, but this member has applied \
+                 entry {} of term {}",
+                theirs.index, theirs.term, own.index, own.term
+            )
+        })
+    }
+
+    /// The log itself, for its findings and its scrub.
+    pub(crate) fn wal(&self) -> &Wal {
+        &self.wal
+    }
+
+    /// The first damage that was met since the start, if any.
+    pub(crate) fn damage(&self) -> Option<String> {
+        self.wal.damage()
     }
 
     /// Returns the last vote that was saved if it is of a later term than `term`.
@@ -213,15 +244,8 @@ impl LogStore {
     ) -> io::Result<()> {
         let term = self.wal.vote().map_or(0, |vote| vote.term);
         let id = log_id(term.max(last.leader_id.term), last.index + 1);
-        let (done, durable) = tokio::sync::oneshot::channel();
-        let done = Box::new(move |outcome| {
-            let _ = done.send(outcome);
-        });
         let entry = entry_out(Entry::new(id, payload));
-        self.wal
-            .append(vec![entry], done)
-            .map_err(wal::Error::into_io)?;
-        durable.await.map_err(|_| wal::Error::Closed.into_io())?
+        durably(|done| self.wal.append(vec![entry], done)).await
     }
 
     /// Writes the queued entries and stops the log's thread. Blocks until that is done.
@@ -241,6 +265,7 @@ impl LogStore {
             wal::load(places)
         };
         entries
+            .inspect_err(|error| self.wal.note_damage(error))
             .map_err(wal::Error::into_io)?
             .into_iter()
             .map(entry_in)
@@ -379,14 +404,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (saved, term) = (self.wal.vote().map_or(0, |it| it.term), vote.leader_id.term);
         assert!(term >= saved, "the term goes back from {saved} to {term}");
-        let (done, durable) = tokio::sync::oneshot::channel();
-        let done = Box::new(move |outcome| {
-            let _ = done.send(outcome);
-        });
-        self.wal
-            .save_vote(vote_out(vote), done)
-            .map_err(wal::Error::into_io)?;
-        durable.await.map_err(|_| wal::Error::Closed.into_io())?
+        durably(|done| self.wal.save_vote(vote_out(vote), done)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -439,6 +457,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Makes a change of the log, and waits until it is durable.
+async fn durably(change: impl FnOnce(wal::Done) -> wal::Result<()>) -> io::Result<()> {
+    let (done, durable) = tokio::sync::oneshot::channel();
+    let done = Box::new(move |outcome| {
+        let _ = done.send(outcome);
+    });
+    change(done).map_err(wal::Error::into_io)?;
+    durable.await.map_err(|_| wal::Error::Closed.into_io())?
+}
+
 fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,
@@ -453,18 +481,18 @@ fn bounds(range: &impl RangeBounds<u64>) -> Range<u64> {
     start..end
 }
 
-fn id_in(id: wal::LogId) -> LogId {
+pub(crate) fn id_in(id: wal::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
-fn id_out(id: LogId) -> wal::LogId {
+pub(crate) fn id_out(id: LogId) -> wal::LogId {
     wal::LogId {
         term: id.leader_id.term,
         index: id.index,
     }
 }
 
-fn vote_in(vote: wal::Vote) -> Vote {
+pub(crate) fn vote_in(vote: wal::Vote) -> Vote {
     let leader_id = LeaderId {
         term: vote.term,
         voted_for: vote.node,

@@ -25,7 +25,7 @@ use crate::config::config;
 use crate::context::{NodeContext, Raft};
 use crate::error::{Error, Result};
 use crate::limits::Limits;
-use crate::log_store::LogStore;
+use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
 use crate::network::NetworkFactory;
 use crate::options::Options;
@@ -37,10 +37,11 @@ use crate::state_machine::StateMachine;
 use crate::status::Status;
 use crate::transport::PeerHandle;
 use crate::transport::client::Peers;
+use crate::transport::codec::decode_position;
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
 use crate::type_config::PeerNode;
-use crate::{force, prober, promoter, stall, ticks, transfer, wal, watcher};
+use crate::{doubt, force, prober, promoter, stall, ticks, transfer, wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
 ///
@@ -68,7 +69,8 @@ impl Node {
     /// ignored if the log is not empty. Without it, a node with an empty log waits until a leader
     /// contacts it.
     ///
-    /// Errors: [`Error::Wal`] if the log is damaged or belongs to another member, and
+    /// Errors: [`Error::Wal`] if the log belongs to another member, or has lost entries that no other member
+    /// has; [`Error::StoreBehindLog`];
     /// [`Error::Unusable`] for options that cannot work.
     pub fn start<S: StateMachine>(
         options: Options,
@@ -86,11 +88,9 @@ impl Node {
         options.validate()?;
         let snapshots = Arc::new(Receiver::open(options.snapshot_dir.clone())?);
         let stalled = Arc::new(watch::Sender::new(false));
-        let mut log = open_log(&options, stalled.clone()).await?;
-        let status = Arc::new(watch::Sender::new(Status {
-            running: true,
-            ..Status::default()
-        }));
+        let position = state_machine.position();
+        let mut log = open_log(&options, position, bootstrap.as_deref(), &stalled).await?;
+        let status = Arc::new(watch::Sender::new(first_status(&log)));
         let progress = Arc::new(Progress::default());
         let mut applier = Applier::new(
             state_machine,
@@ -137,6 +137,7 @@ impl Node {
         if let Some(members) = bootstrap {
             initialize(&context, &members).await?;
         }
+        context.allow_elections();
         watcher::refresh(&context);
         Ok(Node {
             parts: Arc::new(NodeParts::spawn(context, snapshots)),
@@ -267,6 +268,15 @@ impl Node {
         })
     }
 
+    /// Reads the log and the vote files back from the disk, past the page cache, and checks them. Calls
+    /// `go_on` with the number of bytes after each piece of about 1 MiB. Returns `false` if `go_on` has ended
+    /// the check by returning `false`. Blocks. Damage does not stop the node; the next start repairs it.
+    ///
+    /// Errors: [`Error::Wal`] with [`wal::Error::Corrupt`] for damage, or with an error of the disk.
+    pub fn scrub_log(&self, go_on: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
+        Ok(self.parts.context.log.wal().scrub(go_on)?)
+    }
+
     /// Returns the service that peers call. The server mounts it on the peer port. Accepted sockets
     /// must have `TCP_NODELAY` set, as those of [`PlainDialer`](crate::PlainDialer) have. Without
     /// it each reply waits some 40 ms for a delayed acknowledgement.
@@ -327,6 +337,7 @@ impl NodeParts {
         );
         let stalls = stall::run(context.clone(), context.stalled.clone());
         spawn("stalls", until_stop(stalls.boxed()));
+        spawn("doubt", until_stop(doubt::run(context.clone()).boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));
         let stopping = stop.clone();
         // Once openraft has stopped, proposals are pointless.
@@ -363,20 +374,61 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
     Peers::new(identity, limits, dialer, events, status)
 }
 
-async fn open_log(options: &Options, stalled: Arc<watch::Sender<bool>>) -> Result<LogStore> {
+/// Opens and repairs the log of a state machine at `position`, and reports what was wrong with it.
+async fn open_log(
+    options: &Options,
+    position: Option<Bytes>,
+    bootstrap: Option<&[Member]>,
+    stalled: &Arc<watch::Sender<bool>>,
+) -> Result<LogStore> {
+    let position = position
+        .map(decode_position)
+        .transpose()
+        .map_err(Error::position)?;
+    let voters: Vec<u64> = match &position {
+        Some((_, membership)) => membership.voter_ids().collect(),
+        None => bootstrap.into_iter().flatten().map(|it| it.id).collect(),
+    };
+    let is_forced = options.force_new_cluster.is_some();
     let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id);
+    wal.vote_copy = Some(options.vote_copy.clone());
+    wal.stored = position.and_then(|(applied, _)| applied).map(id_out);
+    wal.is_only_copy = voters == [options.member_id] && !is_forced;
     wal.segment_bytes = options.segment_bytes;
     wal.disk = options.disk.clone();
     wal.events = options.events.clone();
     wal.stall = options.stall;
-    wal.stalled = stalled;
+    wal.stalled = stalled.clone();
     wal.space_is_tight = options.space_is_tight.clone();
     let opened = tokio::task::spawn_blocking(move || LogStore::open(wal))
         .await
         .map_err(|error| Error::Stopped {
             fault: Some(error.to_string()),
         })?;
-    Ok(opened?)
+    let log = opened?;
+    for finding in log.wal().findings() {
+        tracing::warn!(%finding, "the write-ahead log was torn or damaged: continuing with its intact part");
+    }
+    if let Some(doubt) = log.doubt().filter(|_| is_forced) {
+        tracing::warn!(
+            "--force-new-cluster: continuing although {}",
+            doubt::describe(doubt)
+        );
+        let ended = log.limit_doubt(None).await;
+        ended.map_err(|error| Error::io("--force-new-cluster: the log", error))?;
+    }
+    Ok(log)
+}
+
+/// Returns the status of a node that has only opened its log.
+fn first_status(log: &LogStore) -> Status {
+    let findings = log.wal().findings().iter();
+    Status {
+        running: true,
+        doubt: log.doubt().map(doubt::describe),
+        log_findings: findings.map(ToString::to_string).collect(),
+        ..Status::default()
+    }
 }
 
 /// Writes the first membership. Every member of a new cluster writes the same one.

@@ -25,6 +25,8 @@ pub struct Options {
     pub origin: Option<u64>,
     /// Folder of the write-ahead log.
     pub wal_dir: PathBuf,
+    /// The second copy of the vote: a file outside of `wal_dir`, in a folder that exists.
+    pub vote_copy: PathBuf,
     /// Folder for received snapshots until they are installed. Leftovers are removed at the start.
     pub snapshot_dir: PathBuf,
     /// Interval between a leader's heartbeats.

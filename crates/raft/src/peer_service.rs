@@ -19,8 +19,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::NodeContext;
 use crate::forwarded;
+use crate::log_store::{id_in, id_out};
 use crate::prober;
 use crate::snapshot::{Receiver, Snapshot, SnapshotData};
+use crate::status::Damage;
 use crate::transport::identity::{Identity, Refusal, check_level};
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
 use crate::watcher;
@@ -81,6 +83,20 @@ pub(crate) fn check_sender(context: &NodeContext, metadata: &MetadataMap) -> Res
     Ok(from)
 }
 
+/// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
+fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
+    match context
+        .log
+        .doubt()
+        .is_some_and(|doubt| doubt.has_lost_vote())
+    {
+        true => Err(peer_unavailable(
+            "this member has lost its vote, and waits until all voters answer",
+        )),
+        false => Ok(()),
+    }
+}
+
 /// A snapshot that is being received. Counts as failed unless [`Receiving::succeed`] is called.
 struct Receiving {
     context: Arc<NodeContext>,
@@ -126,6 +142,7 @@ impl Peer for PeerService {
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
         let from = self.sender(&request)?;
+        check_vote_is_known(&self.context)?;
         Ok(Response::new(Replies {
             context: self.context.clone(),
             from,
@@ -148,12 +165,22 @@ impl Peer for PeerService {
         if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
             evidence.voted(request.vote.leader_id.term);
         }
-        let vote = match pre_vote {
+        let doubt = self.context.log.doubt();
+        let last = request.last_log_id.map(id_out);
+        let may_grant = doubt.is_none_or(|doubt| last >= Some(doubt.bound));
+        // A pre-vote changes nothing, and has the same reply.
+        let vote = match pre_vote || !may_grant {
             true => self.context.raft().pre_vote(request).await,
             false => self.context.raft().vote(request).await,
         };
         let reply = vote.map_err(|error| peer_unavailable(error.to_string()))?;
-        Ok(Response::new(codec::vote_reply_out(&reply)))
+        let synced = doubt.and_then(|doubt| doubt.synced);
+        let synced = synced.map(|id| codec::log_id_out(&id_in(id)));
+        Ok(Response::new(pb::VoteReply {
+            granted: reply.vote_granted && may_grant,
+            doubt: Some(pb::LogDoubt { synced }),
+            ..codec::vote_reply_out(&reply)
+        }))
     }
 
     async fn transfer_leader(
@@ -162,10 +189,19 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::TransferReply>, Status> {
         self.sender(&request)?;
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
-        if request.to_node_id() == &self.context.options.member_id && self.context.is_stuck() {
+        let obstacle = match self.context.log.doubt() {
+            Some(_) => Some("the log of this member may lack entries"),
+            None => self
+                .context
+                .is_stuck()
+                .then_some("the disk of this member stalls"),
+        };
+        if let Some(reason) =
+            obstacle.filter(|_| request.to_node_id() == &self.context.options.member_id)
+        {
             return Ok(Response::new(pb::TransferReply {
                 accepted: false,
-                reason: "the disk of this member stalls".to_owned(),
+                reason: reason.to_owned(),
             }));
         }
         let reply = self
@@ -187,6 +223,7 @@ impl Peer for PeerService {
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let from = self.sender(&request)?;
+        check_vote_is_known(&self.context)?;
         let receiving = Receiving::begin(self.context.clone(), from);
         let events = self.context.options.events.as_ref();
         let parts = request.into_inner();
@@ -324,6 +361,7 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight
     let reply = pb::AppendReply {
         sequence: request.sequence,
         result: Some(later.map_or(Success(true), |vote| HigherVote(codec::vote_out(&vote)))),
+        in_doubt: false,
     };
     Ok(Box::pin(std::future::ready(Some(reply))))
 }
@@ -333,14 +371,28 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight
 fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
     let (sequence, wants_reply) = (request.sequence, !request.notice);
     let request = codec::append_in(request).map_err(malformed)?;
+    let ids = request.entries.iter().map(|entry| entry.log_id);
+    let ids = request.prev_log_id.into_iter().chain(ids);
+    // openraft would take the leader's entry for its own, and the members would differ for good.
+    if let Some(fault) = context.log.contradiction(request.vote.leader_id.term, ids) {
+        context.status.send_modify(|status| {
+            status.damage.get_or_insert(Damage::Store);
+            status.fail(fault.clone());
+        });
+        return Err(peer_unavailable(fault));
+    }
     Ok(Box::pin(async move {
+        // Read first, because the doubt may end while the reply waits.
+        let in_doubt = context.log.doubt().is_some();
         let result = context.raft().append_entries(request).await;
         let is_led = !matches!(result, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_));
         if is_led && context.contact.note() {
             watcher::refresh(&context);
         }
-        wants_reply
-            .then(|| codec::append_reply_out(sequence, result.map_err(|error| error.to_string())))
+        wants_reply.then(|| pb::AppendReply {
+            in_doubt,
+            ..codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
+        })
     }))
 }
 

@@ -25,7 +25,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<
     let after = context.options.stall.after;
     while stalled.changed().await.is_ok() {
         let is_stalled = *stalled.borrow_and_update();
-        context.raft().runtime_config().elect(!is_stalled);
+        context.allow_elections();
         if is_stalled {
             tracing::error!(
                 limit = ?after,

@@ -31,6 +31,14 @@ pub struct Status {
     /// Data that this member once had on disk and has lost, if a peer has noticed. Its votes and
     /// acknowledgements must not count any more.
     pub outdated: Option<String>,
+    /// What the log may have lost, and what the member waits for. While this is set, the member does not
+    /// lead, and votes only for logs that have all that it may have had.
+    pub doubt: Option<String>,
+    /// The damage that the start has found in the log and the vote files, with a torn tail. The files are
+    /// repaired.
+    pub log_findings: Vec<String>,
+    /// The damaged part, if damage is the reason for `fault`.
+    pub damage: Option<Damage>,
     /// True until the node stops.
     pub running: bool,
     /// The fault that stopped the node, if any.
@@ -43,6 +51,15 @@ impl Status {
         self.fault.get_or_insert(fault);
         self.running = false;
     }
+}
+
+/// A damaged part of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Damage {
+    /// A file of the log. The next start repairs it.
+    Log,
+    /// The state machine has applied an entry that the leader does not have. It must be replaced.
+    Store,
 }
 
 /// A member's role in the current term.

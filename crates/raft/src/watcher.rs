@@ -16,7 +16,7 @@ use openraft::metrics::RaftDataMetrics;
 
 use crate::context::NodeContext;
 use crate::membership;
-use crate::status::{Role, Status};
+use crate::status::{Damage, Role, Status};
 use crate::ticks::ticks;
 use crate::type_config::TypeConfig;
 
@@ -74,6 +74,9 @@ pub(crate) fn refresh(context: &NodeContext) {
             fault: status.fault.clone().or(fresh.fault.clone()),
             removed: status.removed,
             outdated: status.outdated.clone(),
+            doubt: status.doubt.clone(),
+            log_findings: status.log_findings.clone(),
+            damage: status.damage.or(fresh.damage),
             running: status.running && fresh.running,
             ..fresh.clone()
         };
@@ -117,6 +120,8 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         ServerState::Learner => Role::Learner,
         ServerState::Leader | ServerState::Follower | ServerState::Shutdown => Role::Follower,
     };
+    // In this order, because damage is noted before the fault that it causes.
+    let (fault, damage) = (fault(context, metrics), context.log.damage());
     Status {
         term: metrics.current_term,
         leader,
@@ -130,8 +135,11 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         learners,
         removed: false,
         outdated: None,
-        running: metrics.running_state.is_ok(),
-        fault: fault(context, metrics),
+        doubt: None,
+        log_findings: Vec::new(),
+        damage: damage.as_ref().map(|_| Damage::Log),
+        running: metrics.running_state.is_ok() && damage.is_none(),
+        fault: damage.or(fault),
     }
 }
 

@@ -152,7 +152,12 @@ async fn open_store(
         // A compaction that waits for the backup goes on at once if the backup has everything.
         store.note_backup(state.index, state.revision);
     }
-    log_location::check(config, store.applied().map(|position| position.index))?;
+    let applied = store.applied().map(|position| position.index);
+    let members = match applied {
+        Some(_) => apply::members(&store)?.len(),
+        None => config.initial_cluster.len(),
+    };
+    log_location::check(config, applied, members > 1)?;
     directories::create(&[&config.wal_path()], false)?;
     defragment_at_start(config, &store).await?;
     Ok((store, writer))
@@ -213,6 +218,7 @@ fn raft_options(
         cluster_id: identity.cluster_id,
         origin: None,
         wal_dir: config.wal_path(),
+        vote_copy: config.member_dir().join(log_location::VOTE_COPY),
         snapshot_dir: config.member_dir().join("snap"),
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,

@@ -433,6 +433,8 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
         .await?;
     }
     cluster.members[0].kill()?;
+    // Damage to entries that the store has would do no harm.
+    fs::remove_dir_all(cluster.members[0].data_dir().join("member/store"))?;
     let wal = cluster.members[0].data_dir().join("member/wal");
     let mut segments: Vec<_> = fs::read_dir(&wal)?
         .filter_map(|entry| entry.ok().map(|entry| entry.path()))

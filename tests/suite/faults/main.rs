@@ -3,6 +3,7 @@
 
 mod backup;
 mod disks;
+mod logs;
 mod panics;
 mod paused;
 mod phases;

@@ -1,7 +1,8 @@
 //! check: reports whether a stopped member's data directory is undamaged, and otherwise each fault
 //! with its place.
 //!
-//! It checks in this order: the identity; each frame and record of the log; the checksums and the
+//! It checks in this order: the identity; the vote files; each frame and record of the log;
+//! the checksums and the
 //! number of the store's records; whether log and store belong together; the hash of the history.
 //! It works on a copy of the store, because opening a store repairs it.
 
@@ -10,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use kvd_raft::wal::{self, Inspection};
 use kvd_server::datadir::identity::{self, Identity};
+use kvd_server::datadir::log_location;
 
 use super::scratch::Scratch;
 use crate::failure::{Failure, Outcome};
@@ -40,7 +42,7 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
                 identity.member_id, identity.cluster_id
             ),
         )?;
-        log = check_log(wal_dir, identity, &mut report)?;
+        log = check_log(data_dir, wal_dir, identity, &mut report)?;
     }
     check_store(data_dir, log.as_ref(), &mut report)?;
     match report.problems {
@@ -70,46 +72,63 @@ impl Report<'_> {
 }
 
 fn check_log(
+    data_dir: &Path,
     dir: &Path,
     identity: &Identity,
     report: &mut Report<'_>,
 ) -> Outcome<Option<Inspection>> {
     let mut unreadable = Vec::new();
-    let read = wal::inspect(
-        dir,
-        identity.cluster_id,
-        identity.member_id,
-        &mut |path, at, record| {
-            if let wal::Record::Entry(entry) = record
-                && let Err(error) = kvd_raft::read_entry(entry.clone())
-            {
-                unreadable.push(format!("{}: byte {at}: {error}", path.display()));
-            }
-        },
-    );
+    let mut options = wal::Options::new(dir, identity.cluster_id, identity.member_id);
+    options.vote_copy = Some(data_dir.join("member").join(log_location::VOTE_COPY));
+    let read = wal::examine(options, &mut |path, at, record| {
+        if let wal::Record::Entry(entry) = record
+            && let Err(error) = kvd_raft::read_entry(entry.clone())
+        {
+            unreadable.push(format!("{}: byte {at}: {error}", path.display()));
+        }
+    });
     for problem in &unreadable {
         report.wrong("log", problem)?;
     }
-    match read {
-        Ok(log) => {
-            let index = |id: Option<wal::LogId>| id.map_or(0, |id| id.index);
-            let text = format!(
-                "{} entries after {} up to {}, term {}, committed {}, {} segments",
-                log.entries,
-                index(log.purged),
-                index(log.last),
-                log.vote.map_or(0, |vote| vote.term),
-                index(log.committed),
-                log.segments.len()
-            );
-            report.good("log", &text)?;
-            Ok(Some(log))
-        }
-        Err(error) => {
-            report.wrong("log", &error)?;
-            Ok(None)
-        }
+    let log = match read {
+        Ok(log) => log,
+        Err(error) => return report.wrong("log", &error).map(|()| None),
+    };
+    for finding in &log.damaged_votes {
+        report.wrong("vote", finding)?;
     }
+    for finding in &log.damage {
+        report.wrong("log", finding)?;
+    }
+    if let Some(doubt) = log.doubt {
+        let text = format!("it may have lost {doubt}, and waits for the other members");
+        report.wrong("log", &text)?;
+    }
+    if !log.damage.is_empty() {
+        return Ok(None);
+    }
+    if log.segments.is_empty() {
+        let text = format!(
+            "{}: the write-ahead log is missing; check --wal-dir",
+            dir.display()
+        );
+        return report.wrong("log", &text).map(|()| None);
+    }
+    let index = |id: Option<wal::LogId>| id.map_or(0, |id| id.index);
+    let mut text = format!(
+        "{} entries after {} up to {}, term {}, committed {}, {} segments",
+        log.entries,
+        index(log.purged),
+        index(log.last),
+        log.vote.map_or(0, |vote| vote.term),
+        index(log.committed),
+        log.segments.len()
+    );
+    if let Some(torn) = &log.torn {
+        text = format!("{text}; the next start cuts a torn write, as after a power cut: {torn}");
+    }
+    report.good("log", &text)?;
+    Ok(Some(log))
 }
 
 fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_>) -> Outcome {

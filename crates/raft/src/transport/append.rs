@@ -255,8 +255,8 @@ where
             Some(Reply::Partial(up_to)) => partial(self, Some(codec::log_id_in(up_to))),
             Some(Reply::Nothing(_)) => partial(self, None),
             Some(Reply::Conflict(_)) => match prev {
-                // openraft assumes that this never happens.
-                Some(prev) if self.peer.evidence.covers(term, prev) => {
+                // A peer that does not know of its loss may have voted as if it had never had the entry.
+                Some(prev) if !reply.in_doubt && self.peer.evidence.covers(term, prev) => {
                     let what = format!("the peer has lost acknowledged entry {}", prev.index);
                     self.peer.has_lost(&what, None);
                     Err(self.end(Unreachable::from_string(what).into()))

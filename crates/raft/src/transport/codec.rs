@@ -175,6 +175,7 @@ pub(crate) fn append_reply_out(
     pb::AppendReply {
         sequence,
         result: Some(result),
+        in_doubt: false,
     }
 }
 
@@ -202,6 +203,7 @@ pub(crate) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> pb::VoteReply 
     pb::VoteReply {
         vote: Some(vote_out(&reply.vote)),
         granted: reply.vote_granted,
+        doubt: None,
         last_log_id: reply.last_log_id.as_ref().map(log_id_out),
     }
 }

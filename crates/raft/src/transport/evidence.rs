@@ -12,6 +12,8 @@
 //! one could help to elect a leader without committed entries, or vote twice in a term. So it must
 //! stop for good, and a new member takes its place.
 //!
+//! A member that is [in doubt](crate::doubt) knows of its loss, and is caught up instead.
+//!
 //! Evidence is kept in memory and lost when the process ends. So members whose disks are all
 //! restored together start as usual.
 

@@ -7,18 +7,21 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::error::Finding;
 use super::log::Log;
 use super::options::Options;
-use super::segment::Identity;
 
 /// The state that the handles, the writer and the watchdog share.
 pub(crate) struct LogContext {
     pub(crate) options: Options,
-    pub(crate) identity: Identity,
+    /// The damage that the start has found and repaired.
+    pub(crate) findings: Vec<Finding>,
     /// The handles write positions and entries, the writer locations and segments.
     pub(crate) log: Mutex<Log>,
     /// The first failure. The writer sets it once.
     pub(crate) failed: OnceLock<String>,
+    /// The first damage that was met after the start.
+    pub(crate) damaged: OnceLock<String>,
     /// The handles increase it, the writer decreases it.
     pub(crate) queued_bytes: AtomicUsize,
     /// The writer signals it after each batch.
@@ -28,10 +31,11 @@ pub(crate) struct LogContext {
 }
 
 impl LogContext {
-    pub(crate) fn new(options: Options, identity: Identity) -> LogContext {
+    pub(crate) fn new(options: Options, findings: Vec<Finding>) -> LogContext {
         LogContext {
             options,
-            identity,
+            findings,
+            damaged: OnceLock::new(),
             log: Mutex::new(Log::default()),
             failed: OnceLock::new(),
             queued_bytes: AtomicUsize::new(0),

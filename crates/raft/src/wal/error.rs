@@ -114,10 +114,54 @@ pub enum Error {
     },
 }
 
-/// Advice for damage that a cluster can repair from its other members.
-pub(crate) const ADVICE_DAMAGED: &str = "the member will not start from a damaged log: in a \
-    cluster, remove this member, empty its data directory and add it again; with a single member, \
-    restore the newest backup";
+/// Advice for damage that is found while the member runs, or that a start cannot read past.
+pub(crate) const ADVICE_DAMAGED: &str =
+    "a start repairs a damaged log from the store and the other members, or says what it needs";
+
+/// Advice for a loss that no other member can repair.
+pub(crate) const ADVICE_LOST: &str = "acknowledged writes are lost, and no other member has them. \
+    Nothing was changed: restore the newest backup, or start once with --force-new-cluster to go \
+    on without them";
+
+/// Damage in a file of the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// The damaged file.
+    pub file: PathBuf,
+    /// The position in the file.
+    pub offset: u64,
+    /// The kind of damage.
+    pub what: String,
+}
+
+impl Finding {
+    pub(crate) fn new(file: &Path, offset: u64, what: impl Into<String>) -> Finding {
+        let (file, what) = (file.to_owned(), what.into());
+        Finding { file, offset, what }
+    }
+
+    pub(crate) fn into_error(self, advice: &'static str) -> Error {
+        let Finding { file, offset, what } = self;
+        Error::Corrupt {
+            file,
+            offset,
+            what,
+            advice,
+        }
+    }
+}
+
+impl std::fmt::Display for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{}: {} at byte {}",
+            self.file.display(),
+            self.what,
+            self.offset
+        )
+    }
+}
 
 impl Error {
     /// Wraps an I/O error on `path`. A full disk has its own variant.
@@ -133,12 +177,12 @@ impl Error {
 
     /// Creates an error for damage in `file` at `offset`.
     pub(crate) fn corrupt(file: &Path, offset: u64, what: impl Into<String>) -> Error {
-        Error::Corrupt {
-            file: file.to_owned(),
-            offset,
-            what: what.into(),
-            advice: ADVICE_DAMAGED,
-        }
+        Finding::new(file, offset, what).into_error(ADVICE_DAMAGED)
+    }
+
+    /// Returns true if a file or its directory is gone.
+    pub(crate) fn is_missing_file(&self) -> bool {
+        matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
     /// Converts the error to an `io::Error`, which openraft expects.

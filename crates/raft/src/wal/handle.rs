@@ -12,12 +12,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::context::LogContext;
-use super::error::{Error, Result};
+use super::error::{Error, Finding, Result};
 use super::log::{EntryPlace, Location, Log};
 use super::options::Options;
 use super::record::{Entry, LogId, Record, Vote};
 use super::recovery::recover;
-use super::segment::{Identity, Segment};
+use super::scrub::scrub;
+use super::segment::Segment;
+use super::votes::Doubt;
 use super::watchdog;
 use super::writer::{self, Done, Op, Writer};
 
@@ -74,11 +76,11 @@ impl std::fmt::Debug for Wal {
 }
 
 impl Wal {
-    /// Opens the log in `options.dir`, reads it and starts its writer. Everything that can be read
-    /// is durable on return.
+    /// Opens the log in `options.dir`, reads and repairs it, and starts its writer. Everything that can be
+    /// read is durable on return.
     ///
-    /// Errors: [`Error::Corrupt`] if durable bytes are damaged, [`Error::Locked`], the `Wrong…`
-    /// variants, and errors of the disk.
+    /// Errors: [`Error::Corrupt`] if it is the only copy and has lost entries, [`Error::Locked`], the
+    /// `Wrong…` variants, and errors of the disk.
     pub fn open(options: Options) -> Result<Wal> {
         let (disk, dir) = (options.disk.clone(), options.dir.clone());
         disk.create_dir_all(&dir)
@@ -88,12 +90,8 @@ impl Wal {
             io::ErrorKind::WouldBlock => Error::Locked { dir: dir.clone() },
             _ => Error::io("lock", &path, error),
         })?;
-        let identity = Identity {
-            cluster_id: options.cluster_id,
-            member_id: options.member_id,
-        };
-        let recovered = recover(disk.as_ref(), &dir, identity)?;
-        let context = Arc::new(LogContext::new(options, identity));
+        let (recovered, findings) = recover(&options)?;
+        let context = Arc::new(LogContext::new(options, findings));
         let writer = Writer::new(context.clone(), recovered, lock)?;
         watchdog::spawn(
             &context,
@@ -187,6 +185,12 @@ impl Wal {
             log.purge(upto);
             Ok(Op::Purge(upto))
         })
+    }
+
+    /// Notes that no lost entry above `bound` matters. `None` ends the doubt. `done` is called when that is
+    /// durable.
+    pub fn limit_doubt(&self, bound: Option<LogId>, done: Done) -> Result<()> {
+        self.change(|_| Ok(Op::LimitDoubt(bound, done)))
     }
 
     /// Changes the log in memory and queues the change for the file, in one step. So the file has
@@ -285,6 +289,44 @@ impl Wal {
         self.writer.context.failed.get().cloned()
     }
 
+    /// Returns the doubt about the log's end, or `None` if the log has all that it ever acknowledged.
+    pub fn doubt(&self) -> Option<Doubt> {
+        self.writer.context.log.lock().doubt
+    }
+
+    /// The damage that [`Wal::open`] has found and repaired, with a torn tail.
+    pub fn findings(&self) -> &[Finding] {
+        &self.writer.context.findings
+    }
+
+    /// The first damage that a read or a write has met since the start, if any.
+    pub fn damage(&self) -> Option<String> {
+        self.writer.context.damaged.get().cloned()
+    }
+
+    /// Keeps `error` for [`Wal::damage`] if it reports damage.
+    pub(crate) fn note_damage(&self, error: &Error) {
+        if let Error::Corrupt { .. } = error {
+            self.writer
+                .context
+                .damaged
+                .get_or_init(|| error.to_string());
+        }
+    }
+
+    /// Reads all files back past the page cache and checks them. Calls `go_on` with the number of bytes after
+    /// each piece. Returns `false` if `go_on` has ended the check by returning `false`. Blocks.
+    ///
+    /// Errors: [`Error::Corrupt`] for the first damage, and errors of the disk.
+    pub fn scrub(&self, go_on: &mut dyn FnMut(u64) -> bool) -> Result<bool> {
+        scrub(&self.writer.context, go_on)
+    }
+
+    /// See [`Log::contradiction`].
+    pub(crate) fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
+        self.writer.context.log.lock().contradiction(ids)
+    }
+
     /// Returns the time that the disk has spent on the current batch, or 0 while it is idle.
     pub fn busy_for(&self) -> Duration {
         self.writer.context.busy.age()
@@ -332,7 +374,7 @@ impl Wal {
     ///
     /// Errors: [`Error::Corrupt`] if a file does not return the written data.
     pub fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
-        load(self.find(range, bytes_max))
+        load(self.find(range, bytes_max)).inspect_err(|error| self.note_damage(error))
     }
 
     /// The first half of [`Wal::read`]: finds entries in memory. The second half, [`load`], reads

@@ -5,10 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::error::{Error, Result};
+use super::error::{ADVICE_DAMAGED, Error, Finding, Result};
+use super::options::Options;
 use super::record::{LogId, Record, Vote};
-use super::recovery::read_back;
-use super::segment::{Identity, segment_number};
+use super::scan::Scan;
+use super::segment::segment_number;
+use super::votes::{Doubt, SavedVotes};
 use crate::disk::{Disk, DiskFile, DiskLock, RealDisk, read_up_to};
 
 /// The content of a log.
@@ -26,6 +28,14 @@ pub struct Inspection {
     pub segments: Vec<PathBuf>,
     /// Number of entries.
     pub entries: u64,
+    /// The damage in the segments. The positions above then describe the part after the last damage.
+    pub damage: Vec<Finding>,
+    /// The vote files that are damaged or missing.
+    pub damaged_votes: Vec<Finding>,
+    /// The last write, if it is incomplete and nothing shows that it was synced.
+    pub torn: Option<Finding>,
+    /// The doubt that an earlier start has saved.
+    pub doubt: Option<Doubt>,
 }
 
 /// Returns true if `dir` has at least one segment of a log.
@@ -39,43 +49,62 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
 /// Reads the log of a stopped member. Calls `visit` with each record, its file and its offset, in
 /// the order in which they were written. Verifies every checksum.
 ///
-/// Errors: those of [`Wal::open`](super::Wal::open), for the same reasons. Nothing is changed, not
-/// even damage that `open` would repair.
+/// Errors: those of [`examine`], and [`Error::Corrupt`] for the first damage in a segment.
 pub fn inspect(
     dir: &Path,
     cluster_id: u64,
     member_id: u64,
     visit: &mut dyn FnMut(&Path, u64, &Record),
 ) -> Result<Inspection> {
-    let lock_path = dir.join("LOCK");
-    let lock = File::open(&lock_path).map_err(|error| Error::io("open", &lock_path, error))?;
-    if let Err(error) = lock.try_lock() {
-        let error = io::Error::from(error);
-        return Err(match error.kind() {
-            io::ErrorKind::WouldBlock => Error::Locked {
-                dir: dir.to_owned(),
-            },
-            _ => Error::io("lock", &lock_path, error),
-        });
+    let inspection = examine(Options::new(dir, cluster_id, member_id), visit)?;
+    match inspection.damage.first() {
+        Some(finding) => Err(finding.clone().into_error(ADVICE_DAMAGED)),
+        None => Ok(inspection),
     }
-    let identity = Identity {
-        cluster_id,
-        member_id,
-    };
-    let recovered = read_back(&ReadOnly, dir, identity, visit)?;
-    let range = recovered.log.range();
+}
+
+/// Reads a log on the real disk like [`inspect`], and lists all that [`Wal::open`](super::Wal::open) would
+/// find with these `options`. Nothing is changed.
+///
+/// Errors: [`Error::Locked`], the `Wrong…` variants, [`Error::NewerFormat`], and errors of the disk.
+pub fn examine(
+    mut options: Options,
+    visit: &mut dyn FnMut(&Path, u64, &Record),
+) -> Result<Inspection> {
+    options.disk = Arc::new(ReadOnly);
+    let _lock = lock(&options.dir)?;
+    let saved = SavedVotes::read(&options)?;
+    let scan = Scan::read(&options, saved.record, visit)?;
+    let range = scan.log.range();
+    let segments = scan.segments.iter();
     Ok(Inspection {
-        vote: recovered.log.vote,
-        committed: recovered.log.committed,
-        purged: recovered.log.purged,
-        last: recovered.log.last(),
-        segments: recovered
-            .segments
-            .iter()
-            .map(|(segment, _)| segment.path.clone())
-            .collect(),
+        vote: Vote::newest([saved.record.and_then(|it| it.vote), scan.log.vote]),
+        committed: scan.log.committed,
+        purged: scan.log.purged,
+        last: scan.log.last(),
+        segments: segments.map(|(segment, _)| segment.path.clone()).collect(),
         entries: range.end - range.start,
+        damage: scan.damage,
+        damaged_votes: saved.findings,
+        torn: scan.torn,
+        doubt: saved.record.and_then(|it| it.doubt),
     })
+}
+
+/// Takes the lock of the log in `dir`. Returns `None` if its file is missing.
+fn lock(dir: &Path) -> Result<Option<File>> {
+    let path = dir.join("LOCK");
+    let file = match File::open(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|error| Error::io("open", &path, error))?,
+    };
+    match file.try_lock().map_err(io::Error::from) {
+        Ok(()) => Ok(Some(file)),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(Error::Locked {
+            dir: dir.to_owned(),
+        }),
+        Err(error) => Err(Error::io("lock", &path, error)),
+    }
 }
 
 /// The real disk, without permission to change anything.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::error::{Error, Result};
 use super::record::{Entry, LogId, Vote};
 use super::segment::Segment;
+use super::votes::Doubt;
 
 /// The location of an entry's record, and the checksum that it must have when it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +42,10 @@ pub(crate) struct Log {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
+    /// The writer changes it once the change is durable.
+    pub(crate) doubt: Option<Doubt>,
+    /// The sequence after that of the last durable frame.
+    pub(crate) sequence: u64,
     pub(crate) segments: BTreeMap<u64, Arc<Segment>>,
     slots: VecDeque<Slot>,
     first: u64,
@@ -78,6 +83,22 @@ impl Log {
             term: slot.term,
             index,
         })
+    }
+
+    /// Returns the first of `ids` whose index is committed here with another term, and the entry here. `ids`
+    /// ascend.
+    pub(crate) fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
+        let committed = self.committed.max(self.purged)?;
+        ids.take_while(|id| id.index <= committed.index)
+            .find_map(|id| {
+                let own = match self.id_at(id.index) {
+                    Some(own) => Some(own).filter(|own| *own != id),
+                    None => self
+                        .purged
+                        .filter(|purged| id.index < purged.index && id.term > purged.term),
+                };
+                own.map(|own| (id, own))
+            })
     }
 
     /// Checks that an entry may be appended at `index`.

@@ -9,9 +9,10 @@
 //! One thread ([`writer`]) turns each batch of waiting changes into one frame, with one write and
 //! one fdatasync. In a cluster of one member, consensus itself writes a lone command
 //! ([`Wal::append_here`]). Another thread ([`spares`]) keeps the next segment ready. [`recovery`] reads the
-//! log at the start: it cuts a torn tail and refuses damage. [`record`] and [`segment`] document
-//! the bytes. [`log`] is the part in memory: positions, the newest entries, and the locations of
-//! older ones.
+//! log at the start ([`scan`], [`frames`]): it cuts a torn tail, replaces a damaged log ([`rebuild`]), and
+//! keeps a [`Doubt`] about lost entries in the vote files ([`votes`]). [`scrub`] checks a log that is in use.
+//! [`record`], [`segment`] and [`mark`] document the bytes. [`log`] is the part in memory: positions, the
+//! newest entries, and the locations of older ones.
 //!
 //! For example, entries 1–3 of term 1 and a vote wait together. They become frame 5 at the end of
 //! segment 1: 24 bytes of header and `18 + 3 × (22 + data)` bytes of records. After the fdatasync
@@ -28,25 +29,32 @@
 
 mod context;
 mod error;
+mod frames;
 mod handle;
 mod inspect;
 mod log;
+mod mark;
 mod options;
+mod rebuild;
 pub(crate) mod record;
 mod recovery;
+mod scan;
+mod scrub;
 mod segment;
 mod spares;
 #[cfg(test)]
 mod tests;
+mod votes;
 mod watchdog;
 mod writer;
 
-pub use error::{Error, Result};
+pub use error::{Error, Finding, Result};
 pub use handle::Wal;
 pub(crate) use handle::load;
-pub use inspect::{Inspection, exists, inspect};
+pub use inspect::{Inspection, examine, exists, inspect};
 pub(crate) use log::EntryPlace;
 pub use options::{Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
 pub use spares::remove_spares;
+pub use votes::{Doubt, VOTE_FILE};
 pub use writer::Done;

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::record::LogId;
+use super::segment::Identity;
 use crate::disk::{Disk, RealDisk};
 use crate::events::{Events, NoEvents};
 
@@ -19,6 +21,12 @@ pub struct Options {
     pub cluster_id: u64,
     /// The member's ID. The log of another member is refused.
     pub member_id: u64,
+    /// The second vote file. It belongs outside of `dir`, so that it outlives the log.
+    pub vote_copy: Option<PathBuf>,
+    /// The last entry that is durable in the state machine. Damage up to it does no harm.
+    pub stored: Option<LogId>,
+    /// True if no other member can bring lost entries back. A log that has lost any is then refused.
+    pub is_only_copy: bool,
     /// Length of a segment file.
     pub segment_bytes: u64,
     /// Size at which a batch takes no further changes.
@@ -51,6 +59,9 @@ impl Options {
             dir: dir.into(),
             cluster_id,
             member_id,
+            vote_copy: None,
+            stored: None,
+            is_only_copy: true,
             segment_bytes: 64 << 20,
             batch_bytes_max: 4 << 20,
             cache_entries_max: 256,
@@ -62,6 +73,13 @@ impl Options {
             stall: StallLimits::default(),
             stalled: Arc::new(watch::Sender::new(false)),
             space_is_tight: Arc::default(),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        Identity {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
         }
     }
 }

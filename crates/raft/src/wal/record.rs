@@ -53,6 +53,23 @@ pub struct Vote {
     pub committed: bool,
 }
 
+impl Vote {
+    /// Returns a vote that is granted to no member. The member can vote in later terms only.
+    pub(crate) fn spent(term: u64) -> Vote {
+        Vote {
+            term,
+            node: 0,
+            committed: false,
+        }
+    }
+
+    /// Returns the one of `votes` that was saved last. Of equal ones it returns the last.
+    pub(crate) fn newest(votes: impl IntoIterator<Item = Option<Vote>>) -> Option<Vote> {
+        let votes = votes.into_iter().flatten();
+        votes.max_by_key(|vote| (vote.term, vote.committed))
+    }
+}
+
 /// An entry of the log. The log does not interpret `data`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
@@ -107,8 +124,7 @@ impl Record {
             }
             Record::Truncate(id) => {
                 out.push(TRUNCATE);
-                out.push(u8::from(id.is_some()));
-                encode_id(id.unwrap_or(LogId { term: 0, index: 0 }), out);
+                encode_optional_id(*id, out);
             }
             Record::Purge(id) => {
                 out.push(PURGE);
@@ -139,11 +155,7 @@ impl Record {
                 REPEAT_TERM => Record::Repeat(!id.index),
                 _ => Record::Committed(id),
             }),
-            TRUNCATE if !bytes.is_empty() => {
-                let present = decode_flag(bytes)?;
-                let id = decode_id(bytes)?;
-                Some(Record::Truncate(present.then_some(id)))
-            }
+            TRUNCATE => decode_optional_id(bytes).map(Record::Truncate),
             PURGE => decode_id(bytes).map(Record::Purge),
             _ => None,
         }
@@ -164,6 +176,18 @@ pub(crate) fn encode_entry(entry: &Entry, out: &mut Vec<u8>) {
 fn encode_id(id: LogId, out: &mut Vec<u8>) {
     out.extend_from_slice(&id.term.to_le_bytes());
     out.extend_from_slice(&id.index.to_le_bytes());
+}
+
+/// Appends a flag that tells if there is an ID, and the ID or zeros.
+pub(crate) fn encode_optional_id(id: Option<LogId>, out: &mut Vec<u8>) {
+    out.push(u8::from(id.is_some()));
+    encode_id(id.unwrap_or(LogId { term: 0, index: 0 }), out);
+}
+
+/// Reads the bytes of [`encode_optional_id`]. Returns `None` if they are malformed.
+pub(crate) fn decode_optional_id(bytes: &mut Bytes) -> Option<Option<LogId>> {
+    let is_present = decode_flag(bytes)?;
+    decode_id(bytes).map(|id| is_present.then_some(id))
 }
 
 fn decode_entry(bytes: &mut Bytes) -> Option<Entry> {
@@ -187,8 +211,9 @@ fn decode_id(bytes: &mut Bytes) -> Option<LogId> {
     })
 }
 
-fn decode_flag(bytes: &mut Bytes) -> Option<bool> {
-    match bytes.get_u8() {
+/// Reads a byte that is 0 or 1. Returns `None` for any other.
+pub(crate) fn decode_flag(bytes: &mut Bytes) -> Option<bool> {
+    match bytes.try_get_u8().ok()? {
         0 => Some(false),
         1 => Some(true),
         _ => None,

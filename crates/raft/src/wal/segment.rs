@@ -7,9 +7,12 @@
 //!  └────────┴────────┴────┴────────────┴───────────┴────────┴────────────┴──────────┴─────┘
 //!   magic    u32      u32  u64          u64         u64      u64          u64        u32
 //! ```
-//! Four zero bytes and the frames follow. `number` is also the file's name (`0000000000000003.wal`)
+//! Four zero bytes, the frames and an [end mark](super::mark) follow.
+//! `number` is also the file's name (`0000000000000003.wal`)
 //! and grows by one. `sequence` is that of the first frame. The segment ID is random. Together with
 //! the number it gives the seed of the frames' checksums.
+//!
+//! A later format must keep the place of the checksum. This version would otherwise take it for damage.
 //!
 //! A file gets its final name only after its header is durable, together with the frame that
 //! repeats the vote, commit and purge positions. So an invalid header is damage, never a torn
@@ -80,13 +83,6 @@ impl SegmentHeader {
         }
         rest.advance(8);
         let format = rest.get_u32_le();
-        if format > FORMAT {
-            return Err(Error::NewerFormat {
-                file: file.to_owned(),
-                found: format,
-                supported: FORMAT,
-            });
-        }
         rest.advance(4);
         let identity = Identity {
             cluster_id: rest.get_u64_le(),
@@ -104,6 +100,13 @@ impl SegmentHeader {
                 0,
                 "the header's checksum does not match",
             ));
+        }
+        if format > FORMAT {
+            return Err(Error::NewerFormat {
+                file: file.to_owned(),
+                found: format,
+                supported: FORMAT,
+            });
         }
         if identity.cluster_id != ours.cluster_id {
             return Err(Error::WrongCluster {
@@ -135,6 +138,8 @@ impl SegmentHeader {
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) number: u64,
+    /// Sequence of the first frame.
+    pub(crate) sequence: u64,
     pub(crate) seed: u32,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DiskFile>,
@@ -185,8 +190,8 @@ pub(crate) fn reserve_spare(disk: &dyn Disk, path: PathBuf, bytes: u64) -> Resul
     Ok(Spare { path, file })
 }
 
-/// Turns a spare into the segment that `header` describes. The header, `first_frame` and the name
-/// are durable on return.
+/// Turns a spare into the segment that `header` describes. The header, `first_frame`, the name
+/// and all that the spare holds after them are durable on return.
 pub(crate) fn activate(
     disk: &dyn Disk,
     dir: &Path,
@@ -211,6 +216,7 @@ pub(crate) fn activate(
         .map_err(|error| Error::io("sync the directory", dir, error))?;
     Ok(Segment {
         number: header.number,
+        sequence: header.sequence,
         seed: header.seed(),
         path,
         file: spare.file,
@@ -275,6 +281,8 @@ mod tests {
     fn a_newer_format_is_refused_by_name() {
         let mut bytes = header().encode();
         bytes[8] = 2;
+        let crc = crc32c::crc32c(&bytes[..CRC_OFFSET]);
+        bytes[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
         let error = SegmentHeader::decode(&bytes, Path::new("x"), OURS).expect_err("newer");
         assert!(matches!(
             error,
@@ -296,7 +304,10 @@ mod tests {
             let mut bytes = header().encode();
             bytes[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                SegmentHeader::decode(&bytes, Path::new("x"), OURS).is_err(),
+                matches!(
+                    SegmentHeader::decode(&bytes, Path::new("x"), OURS),
+                    Err(Error::Corrupt { .. })
+                ),
                 "bit {bit}"
             );
         }

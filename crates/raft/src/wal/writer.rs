@@ -13,6 +13,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use super::context::LogContext;
 use super::error::{Error, Result};
 use super::log::Location;
+use super::mark::{MARK_BYTES, Mark};
 use super::options::Options;
 use super::record::{Entry, FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
 use super::recovery::Recovered;
@@ -31,10 +33,11 @@ use super::segment::{
     SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, reserve_spare, spare_name,
 };
 use super::spares::Spares;
+use super::votes::{Doubt, VoteFiles, VoteRecord};
 use crate::disk::DiskLock;
 
-/// Maximum size of a segment's first frame, which repeats the positions.
-const STATE_BYTES_MAX: u64 = 128;
+/// Maximum size of a segment's first frame, which repeats the positions, and of an end mark.
+const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
 
 /// The disk is quick if a batch takes less time than this.
 const QUICK: Duration = Duration::from_millis(10);
@@ -48,6 +51,8 @@ pub(crate) enum Op {
     Vote(Vote, Done),
     Truncate(Option<LogId>),
     Purge(LogId),
+    /// No lost entry above this one matters.
+    LimitDoubt(Option<LogId>, Done),
     /// Writes the rest of the queue and ends.
     Close(Done),
 }
@@ -64,7 +69,9 @@ impl Op {
     /// Reports the outcome to the caller of the change.
     pub(crate) fn finish(self, outcome: io::Result<()>) {
         match self {
-            Op::Append(_, done) | Op::Vote(_, done) | Op::Close(done) => done(outcome),
+            Op::Append(_, done) | Op::Vote(_, done) | Op::LimitDoubt(_, done) | Op::Close(done) => {
+                done(outcome)
+            }
             Op::Truncate(_) | Op::Purge(_) => {}
         }
     }
@@ -78,6 +85,8 @@ struct Written {
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
+    /// Only the vote files hold it.
+    doubt: Option<Doubt>,
 }
 
 impl Written {
@@ -98,6 +107,7 @@ type Filled = (Arc<Segment>, Option<u64>);
 pub(crate) struct Writer {
     context: Arc<LogContext>,
     spares: Spares,
+    votes: VoteFiles,
     /// All segments, oldest first. The last one is being written.
     segments: VecDeque<Filled>,
     active: Arc<Segment>,
@@ -135,19 +145,22 @@ impl Writer {
             segments,
             offset,
             sequence,
+            votes,
+            lacks_vote,
         } = recovered;
         let written = Written {
             vote: log.vote,
             committed: log.committed,
             purged: log.purged,
             last: log.last(),
+            doubt: log.doubt,
         };
         let mut segments = VecDeque::from(segments);
         *context.log.lock() = log;
         let (active, offset) = match segments.back() {
             Some((active, _)) => (active.clone(), offset),
             None => {
-                let (first, offset) = make_segment(&context, &spares, 1, sequence, &[], 0)?;
+                let (first, offset) = make_segment(&context, &spares, 1, sequence, None, 0)?;
                 segments.push_back((first.clone(), None));
                 (first, offset)
             }
@@ -158,9 +171,10 @@ impl Writer {
             .lock()
             .segments
             .insert(active.number, active.clone());
-        Ok(Writer {
+        let mut writer = Writer {
             context,
             spares,
+            votes,
             segments,
             active,
             capacity,
@@ -171,6 +185,30 @@ impl Writer {
             frame: Vec::new(),
             took: Duration::MAX,
             _lock: lock,
+        };
+        writer.save_votes(false)?;
+        let vote = written.vote.filter(|_| lacks_vote);
+        let batch = Vec::from_iter(vote.map(|vote| Op::Vote(vote, Box::new(drop))));
+        writer.write(&batch, false)?;
+        Ok(writer)
+    }
+
+    /// Returns the durable end of the log.
+    fn mark(&self) -> Mark {
+        Mark {
+            sequence: self.sequence,
+            last: self.written.last,
+        }
+    }
+
+    fn save_votes(&mut self, is_closed: bool) -> Result<()> {
+        let Written { vote, doubt, .. } = self.written;
+        let mark = self.mark();
+        self.votes.save(VoteRecord {
+            vote,
+            doubt,
+            mark,
+            is_closed,
         })
     }
 
@@ -191,6 +229,9 @@ impl Writer {
                 self.context.busy.end();
                 written.map_err(|error| {
                     let why = error.to_string();
+                    if error.is_missing_file() {
+                        self.context.damaged.get_or_init(|| why.clone());
+                    }
                     self.context.fail(&why);
                     why
                 })
@@ -210,10 +251,20 @@ impl Writer {
 
     fn write(&mut self, batch: &[Op], closing: bool) -> Result<()> {
         let mut draft = self.draft(batch, closing);
-        if self.frame.len() > FRAME_HEADER_BYTES {
+        let has_records = self.frame.len() > FRAME_HEADER_BYTES;
+        // A vote that only becomes committed grants nothing new.
+        let grant = |written: &Written| written.vote.map(|vote| (vote.term, vote.node));
+        if grant(&draft.written) != grant(&self.written) {
+            self.write_with_vote(&mut draft)?;
+        } else if has_records {
             self.write_and_sync(&mut draft)?;
         }
-        self.written = draft.written;
+        let before = std::mem::replace(&mut self.written, draft.written);
+        if closing || before.doubt != self.written.doubt {
+            self.save_votes(closing)?;
+        } else if has_records {
+            self.votes.note(self.mark(), false)?;
+        }
         self.publish(draft);
         self.spares.save_space();
         if self.offset > self.capacity / 2 && !self.spare_asked && !closing {
@@ -224,6 +275,23 @@ impl Writer {
         self.frame.clear();
         self.frame.shrink_to(keep);
         Ok(())
+    }
+
+    /// Writes a frame with a new vote. Another thread syncs the vote's copy during that time.
+    fn write_with_vote(&mut self, draft: &mut EncodedFrame) -> Result<()> {
+        let sync_copy = self.votes.write(VoteRecord {
+            vote: draft.written.vote,
+            doubt: self.written.doubt,
+            mark: self.mark(),
+            is_closed: false,
+        })?;
+        let syncing = std::thread::Builder::new()
+            .name("wal-vote".into())
+            .spawn(sync_copy);
+        let dir = &self.context.options.dir;
+        let syncing = syncing.map_err(|error| Error::io("start a thread for", dir, error))?;
+        let written = self.write_and_sync(draft);
+        written.and(syncing.join().unwrap_or_else(|panic| resume_unwind(panic)))
     }
 
     /// Encodes the batch. Entries' locations count from the start of the frame.
@@ -265,9 +333,13 @@ impl Writer {
                     written.last = written.last.max(Some(*upto));
                     purges = true;
                 }
+                Op::LimitDoubt(bound, _) => {
+                    written.doubt = written.doubt.and_then(|doubt| doubt.limited_to(*bound));
+                }
                 Op::Close(_) => {}
             }
         }
+        written.doubt = written.doubt.and_then(|doubt| doubt.after(written.last));
         // The commit position is written together with other records. It is not worth a sync of its
         // own, except at the end. It may be ahead of this frame if its entries are still in the
         // queue.
@@ -292,16 +364,22 @@ impl Writer {
             .back()
             .is_none_or(|(_, highest)| highest.is_none());
         // A frame larger than a segment gets a segment of its own, and extends it.
-        if self.offset + length > self.capacity && !(is_fresh && length > self.capacity / 2) {
+        let end = self.offset + length + MARK_BYTES as u64;
+        if end > self.capacity && !(is_fresh && length > self.capacity / 2) {
             self.next_segment(length)?;
         }
         seal_frame(&mut self.frame, self.sequence, self.active.seed);
+        let end_mark = Mark {
+            sequence: self.sequence + 1,
+            last: draft.written.last,
+        };
+        end_mark.encode(self.active.seed, &mut self.frame);
         let (file, path) = (&self.active.file, &self.active.path);
         let events = &self.context.options.events;
         let start = Instant::now();
         let written = file.write_at(&self.frame, self.offset);
         written.map_err(|error| Error::io("append", path, error))?;
-        events.wal_write(start.elapsed(), self.frame.len());
+        events.wal_write(start.elapsed(), length as usize);
         let start = Instant::now();
         file.sync_data()
             .map_err(|error| Error::io("sync", path, error))?;
@@ -318,15 +396,13 @@ impl Writer {
     /// Continues in a new segment, which begins with the current positions and has room for a frame
     /// of `length`.
     fn next_segment(&mut self, length: u64) -> Result<()> {
-        let mut state = vec![0; FRAME_HEADER_BYTES];
-        self.written.encode(&mut state);
         let number = self.active.number + 1;
         let (segment, offset) = make_segment(
             &self.context,
             &self.spares,
             number,
             self.sequence,
-            &state,
+            Some(self.written),
             length,
         )?;
         self.capacity = capacity(&segment, self.context.options.segment_bytes)?;
@@ -340,7 +416,8 @@ impl Writer {
             .segments
             .insert(number, segment.clone());
         self.segments.push_back((segment, None));
-        Ok(())
+        // The segment before has an end mark, so only the sync mark shows the loss of this one.
+        self.votes.note(self.mark(), true)
     }
 
     /// Publishes the entries' locations and retires purged segments.
@@ -350,6 +427,7 @@ impl Writer {
         }
         let options = &self.context.options;
         let mut log = self.context.log.lock();
+        (log.doubt, log.sequence) = (self.written.doubt, self.sequence);
         for (id, location) in draft.entries {
             log.set_location(id, location);
         }
@@ -411,7 +489,7 @@ fn capacity(segment: &Segment, segment_bytes: u64) -> Result<u64> {
 
 /// Reserves a file for a segment. If the disk has no room for a whole segment, the file is shorter,
 /// but has room for a frame of `length`.
-fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spare> {
+pub(crate) fn reserve(options: &Options, path: &Path, length: u64) -> Result<Spare> {
     let disk = options.disk.as_ref();
     let least = SEGMENT_HEADER_BYTES + STATE_BYTES_MAX + length;
     let mut bytes = options.segment_bytes;
@@ -436,7 +514,7 @@ fn make_segment(
     spares: &Spares,
     number: u64,
     sequence: u64,
-    state: &[u8],
+    state: Option<Written>,
     length: u64,
 ) -> Result<(Arc<Segment>, u64)> {
     let options = &context.options;
@@ -451,17 +529,25 @@ fn make_segment(
     // Random, so that frames from an earlier use of the file are invalid.
     let segment_id = rand::random();
     let header = SegmentHeader {
-        identity: context.identity,
+        identity: options.identity(),
         number,
         segment_id,
         sequence,
     };
-    let mut frame = state.to_vec();
+    let state = state.unwrap_or_default();
+    let mut frame = vec![0; FRAME_HEADER_BYTES];
+    state.encode(&mut frame);
     if frame.len() > FRAME_HEADER_BYTES {
         seal_frame(&mut frame, sequence, header.seed());
     } else {
         frame.clear();
     }
+    let offset = SEGMENT_HEADER_BYTES + frame.len() as u64;
+    let end_mark = Mark {
+        sequence: sequence + u64::from(!frame.is_empty()),
+        last: state.last,
+    };
+    end_mark.encode(header.seed(), &mut frame);
     let segment = activate(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
-    Ok((Arc::new(segment), SEGMENT_HEADER_BYTES + frame.len() as u64))
+    Ok((Arc::new(segment), offset))
 }

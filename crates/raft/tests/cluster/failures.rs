@@ -135,7 +135,7 @@ fn a_member_with_an_older_disk_is_reported_and_the_others_continue() {
     };
     (1..=10).for_each(|id| cluster.members[leader].write(id));
     wait_for(&cluster, away, 10);
-    cluster.members[away].kill();
+    cluster.members[away].shutdown();
     let copy = cluster.members[away].copy_log();
     cluster.members[away].start(None);
     cluster.members[leader].write(11);

@@ -66,7 +66,7 @@ pub(crate) struct TestMember {
     pub(crate) failures: Arc<Mutex<Vec<(u64, ProposeFailure)>>>,
     /// The disk under the log.
     pub(crate) disk: Arc<dyn Disk>,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     net: Arc<Net>,
     running: Option<(Runtime, Node)>,
 }
@@ -91,6 +91,7 @@ impl TestMember {
             member_id: self.id,
             cluster_id: self.setup.cluster_id,
             wal_dir: self.dir.join("wal"),
+            vote_copy: self.dir.join("vote-copy"),
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
             election: ELECTION,
@@ -173,6 +174,7 @@ impl TestMember {
         std::fs::rename(&wal, self.dir.join("replaced")).expect("moved");
         std::fs::create_dir(&wal).expect("made");
         copy_files(log.path(), &wal);
+        std::fs::copy(wal.join("vote"), self.dir.join("vote-copy")).expect("copied");
         self.state = Arc::default();
     }
 

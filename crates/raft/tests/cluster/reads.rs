@@ -20,11 +20,11 @@ fn a_read_index_is_of_a_committed_entry() {
     cluster.members[old].write(1);
     cluster.converge(1);
     let new = cluster.follower();
-    // The others still sync their votes, and then nothing for a while.
+    // The others still sync their votes in log and copy, and then nothing for a while.
     for (_, disk) in disks.iter().enumerate().filter(|(place, _)| *place != new) {
         disk.inject(
             FaultPoint::Sync,
-            1,
+            2,
             Fault::Stall(Duration::from_millis(700)),
         );
     }

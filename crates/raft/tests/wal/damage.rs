@@ -1,4 +1,4 @@
-//! Damaged files: every torn tail, every flipped bit, a full disk. The log is cut if no
+//! Damage to the only copy of a log: every torn tail, every flipped bit, a full disk. The log is cut if no
 //! acknowledged change is lost, and refused otherwise. It never returns other content.
 
 use std::collections::BTreeMap;
@@ -8,6 +8,9 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use kvd_raft::disk::{Disk, Fault, FaultPoint, SimDisk};
 use kvd_raft::wal::{Entry, Error, LogId, Options, Vote, Wal};
+
+/// Length of a frame with an entry of 60 bytes.
+const FRAME_BYTES: usize = 24 + 22 + 60;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 type Content = (Vec<Entry>, Option<Vote>, (Option<LogId>, Option<LogId>));
@@ -85,10 +88,14 @@ fn last_frame(before: &Files, after: &Files) -> (PathBuf, std::ops::Range<usize>
     let differs = |at: &usize| before[path][*at] != content[*at];
     let first = (0..content.len()).find(differs).expect("a first byte");
     let last = (0..content.len()).rfind(differs).expect("a last byte");
-    (path.clone(), first..last + 1)
+    // The frame replaces the end mark, whose first bytes are the same, and a new one follows it.
+    let first = first - b"KVD".len();
+    assert!(last < first + FRAME_BYTES + 33);
+    (path.clone(), first..first + FRAME_BYTES)
 }
 
-/// Removes spares from the files. Another thread creates them, so they depend on timing.
+/// Keeps only the segments. Another thread creates the spares, so they depend on timing. Without the vote
+/// file nothing shows that the last frame was synced.
 fn without_spares(mut files: Files) -> Files {
     files.retain(|path, _| path.extension().is_some_and(|extension| extension == "wal"));
     files

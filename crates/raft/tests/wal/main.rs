@@ -3,3 +3,4 @@
 mod damage;
 mod files;
 mod power_cut;
+mod repair;

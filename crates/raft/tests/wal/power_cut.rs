@@ -5,7 +5,8 @@
 //! row. In some lives a sync fails, so that the page cache has data that the disk lacks.
 //!
 //! After each life the log must be the result of some prefix of the changes. That prefix must
-//! contain every change that was acknowledged before the cut.
+//! contain every change that was acknowledged before the cut. The vote may be a later one, because it has
+//! files of its own.
 //!
 //! A failure prints its seed. `KVD_SEED=<seed> cargo test -p kvd-raft --test wal power_cut` replays
 //! it. The threads decide which changes share a frame, so a replay may need a few runs.
@@ -198,6 +199,13 @@ fn options(disk: &SimDisk, rng: &mut StdRng) -> Options {
     options
 }
 
+/// Returns true if `recovered` is one of the `models`, with the vote of that one or a later one.
+fn is_possible(recovered: &Model, models: &[Model]) -> bool {
+    let has_log = |it: &Model| it.entries == recovered.entries && it.purged == recovered.purged;
+    let mut from_there = models.iter().skip_while(|model| !has_log(model));
+    from_there.any(|model| model.vote == recovered.vote)
+}
+
 fn run(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut disk = SimDisk::new();
@@ -206,9 +214,15 @@ fn run(seed: u64) {
     for life in 0..=LIVES {
         let wal = Wal::open(options(&disk, &mut rng))
             .unwrap_or_else(|error| panic!("seed {seed}, life {life}: {error}"));
+        let doubt = wal.doubt();
+        assert!(
+            doubt.is_none_or(|doubt| doubt.synced.is_none() && !doubt.has_lost_vote()),
+            "seed {seed}, life {life}: a power cut is taken for damage: {doubt:?}, {:?}",
+            wal.findings()
+        );
         let recovered = Model::of(&wal);
         assert!(
-            possible.contains(&recovered),
+            is_possible(&recovered, &possible),
             "seed {seed}, life {life}: the log is no prefix that has all acknowledged changes: \
              vote {:?}, purged {:?}, entries {:?}; {} candidates, from vote {:?}, purged {:?}, \
              last {:?}",

@@ -4,6 +4,9 @@
 //! continue with an empty log or an older copy, as when `--wal-dir` has changed or its disk is not
 //! mounted.
 //!
+//! A log that was deleted in its usual place is another matter. If the cluster has other members, they bring
+//! its entries back.
+//!
 //! The file `member/wal-dir` names the directory of the log since the first start. Data of earlier
 //! versions lacks the file. A store with entries, or a log in the data directory, then shows that
 //! the member has begun.
@@ -25,16 +28,20 @@ const INSIDE: &str = "wal";
 /// The name of the file that names the log's directory.
 const RECORD: &str = "wal-dir";
 
+/// The name of the vote's second file, in the member's directory.
+pub const VOTE_COPY: &str = "vote-copy";
+
 /// Returns true if an earlier start has created the log, wherever it is today.
 pub fn has_begun(config: &Config) -> bool {
     record_path(config).exists()
 }
 
-/// Checks that the log is in its directory. `applied` is the last entry in the store.
+/// Checks that the log is in its directory. `applied` is the last entry in the store. A member that
+/// `has_peers` may have lost it.
 ///
 /// Errors: [`Error::Identity`] if the member has begun and its log is missing, or is older than
 /// the store or than the log that the last start used; [`Error::Io`].
-pub(crate) fn check(config: &Config, applied: Option<u64>) -> Result<()> {
+pub(crate) fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<()> {
     let Some(identity) = identity::load(&config.data_dir)? else {
         return Ok(());
     };
@@ -57,6 +64,16 @@ pub(crate) fn check(config: &Config, applied: Option<u64>) -> Result<()> {
         // The first start ended before it created the log.
         return Ok(());
     }
+    // Any file of the log shows that its disk is mounted.
+    let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
+        || ["LOCK", wal::VOTE_FILE]
+            .iter()
+            .any(|name| here.join(name).exists());
+    let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
+    let is_deleted = is_mounted && is_in_place && elsewhere.is_none();
+    if is_deleted && (has_peers || config.force_new_cluster) {
+        return Ok(());
+    }
     let hint = match (&elsewhere, &recorded) {
         (Some(dir), _) => format!(
             "This member has a log in {}: {}",
@@ -66,6 +83,15 @@ pub(crate) fn check(config: &Config, applied: Option<u64>) -> Result<()> {
         (None, Some(dir)) if !is_same(dir, &here) => format!(
             "The last start used the log in {}, which is missing as well",
             dir.display()
+        ),
+        _ if is_deleted => {
+            "If the log is lost for good, restore the newest backup, or start once with \
+                            --force-new-cluster to go on without the last writes"
+                .to_owned()
+        }
+        _ if is_in_place => format!(
+            "Check --wal-dir. If the log is lost for good, create the empty file {}",
+            here.join("LOCK").display()
         ),
         _ => "Check --wal-dir".to_owned(),
     };
@@ -249,7 +275,7 @@ mod tests {
         }
 
         fn refusal(&self, applied: Option<u64>) -> String {
-            check(&self.config, applied)
+            check(&self.config, applied, true)
                 .expect_err("refused")
                 .to_string()
         }
@@ -268,7 +294,7 @@ mod tests {
         let mut member = Begun::new();
         let inside = member.config.wal_path();
         for applied in [None, Some(1)] {
-            check(&member.config, applied).expect("the log is where it was");
+            check(&member.config, applied, true).expect("the log is where it was");
             let missing = member.move_to("missing");
             let refused = member.refusal(applied);
             assert!(refused.contains("Is its disk mounted?"), "{refused}");
@@ -284,12 +310,31 @@ mod tests {
         }
         // Data of earlier versions.
         member.forget_record();
-        check(&member.config, Some(1)).expect("the log is where it was");
+        check(&member.config, Some(1), true).expect("the log is where it was");
         member.move_to("missing");
         member.refusal(None);
         fs::remove_dir_all(&inside).expect("removed");
         member.refusal(Some(1));
-        check(&member.config, None).expect("the first start was interrupted");
+        check(&member.config, None, true).expect("the first start was interrupted");
+    }
+
+    #[test]
+    fn a_deleted_log_is_left_to_the_other_members_if_its_disk_is_there() {
+        let mut member = Begun::new();
+        fs::remove_dir_all(member.config.wal_path()).expect("removed");
+        check(&member.config, Some(1), true).expect("others have the entries");
+        let refused = check(&member.config, Some(1), false).expect_err("it is alone");
+        assert!(
+            refused.to_string().contains("--force-new-cluster"),
+            "{refused}"
+        );
+        let own_disk = member.move_to("own-disk");
+        fs::create_dir(&own_disk).expect("created");
+        record(&member.config.member_dir(), Some(&own_disk)).expect("recorded");
+        let refused = member.refusal(Some(1));
+        assert!(refused.contains("create the empty file"), "{refused}");
+        fs::write(own_disk.join("LOCK"), "").expect("written");
+        check(&member.config, Some(1), true).expect("its disk is mounted");
     }
 
     #[test]
@@ -298,7 +343,7 @@ mod tests {
         let inside = member.config.wal_path();
         let moved = member.move_to("moved");
         fs::rename(&inside, &moved).expect("moved");
-        check(&member.config, Some(1)).expect("moved by its owner");
+        check(&member.config, Some(1), true).expect("moved by its owner");
         record(&member.config.member_dir(), Some(&moved)).expect("recorded");
         member.config.wal_dir = None;
         let refused = member.refusal(None);
@@ -320,7 +365,7 @@ mod tests {
         let inside = member.config.wal_path();
         let copied = member.move_to("copied");
         copy(&inside, &copied);
-        check(&member.config, Some(1)).expect("an equal copy");
+        check(&member.config, Some(1), true).expect("an equal copy");
         let refused = member.refusal(Some(2));
         assert!(refused.contains("the store has entry 2"), "{refused}");
         let log = wal::Wal::open(wal::Options::new(&inside, OWN.0, OWN.1)).expect("the log");
@@ -335,6 +380,6 @@ mod tests {
         assert!(refused.contains("older copy"), "{refused}");
         assert!(refused.contains("start without --wal-dir"), "{refused}");
         member.forget_record();
-        check(&member.config, Some(1)).expect("its owner insists");
+        check(&member.config, Some(1), true).expect("its owner insists");
     }
 }

@@ -66,7 +66,7 @@ impl MemberContext {
                 "Stop the member, and check its data directory with `kvutl check`.",
             )]
         });
-        conditions.extend([self.disk_space(), self.panics()]);
+        conditions.extend([self.disk_space(), self.log(), self.panics()]);
         conditions.extend(self.certificate_files());
         conditions.extend(
             self.reporters
@@ -122,6 +122,16 @@ impl MemberContext {
                 "Correct the files. The member's log has the reason.",
             )
         })
+    }
+
+    fn log(&self) -> Condition {
+        let (name, doubt) = (&self.config.name, self.node.status().borrow().doubt.clone());
+        Condition::checked(
+            "log",
+            doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
+            "Start the other members. If they are lost for good, or a majority has lost entries, restore a \
+             backup, or start the member with the newest log once with --force-new-cluster.",
+        )
     }
 
     fn panics(&self) -> Condition {

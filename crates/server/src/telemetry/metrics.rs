@@ -252,6 +252,12 @@ impl Metrics {
             .is_learner
             .set(i64::from(status.learners.contains(&member_id)));
         self.table
+            .wal_in_doubt
+            .set(i64::from(status.doubt.is_some()));
+        self.table
+            .wal_findings
+            .set(clamped(status.log_findings.len() as u64));
+        self.table
             .proposals_committed
             .set(clamped(status.commit_index));
         self.table

@@ -207,6 +207,10 @@ metrics! {
     wal_write: Histogram = "etcd_disk_wal_write_duration_seconds", DISK;
     /// The number of bytes written to the write-ahead log.
     wal_write_bytes: IntGauge = "etcd_disk_wal_write_bytes_total";
+    /// 1 while the write-ahead log may lack entries that this member has acknowledged, 0 otherwise.
+    wal_in_doubt: IntGauge = "kvd_disk_wal_in_doubt";
+    /// The number of torn or damaged places that the last start found in the write-ahead log and the vote.
+    wal_findings: IntGauge = "kvd_disk_wal_findings";
     /// Duration of making a batch durable in the storage engine.
     backend_commit: Histogram = "etcd_disk_backend_commit_duration_seconds", DISK;
     /// Duration of defragmentations.

@@ -1,0 +1,220 @@
+//! Finds the frames in a segment file, also those after damage.
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::error::{Error, Result};
+use super::log::Log;
+use super::mark::{MARK_BYTES, Mark};
+use super::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record};
+use crate::disk::DiskFile;
+
+/// Number of bytes read from a file at once.
+const WINDOW_BYTES: u64 = 1 << 20;
+
+/// A frame that was read.
+#[derive(Debug)]
+pub(crate) struct Frame {
+    pub(crate) offset: u64,
+    pub(crate) sequence: u64,
+    pub(crate) header: Bytes,
+    pub(crate) payload: Bytes,
+    /// The last entry before the frame.
+    pub(crate) before: Option<LogId>,
+}
+
+impl Frame {
+    pub(crate) fn repeats(&self, sequence: u64) -> bool {
+        Record::decode(&mut self.payload.clone()) == Some(Record::Repeat(sequence))
+    }
+
+    /// Returns the offset after the frame.
+    pub(crate) fn end(&self) -> u64 {
+        self.offset + (FRAME_HEADER_BYTES + self.payload.len()) as u64
+    }
+
+    /// Appends records with the same effect as this frame: together with the log before the frame,
+    /// they result in `log`.
+    pub(crate) fn encode_again(&self, log: &Log, out: &mut Vec<u8>) {
+        // The frame itself may have removed entries, its own and those before it. The log may also
+        // still have the frame. So the entries that the frame left are appended to those that it kept.
+        let (mut last_kept, mut entries, mut vote) = (self.before, Vec::new(), None);
+        let mut rest = self.payload.clone();
+        while let Some(record) = Record::decode(&mut rest) {
+            match record {
+                Record::Entry(entry) => entries.push(entry),
+                Record::Truncate(last) => {
+                    last_kept = last_kept.min(last);
+                    entries.retain(|entry| Some(entry.id) <= last);
+                }
+                Record::Vote(last) => vote = Some(last),
+                // The log has the newest of these.
+                Record::Purge(_) | Record::Committed(_) | Record::Repeat(_) => {}
+            }
+        }
+        Record::Repeat(self.sequence).encode(out);
+        Record::Truncate(last_kept).encode(out);
+        // The purge comes before the entries, because purged entries cannot be appended any more.
+        if let Some(purged) = log.purged {
+            Record::Purge(purged).encode(out);
+            entries.retain(|entry| entry.id.index > purged.index);
+        }
+        let vote = vote.map(Record::Vote);
+        let records = entries.into_iter().map(Record::Entry).chain(vote);
+        records.for_each(|record| record.encode(out));
+        // Older versions read the first record as a commit position. This is the right one.
+        if let Some(committed) = log.committed {
+            Record::Committed(committed).encode(out);
+        }
+    }
+}
+
+/// The content of a file at a place where a frame is expected.
+#[derive(Debug)]
+pub(crate) enum Next {
+    /// The frame, or its repeat.
+    Frame(Frame),
+    /// The frame is invalid, and a frame with a higher `sequence` begins at `offset`.
+    Gap { offset: u64, sequence: u64 },
+    /// No frame follows. Holds the end marks in the rest of the file, with their offsets.
+    End(Vec<(u64, Mark)>),
+}
+
+/// Reads a file through a buffer, so that small frames do not need a system call each.
+pub(crate) struct Window<'a> {
+    path: PathBuf,
+    file: &'a dyn DiskFile,
+    size: u64,
+    start: u64,
+    bytes: Bytes,
+}
+
+impl<'a> Window<'a> {
+    pub(crate) fn new(path: &Path, file: &'a dyn DiskFile) -> Result<Window<'a>> {
+        let size = file
+            .size()
+            .map_err(|error| Error::io("measure", path, error))?;
+        Ok(Window {
+            path: path.to_owned(),
+            file,
+            size,
+            start: 0,
+            bytes: Bytes::new(),
+        })
+    }
+
+    /// Returns `length` bytes at `offset`, or `None` if the file is shorter.
+    pub(crate) fn get(&mut self, offset: u64, length: u64) -> Result<Option<Bytes>> {
+        let Some(end) = offset.checked_add(length).filter(|end| *end <= self.size) else {
+            return Ok(None);
+        };
+        if offset < self.start || end > self.start + self.bytes.len() as u64 {
+            let window = length.max(WINDOW_BYTES).min(self.size - offset);
+            let mut buffer = vec![0; window as usize];
+            let read = self
+                .file
+                .read_at(&mut buffer, offset)
+                .map_err(|error| Error::io("read", &self.path, error))?;
+            if (read as u64) < length {
+                return Ok(None);
+            }
+            buffer.truncate(read);
+            (self.start, self.bytes) = (offset, buffer.into());
+        }
+        let from = (offset - self.start) as usize;
+        Ok(Some(self.bytes.slice(from..from + length as usize)))
+    }
+
+    /// Returns the frame at `offset` if it is whole and has this sequence.
+    pub(crate) fn frame(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<Option<Frame>> {
+        let Some(head) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
+            return Ok(None);
+        };
+        let header = FrameHeader::decode(&head, seed);
+        let Some(header) = header.filter(|header| header.sequence == sequence) else {
+            return Ok(None);
+        };
+        let start = offset + FRAME_HEADER_BYTES as u64;
+        let payload = self
+            .get(start, u64::from(header.length))?
+            .filter(|payload| header.matches(payload, seed));
+        Ok(payload.map(|payload| Frame {
+            offset,
+            sequence,
+            header: head,
+            payload,
+            before: None,
+        }))
+    }
+
+    /// Returns the frame with `sequence` at `offset`, or what follows instead.
+    pub(crate) fn next(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<Next> {
+        if let Some(frame) = self.frame(offset, sequence, seed)? {
+            return Ok(Next::Frame(frame));
+        }
+        let next = self.search(offset, sequence, seed)?;
+        if let Next::Gap {
+            offset,
+            sequence: later,
+        } = next
+            && later == sequence + 1
+            && let Some(frame) = self.frame(offset, later, seed)?
+            && frame.repeats(sequence)
+        {
+            return Ok(Next::Frame(frame));
+        }
+        Ok(next)
+    }
+
+    /// Returns true if the bytes at `offset` are a header of the frame `sequence`, even with a flipped bit.
+    pub(crate) fn has_begun(&mut self, offset: u64, sequence: u64, seed: u32) -> Result<bool> {
+        let Some(head) = self.get(offset, FRAME_HEADER_BYTES as u64)? else {
+            return Ok(false);
+        };
+        let mut expected = head.to_vec();
+        expected[8..16].copy_from_slice(&sequence.to_le_bytes());
+        Ok(expected == head || FrameHeader::decode(&expected, seed).is_some())
+    }
+
+    /// Searches the file from `from` on for a frame header whose sequence is above `bad`.
+    fn search(&mut self, from: u64, bad: u64, seed: u32) -> Result<Next> {
+        let (mut at, mut marks) = (from, Vec::new());
+        while at + FRAME_HEADER_BYTES as u64 <= self.size {
+            let length = WINDOW_BYTES.min(self.size - at);
+            let Some(bytes) = self.get(at, length)? else {
+                break;
+            };
+            for place in magics(&bytes) {
+                let offset = at + place as u64;
+                match FrameHeader::decode(&bytes[place..], seed) {
+                    Some(FrameHeader { sequence, .. }) if sequence > bad => {
+                        return Ok(Next::Gap { offset, sequence });
+                    }
+                    _ => marks.extend(Mark::decode(&bytes[place..], seed).map(|it| (offset, it))),
+                }
+            }
+            if at + length == self.size {
+                break;
+            }
+            // The windows overlap, so that no header or mark lies across a border.
+            at += length - (MARK_BYTES as u64 - 1);
+        }
+        Ok(Next::End(marks))
+    }
+}
+
+/// Returns the offsets where frames and marks may begin in `bytes`. Skips blocks of zeros, which are most of
+/// a new segment.
+fn magics(bytes: &[u8]) -> impl Iterator<Item = usize> + '_ {
+    const PIECE: usize = 4096;
+    static ZEROS: [u8; PIECE] = [0; PIECE];
+    let pieces = bytes
+        .chunks(PIECE)
+        .enumerate()
+        .filter(|(_, piece)| **piece != ZEROS[..piece.len()]);
+    pieces.flat_map(move |(number, piece)| {
+        let start = number * PIECE;
+        (start..start + piece.len()).filter(|place| bytes[*place..].starts_with(&FRAME_MAGIC[..3]))
+    })
+}

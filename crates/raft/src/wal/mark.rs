@@ -1,0 +1,60 @@
+//! Marks: the place where a log ends.
+//!
+//! ```text
+//!  0      4          12          13      21       29    33
+//!  ┌──────┬──────────┬───────────┬───────┬────────┬─────┐
+//!  │ KVDe │ sequence │ has entry │ term  │ index  │ crc │
+//!  └──────┴──────────┴───────────┴───────┴────────┴─────┘
+//!   magic  u64        u8          u64     u64      u32
+//! ```
+//! A mark has two uses, and neither costs a sync:
+//!
+//! - The *end mark* follows the newest frame, in the same write. The next frame overwrites it. A log that
+//!   ends without one has lost its end, or a frame was begun. Older versions ignore it.
+//! - The *sync mark* is written to the [vote file](super::votes) after each sync. It proves that the frames
+//!   before it were durable. A power cut may bring an older one back.
+
+use bytes::{Buf, Bytes};
+
+use super::record::{LogId, decode_optional_id, encode_optional_id};
+
+/// First bytes of a mark. They differ from those of a frame in the last one.
+pub(crate) const MARK_MAGIC: [u8; 4] = *b"KVDe";
+
+/// Length of a mark. The shortest frame is longer.
+pub(crate) const MARK_BYTES: usize = 33;
+
+/// The end of a log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Mark {
+    /// The sequence of the next frame.
+    pub(crate) sequence: u64,
+    /// The last entry, or the purged one if none follows it.
+    pub(crate) last: Option<LogId>,
+}
+
+impl Mark {
+    /// Appends the mark's bytes. The checksum starts from `seed`.
+    pub(crate) fn encode(&self, seed: u32, out: &mut Vec<u8>) {
+        let start = out.len();
+        out.extend_from_slice(&MARK_MAGIC);
+        out.extend_from_slice(&self.sequence.to_le_bytes());
+        encode_optional_id(self.last, out);
+        let crc = crc32c::crc32c_append(seed, &out[start..]);
+        out.extend_from_slice(&crc.to_le_bytes());
+    }
+
+    /// Reads the mark at the front of `bytes`. Returns `None` if none was written there with `seed`.
+    pub(crate) fn decode(bytes: &[u8], seed: u32) -> Option<Mark> {
+        let (content, crc) = bytes.get(..MARK_BYTES)?.split_last_chunk()?;
+        let fields = content.strip_prefix(&MARK_MAGIC)?;
+        if crc32c::crc32c_append(seed, content) != u32::from_le_bytes(*crc) {
+            return None;
+        }
+        let mut fields = Bytes::copy_from_slice(fields);
+        Some(Mark {
+            sequence: fields.get_u64_le(),
+            last: decode_optional_id(&mut fields)?,
+        })
+    }
+}

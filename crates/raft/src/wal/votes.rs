@@ -1,0 +1,356 @@
+//! The two vote files: what a member must remember even if it loses its log.
+//!
+//! ```text
+//!  wal/vote    ┌ record ┬ 000… ┬ sync mark ┐     in the log's directory; the mark is at byte 4096
+//!  vote-copy   ┌ record ┐                        outside of it
+//! ```
+//! The record holds the vote, the [`Doubt`], and the end of the log when it was written. The record with the
+//! higher generation counts. A start, a close and a change of the doubt sync first one file, then the other.
+//!
+//! The log has the vote, too. Older versions read it there, and ignore these files. A new vote is written to
+//! all three. The log and the copy are synced at the same time, so that an election takes no longer.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+
+use super::error::{Error, Finding, Result};
+use super::mark::{MARK_BYTES, Mark};
+use super::options::Options;
+use super::record::{LogId, Vote, decode_flag, decode_optional_id, encode_optional_id};
+use super::segment::Identity;
+use crate::disk::{Disk, DiskFile};
+
+/// Name of the vote file in the log's directory.
+pub const VOTE_FILE: &str = "vote";
+
+const MAGIC: [u8; 8] = *b"KVDVOTE1";
+const RECORD_BYTES: usize = 115;
+/// The sync mark has a page of its own, so that writing it cannot tear the record.
+const SYNC_MARK_OFFSET: usize = 4096;
+
+/// A log's doubt about its end: it may have acknowledged entries that it lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Doubt {
+    /// No lost entry is above this one. The doubt ends when the log reaches it. An index of `u64::MAX` stands
+    /// for any entry of the term.
+    pub bound: LogId,
+    /// The last entry that was durable for certain. `None` if the loss may be a torn write.
+    pub synced: Option<LogId>,
+}
+
+impl Doubt {
+    /// The bound of a log that has lost its vote, too.
+    pub(crate) const ANY_TERM: LogId = Doubt::any_entry_of(u64::MAX);
+
+    /// Returns the bound above all entries of `term`.
+    pub(crate) const fn any_entry_of(term: u64) -> LogId {
+        let index = u64::MAX;
+        LogId { term, index }
+    }
+
+    /// Returns true if the member does not know in which terms it has voted.
+    pub fn has_lost_vote(&self) -> bool {
+        self.bound == Doubt::ANY_TERM
+    }
+
+    /// Returns the doubt that remains if no entry above `bound` matters.
+    pub(crate) fn limited_to(self, bound: Option<LogId>) -> Option<Doubt> {
+        Some(Doubt {
+            bound: self.bound.min(bound?),
+            synced: self.synced.min(bound),
+        })
+    }
+
+    /// Returns the doubt that remains if the log ends at `last`.
+    pub(crate) fn after(self, last: Option<LogId>) -> Option<Doubt> {
+        (last < Some(self.bound)).then_some(self)
+    }
+}
+
+impl std::fmt::Display for Doubt {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.bound {
+            Doubt::ANY_TERM => write!(f, "its vote and entries of any term"),
+            LogId {
+                term,
+                index: u64::MAX,
+            } => write!(f, "entries up to term {term}"),
+            LogId { term, index } => write!(f, "entries up to {index} of term {term}"),
+        }
+    }
+}
+
+/// The content of a vote file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct VoteRecord {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) doubt: Option<Doubt>,
+    /// The durable end of the log.
+    pub(crate) mark: Mark,
+    /// True if nothing was written after the mark.
+    pub(crate) is_closed: bool,
+}
+
+/// A record with the fields that only the files need.
+#[derive(Debug, Clone, Copy)]
+struct Stored {
+    record: VoteRecord,
+    generation: u64,
+    has_copy: bool,
+}
+
+impl Stored {
+    fn encode(&self, identity: Identity) -> Vec<u8> {
+        let VoteRecord {
+            vote,
+            doubt,
+            mark,
+            is_closed,
+        } = self.record;
+        let mut out = MAGIC.to_vec();
+        for number in [
+            identity.cluster_id,
+            identity.member_id,
+            self.generation,
+            mark.sequence,
+        ] {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
+        let term_and_node = vote.map(|vote| LogId {
+            term: vote.term,
+            index: vote.node,
+        });
+        let (bound, synced) = (doubt.map(|it| it.bound), doubt.and_then(|it| it.synced));
+        for id in [mark.last, term_and_node, bound, synced] {
+            encode_optional_id(id, &mut out);
+        }
+        let committed = vote.is_some_and(|vote| vote.committed);
+        out.extend([committed, is_closed, self.has_copy].map(u8::from));
+        let crc = crc32c::crc32c(&out);
+        out.extend_from_slice(&crc.to_le_bytes());
+        out
+    }
+
+    /// Returns `None` if the bytes are damaged or belong to another member.
+    fn decode(bytes: &[u8], identity: Identity) -> Option<Stored> {
+        let (content, crc) = bytes.get(..RECORD_BYTES)?.split_last_chunk()?;
+        let mut rest = Bytes::copy_from_slice(content.strip_prefix(&MAGIC)?);
+        let [cluster_id, member_id, generation, sequence] = [(); 4].map(|()| rest.get_u64_le());
+        let owner = Identity {
+            cluster_id,
+            member_id,
+        };
+        if crc32c::crc32c(content) != u32::from_le_bytes(*crc) || owner != identity {
+            return None;
+        }
+        let [last, term_and_node, bound, synced] = [(); 4].map(|()| decode_optional_id(&mut rest));
+        let [committed, is_closed, has_copy] = [(); 3].map(|()| decode_flag(&mut rest));
+        let (committed, synced) = (committed?, synced?);
+        let record = VoteRecord {
+            vote: term_and_node?.map(|id| Vote {
+                term: id.term,
+                node: id.index,
+                committed,
+            }),
+            doubt: bound?.map(|bound| Doubt { bound, synced }),
+            mark: Mark {
+                sequence,
+                last: last?,
+            },
+            is_closed: is_closed?,
+        };
+        Some(Stored {
+            record,
+            generation,
+            has_copy: has_copy?,
+        })
+    }
+}
+
+/// The content of both files, as a start finds it.
+#[derive(Debug, Default)]
+pub(crate) struct SavedVotes {
+    /// The newest record, with the sync mark if there is one. `None` for a new log or one of an older
+    /// version.
+    pub(crate) record: Option<VoteRecord>,
+    /// True if the record's mark is the sync mark.
+    pub(crate) has_sync_mark: bool,
+    /// The files that are damaged or missing.
+    pub(crate) findings: Vec<Finding>,
+    generation: u64,
+}
+
+impl SavedVotes {
+    /// Reads both files and changes nothing.
+    pub(crate) fn read(options: &Options) -> Result<SavedVotes> {
+        let mut files = Vec::new();
+        for path in paths(options) {
+            let bytes = read_file(options.disk.as_ref(), &path)?;
+            let stored = bytes
+                .as_ref()
+                .and_then(|bytes| Stored::decode(bytes, options.identity()));
+            files.push((path, bytes, stored));
+        }
+        let valid = files.iter().filter_map(|(_, _, stored)| *stored);
+        let newest = valid.max_by_key(|stored| stored.generation);
+        let mut saved = SavedVotes::default();
+        for (path, bytes, stored) in &files {
+            let what = match (bytes, stored) {
+                (Some(_), None) => "the vote file is damaged",
+                (None, _) if newest.is_some_and(|it| it.has_copy) => "the vote file is missing",
+                _ => continue,
+            };
+            saved.findings.push(Finding::new(path, 0, what));
+        }
+        let Some(Stored {
+            mut record,
+            generation,
+            ..
+        }) = newest
+        else {
+            return Ok(saved);
+        };
+        let slot = files[0]
+            .1
+            .as_ref()
+            .and_then(|bytes| bytes.get(SYNC_MARK_OFFSET..));
+        if let Some(mark) = slot.and_then(|bytes| Mark::decode(bytes, seed(generation))) {
+            record.mark = mark;
+            saved.has_sync_mark = true;
+        }
+        (saved.record, saved.generation) = (Some(record), generation);
+        Ok(saved)
+    }
+}
+
+/// Writes the vote files.
+#[derive(Debug)]
+pub(crate) struct VoteFiles {
+    /// The file in the log's directory comes first. A file is open once it has been written.
+    files: Vec<(PathBuf, Option<Arc<dyn DiskFile>>)>,
+    disk: Arc<dyn Disk>,
+    identity: Identity,
+    generation: u64,
+    /// Reused for each sync mark.
+    buffer: Vec<u8>,
+}
+
+impl VoteFiles {
+    /// Continues after the records in `saved`.
+    pub(crate) fn new(options: &Options, saved: &SavedVotes) -> VoteFiles {
+        VoteFiles {
+            files: paths(options).map(|path| (path, None)).collect(),
+            disk: options.disk.clone(),
+            identity: options.identity(),
+            generation: saved.generation,
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Makes `record` durable in both files. Creates those that are missing.
+    pub(crate) fn save(&mut self, record: VoteRecord) -> Result<()> {
+        let mut bytes = self.encode(record);
+        for (path, file) in &mut self.files {
+            let written = write_file(self.disk.as_ref(), path, file.take(), &bytes);
+            *file = Some(written.map_err(|error| Error::io("write the vote", path, error))?);
+            bytes.truncate(RECORD_BYTES);
+        }
+        Ok(())
+    }
+
+    /// Writes `record` to both files without a sync. Returns a function that makes the last file durable.
+    pub(crate) fn write(
+        &mut self,
+        record: VoteRecord,
+    ) -> Result<impl FnOnce() -> Result<()> + Send + use<>> {
+        let mut bytes = self.encode(record);
+        for place in 0..self.files.len() {
+            let (path, file) = self.open_file(place);
+            let written = file.write_at(&bytes, 0);
+            written.map_err(|error| Error::io("write the vote", path, error))?;
+            bytes.truncate(RECORD_BYTES);
+        }
+        let (path, file) = self.open_file(self.files.len() - 1);
+        let (path, file) = (path.to_owned(), file.clone());
+        Ok(move || {
+            file.sync_data()
+                .map_err(|error| Error::io("sync the vote", &path, error))
+        })
+    }
+
+    /// Returns the content of the first file for the next generation.
+    fn encode(&mut self, record: VoteRecord) -> Vec<u8> {
+        self.generation += 1;
+        let stored = Stored {
+            record,
+            generation: self.generation,
+            has_copy: self.files.len() > 1,
+        };
+        let mut bytes = stored.encode(self.identity);
+        bytes.resize(SYNC_MARK_OFFSET, 0);
+        record.mark.encode(seed(self.generation), &mut bytes);
+        bytes
+    }
+
+    fn open_file(&self, place: usize) -> (&Path, &Arc<dyn DiskFile>) {
+        let (path, file) = &self.files[place];
+        (path, file.as_ref().expect("the start has saved a record"))
+    }
+
+    /// Writes the sync mark. Syncs it if `must_last`. The frames before `mark` must be durable.
+    pub(crate) fn note(&mut self, mark: Mark, must_last: bool) -> Result<()> {
+        self.buffer.clear();
+        mark.encode(seed(self.generation), &mut self.buffer);
+        let (path, file) = self.open_file(0);
+        let written = file.write_at(&self.buffer, SYNC_MARK_OFFSET as u64);
+        let synced = written.and_then(|()| if must_last { file.sync_data() } else { Ok(()) });
+        synced.map_err(|error| Error::io("write the sync mark", path, error))
+    }
+}
+
+fn paths(options: &Options) -> impl Iterator<Item = PathBuf> {
+    std::iter::once(options.dir.join(VOTE_FILE)).chain(options.vote_copy.clone())
+}
+
+/// Returns the seed of a sync mark. It ties the mark to its record.
+fn seed(generation: u64) -> u32 {
+    crc32c::crc32c(&generation.to_le_bytes())
+}
+
+/// Reads a vote file past the page cache. Returns `None` if it is missing.
+fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
+    let file = match disk.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|error| Error::io("open", path, error))?,
+    };
+    file.drop_cache();
+    let mut bytes = vec![0; SYNC_MARK_OFFSET + MARK_BYTES];
+    let read = file.read_at(&mut bytes, 0);
+    bytes.truncate(read.map_err(|error| Error::io("read", path, error))?);
+    Ok(Some(bytes))
+}
+
+/// Overwrites a file and syncs it. A new file gets its name only when its content is durable.
+fn write_file(
+    disk: &dyn Disk,
+    path: &Path,
+    open_file: Option<Arc<dyn DiskFile>>,
+    bytes: &[u8],
+) -> io::Result<Arc<dyn DiskFile>> {
+    let fill = |file: Arc<dyn DiskFile>| {
+        file.write_at(bytes, 0)?;
+        file.sync_data().map(|()| file)
+    };
+    match open_file.map_or_else(|| disk.open(path), Ok) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        file => return fill(file?),
+    }
+    let part = path.with_extension("part");
+    let file = fill(disk.open(&part).or_else(|_| disk.create(&part))?)?;
+    disk.rename(&part, path)?;
+    disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+    Ok(file)
+}

@@ -1,0 +1,269 @@
+//! Members whose logs are torn or damaged, with crashes and partitions.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use kvd_raft::{Damage, Role};
+
+use crate::harness::{Cluster, ELECTION, Setup, TestMember, eventually};
+
+/// The command that is acknowledged and then damaged.
+const VICTIM: u64 = 777;
+
+/// Returns the segment that has the command `id`, its content, and the command's offset.
+fn find(member: &TestMember, id: u64) -> Option<(PathBuf, Vec<u8>, usize)> {
+    let command = format!("command {id}").into_bytes();
+    let files = std::fs::read_dir(member.dir.join("wal")).expect("the log");
+    files
+        .map(|file| file.expect("a file").path())
+        .find_map(|path| {
+            let bytes = std::fs::read(&path).ok()?;
+            let at = bytes.windows(command.len()).position(|it| it == command)?;
+            Some((path, bytes, at))
+        })
+}
+
+fn edit(member: &TestMember, id: u64, edit: fn(&mut Vec<u8>, usize)) {
+    let (path, mut bytes, at) = find(member, id).expect("the log has the command");
+    edit(&mut bytes, at);
+    std::fs::write(path, bytes).expect("written");
+}
+
+fn flip(member: &TestMember) {
+    edit(member, VICTIM, |bytes, at| bytes[at] ^= 1);
+}
+
+fn zero_the_page(member: &TestMember) {
+    edit(member, VICTIM, |bytes, at| {
+        bytes[at / 4096 * 4096..][..4096].fill(0)
+    });
+}
+
+fn delete_the_log(member: &TestMember) {
+    std::fs::remove_dir_all(member.dir.join("wal")).expect("removed");
+}
+
+fn delete_log_and_vote(member: &TestMember) {
+    delete_the_log(member);
+    std::fs::remove_file(member.dir.join("vote-copy")).expect("removed");
+}
+
+/// Lets two of three members acknowledge [`VICTIM`], while the third is down. Returns the places of the
+/// leader, the follower and the third, and a function that takes the command out of a state machine.
+fn acknowledge(cluster: &mut Cluster) -> ([usize; 3], impl Fn(&TestMember) + use<>) {
+    let leader = cluster.leader();
+    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.members[leader].write(1);
+    cluster.converge(1);
+    let before = cluster.members[follower].state.content.lock().clone();
+    cluster.members[third].kill();
+    cluster.members[leader].write(VICTIM);
+    let forget = move |member: &TestMember| *member.state.content.lock() = before.clone();
+    ([leader, follower, third], forget)
+}
+
+/// Kills a member and waits until its threads write no more. They close the log, which a crash would not, so
+/// the vote files are put back.
+fn crash(member: &mut TestMember) {
+    let paths = ["wal/vote", "vote-copy"].map(|name| member.dir.join(name));
+    let votes = paths.map(|path| (std::fs::read(&path).expect("read"), path));
+    member.kill();
+    let lock = std::fs::File::open(member.dir.join("wal/LOCK")).expect("the lock");
+    eventually("the log is closed", || lock.try_lock().ok());
+    for (bytes, path) in votes {
+        std::fs::write(path, bytes).expect("written");
+    }
+}
+
+/// Checks that no running member leads during three election timeouts.
+fn assert_no_leader(cluster: &Cluster) {
+    let end = Instant::now() + 3 * ELECTION;
+    while Instant::now() < end {
+        assert!(cluster.running().all(|it| it.status().role != Role::Leader));
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn assert_recovers(cluster: &Cluster, commands: &[u64]) {
+    assert_eq!(cluster.converge(commands.len()), commands);
+    eventually("no member is in doubt", || {
+        cluster
+            .running()
+            .all(|it| it.status().doubt.is_none())
+            .then_some(())
+    });
+    assert!(
+        cluster
+            .running()
+            .all(|it| it.status().running && it.status().outdated.is_none())
+    );
+}
+
+fn waits_for_the_member_that_has_the_entry(damage: fn(&TestMember)) {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let ([leader, follower, third], forget) = acknowledge(&mut cluster);
+    for place in [follower, leader] {
+        crash(&mut cluster.members[place]);
+        forget(&cluster.members[place]);
+    }
+    damage(&cluster.members[follower]);
+    cluster.members[follower].start(None);
+    assert!(!cluster.members[follower].status().log_findings.is_empty());
+    // The doubt outlives the damage.
+    crash(&mut cluster.members[follower]);
+    cluster.members[follower].start(None);
+    cluster.members[third].start(None);
+    assert_no_leader(&cluster);
+    let doubt = cluster.members[follower].status().doubt.expect("in doubt");
+    let awaited = format!("an answer of {:x}", cluster.members[leader].id);
+    assert!(doubt.ends_with(&awaited), "{doubt}");
+    cluster.members[leader].start(None);
+    assert_recovers(&cluster, &[1, VICTIM]);
+}
+
+#[test]
+fn a_flipped_last_entry_is_not_lost() {
+    waits_for_the_member_that_has_the_entry(flip);
+}
+
+#[test]
+fn a_zeroed_last_page_is_not_lost() {
+    waits_for_the_member_that_has_the_entry(zero_the_page);
+}
+
+#[test]
+fn a_member_without_log_and_vote_waits_for_all_others() {
+    waits_for_the_member_that_has_the_entry(delete_log_and_vote);
+}
+
+#[test]
+fn the_leader_catches_up_a_log_that_went_back_in_its_term() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let ([leader, follower, _], forget) = acknowledge(&mut cluster);
+    let term = cluster.members[leader].status().term;
+    let mut commands = vec![1, VICTIM];
+    for (id, damage) in [
+        (2, flip as fn(&TestMember)),
+        (3, zero_the_page),
+        (4, delete_the_log),
+    ] {
+        crash(&mut cluster.members[follower]);
+        forget(&cluster.members[follower]);
+        damage(&cluster.members[follower]);
+        cluster.members[follower].start(None);
+        assert_recovers(&cluster, &commands);
+        cluster.members[leader].write(id);
+        commands.push(id);
+    }
+    assert_eq!(cluster.members[leader].status().term, term);
+}
+
+#[test]
+fn a_member_in_doubt_votes_for_a_log_that_has_its_entries() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let ([leader, follower, _], forget) = acknowledge(&mut cluster);
+    crash(&mut cluster.members[follower]);
+    crash(&mut cluster.members[leader]);
+    forget(&cluster.members[follower]);
+    flip(&cluster.members[follower]);
+    cluster.members[follower].start(None);
+    cluster.members[leader].start(None);
+    assert_recovers(&cluster, &[1, VICTIM]);
+}
+
+#[test]
+fn members_that_are_all_in_doubt_find_out_that_nothing_was_committed() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    cluster.members[cluster.leader()].write(VICTIM);
+    cluster.converge(1);
+    cluster.members.iter_mut().for_each(crash);
+    for member in &cluster.members {
+        // A frame was begun at the place of the end mark.
+        edit(member, VICTIM, |bytes, _| {
+            let end = bytes.windows(4).rposition(|it| it == b"KVDe");
+            bytes[end.expect("an end mark")..][..40].fill(0x55);
+        });
+    }
+    cluster.net.isolate(1, &[2, 3]);
+    cluster.members.iter_mut().for_each(|it| it.start(None));
+    assert_no_leader(&cluster);
+    cluster.net.heal();
+    cluster.members[cluster.leader()].write(2);
+    assert_recovers(&cluster, &[VICTIM, 2]);
+}
+
+#[test]
+fn a_majority_that_has_lost_an_entry_refuses_until_it_is_forced() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let ([leader, follower, _], forget) = acknowledge(&mut cluster);
+    for place in [follower, leader] {
+        crash(&mut cluster.members[place]);
+        forget(&cluster.members[place]);
+        flip(&cluster.members[place]);
+    }
+    cluster.members.iter_mut().for_each(|it| it.start(None));
+    assert_no_leader(&cluster);
+    eventually("the member says why", || {
+        let doubt = cluster.members[leader].status().doubt;
+        doubt.filter(|doubt| doubt.contains("a majority has lost"))
+    });
+    cluster.members.iter_mut().for_each(crash);
+    cluster.members[leader].setup.force_new_cluster = true;
+    cluster.members[leader].start(None);
+    cluster.members[leader].write(2);
+    assert_recovers(&cluster, &[1, 2]);
+}
+
+#[test]
+fn a_leader_stops_instead_of_sending_a_damaged_entry() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let ([leader, _, third], _) = acknowledge(&mut cluster);
+    // These push the command out of the leader's memory.
+    let mut commands = vec![1, VICTIM];
+    for id in 1000..1006 {
+        cluster.members[leader].propose(id, &vec![0; 900_000]);
+        eventually("it is applied", || {
+            cluster.members[leader].state.has(id).then_some(())
+        });
+        commands.push(id);
+    }
+    flip(&cluster.members[leader]);
+    let scrubbed = cluster.members[leader].node().scrub_log(&mut |_| true);
+    assert!(scrubbed.is_err(), "{scrubbed:?}");
+    cluster.members[third].start(None);
+    let status = eventually("the leader stops", || {
+        Some(cluster.members[leader].status()).filter(|status| !status.running)
+    });
+    assert_eq!(status.damage, Some(Damage::Log), "{status:?}");
+    cluster.members[leader].kill();
+    cluster.members[leader].start(None);
+    assert_recovers(&cluster, &commands);
+}
+
+#[test]
+fn a_follower_that_is_sent_another_term_for_an_applied_index_stops() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let leader = cluster.leader();
+    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.members[leader].write(1);
+    cluster.converge(1);
+    crash(&mut cluster.members[third]);
+    crash(&mut cluster.members[follower]);
+    let copy = cluster.members[follower].copy_log();
+    cluster.members[follower].start(None);
+    cluster.members[cluster.leader()].write(VICTIM);
+    cluster.converge(2);
+    // No member runs that knows what the restored one had.
+    crash(&mut cluster.members[leader]);
+    crash(&mut cluster.members[follower]);
+    cluster.members[follower].restore(&copy);
+    cluster.members[follower].start(None);
+    cluster.members[third].start(None);
+    cluster.members[cluster.leader()].write(2);
+    cluster.members[leader].start(None);
+    let status = eventually("the old leader stops", || {
+        Some(cluster.members[leader].status()).filter(|status| !status.running)
+    });
+    assert_eq!(status.damage, Some(Damage::Store), "{status:?}");
+    assert!(!cluster.members[leader].state.has(2));
+}

@@ -1,0 +1,312 @@
+//! Random damage to the files of logs: within what a majority can bear, and beyond it.
+//!
+//! Each round aims at the worst moment. A bare majority acknowledges a write and crashes. Then one of them,
+//! with its damaged log, and the members that lack the write could form a majority.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
+use kvd_raft::disk::{Disk, SimDisk};
+use kvd_raft::wal::{self, Wal};
+use kvd_tests::workload::Way;
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::time::{sleep, timeout};
+
+use crate::checks::{self, AGREEMENT, PROGRESS};
+use crate::clients::{self, Clients};
+use crate::cluster::Cluster;
+use crate::member::Machine;
+use crate::net::{Card, Net};
+
+/// Number of rounds with one damaged member.
+const ROUNDS: usize = 5;
+const PAGE: usize = 4096;
+/// Time in which members that should not be a majority could elect a leader and serve.
+const TEMPTATION: Duration = Duration::from_secs(5);
+
+/// A kind of damage.
+#[derive(Clone, Copy, Debug)]
+enum Damage {
+    Flip,
+    ZeroedPage,
+    MisplacedPage,
+    Truncated,
+    Deleted,
+    DeletedDirectory,
+    /// The log's directory and the vote's copy are deleted.
+    DeletedAll,
+}
+
+impl Damage {
+    const ALL: [Damage; 7] = [
+        Damage::Flip,
+        Damage::ZeroedPage,
+        Damage::MisplacedPage,
+        Damage::Truncated,
+        Damage::Deleted,
+        Damage::DeletedDirectory,
+        Damage::DeletedAll,
+    ];
+
+    /// Damages the place of `target` on the disk, or a random one if there is none.
+    fn strike(self, disk: &SimDisk, target: Option<&[u8]>, random: &mut StdRng) -> Result<PathBuf> {
+        let files = Vec::from_iter(disk.files().into_iter().filter(|(path, bytes)| {
+            !bytes.is_empty() && path.extension().is_none_or(|it| it == "wal")
+        }));
+        let aimed = files.iter().rev().find_map(|(path, bytes)| {
+            let target = target?;
+            Some((
+                path,
+                bytes,
+                bytes.windows(target.len()).rposition(|it| it == target)?,
+            ))
+        });
+        let (path, bytes) = files.choose(random).context("the log has files")?;
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let (path, bytes, at) = aimed.unwrap_or((path, bytes, random.random_range(0..=used)));
+        let (file, page) = (disk.open(path)?, (at / PAGE * PAGE) as u64);
+        match self {
+            Damage::Flip => {
+                file.write_at(&[bytes[at] ^ 1 << random.random_range(0..8)], at as u64)?
+            }
+            Damage::ZeroedPage => file.write_at(&[0; PAGE], page)?,
+            Damage::MisplacedPage => {
+                let pages = Vec::from_iter(files.iter().flat_map(|(_, bytes)| bytes.chunks(PAGE)));
+                let written = Vec::from_iter(pages.into_iter().filter(|it| it[0] != 0));
+                file.write_at(written.choose(random).context("a page")?, page)?;
+            }
+            Damage::Truncated => file.truncate(at as u64)?,
+            Damage::Deleted => disk.remove(path)?,
+            Damage::DeletedDirectory | Damage::DeletedAll => {
+                let is_hit = |path: &&PathBuf| {
+                    matches!(self, Damage::DeletedAll) || !path.ends_with("vote-copy")
+                };
+                for (path, _) in &files {
+                    if is_hit(&path) {
+                        disk.remove(path)?;
+                    }
+                }
+            }
+        }
+        file.sync_data()?;
+        for (path, _) in &files {
+            disk.sync_dir(path.parent().context("a file has a directory")?)?;
+        }
+        Ok(path.clone())
+    }
+}
+
+struct Run {
+    random: StdRng,
+    cluster: Cluster,
+    ways: Vec<Way>,
+    /// The keys whose writes were acknowledged.
+    keys: Vec<Bytes>,
+}
+
+/// Damages one member in each round while clients work, and then a majority.
+///
+/// Errors: the first violation.
+pub async fn play(random: StdRng) -> Result<String> {
+    let mut run = Run::start(random).await?;
+    let clients = Clients::start(&run.ways, &mut run.random, &Arc::default());
+    for _ in 0..ROUNDS {
+        let damage = *Damage::ALL.choose(&mut run.random).context("a kind")?;
+        run.damage_one(damage, |_| Ok(())).await?;
+    }
+    let of_clients = clients.check(&run.ways).await?;
+    let outcome = run.damage_majority().await?;
+    let faults = crate::net::lock(&run.cluster.world.ledger.faults).clone();
+    ensure!(faults.is_empty(), "{faults:#?}");
+    Ok(format!("{of_clients}; a damaged majority {outcome}"))
+}
+
+/// Plants a fault: the damaged member forgets its doubt.
+///
+/// Errors: the checks do not notice it.
+pub async fn play_without_doubt(random: StdRng) -> Result<String> {
+    let mut run = Run::start(random).await?;
+    for _ in 0..4 * ROUNDS {
+        match run.damage_one(Damage::Flip, forget_doubt).await {
+            Err(error) if error.to_string().contains("is lost") => return Ok(error.to_string()),
+            other => other?,
+        }
+    }
+    bail!("members that forget their doubt were not caught")
+}
+
+fn forget_doubt(machine: &Machine) -> Result<()> {
+    let wal = Wal::open(wal::Options {
+        is_only_copy: false,
+        ..machine.log_options()?
+    })?;
+    wal.limit_doubt(None, Box::new(drop))?;
+    Ok(wal.close()?)
+}
+
+impl Run {
+    async fn start(mut random: StdRng) -> Result<Run> {
+        let (net, card) = (Net::new(random.random()), Card::start()?);
+        let members = if random.random_ratio(1, 3) { 5 } else { 3 };
+        let cluster = Cluster::start(&net, 1..=members, Vec::new())?;
+        let ways = clients::ways(&net, &card, &cluster.places());
+        let run = Run {
+            random,
+            cluster,
+            ways,
+            keys: Vec::new(),
+        };
+        run.all_agree().await?;
+        Ok(run)
+    }
+
+    /// Kills a minority, and writes a key. Returns the members that have it, and the others.
+    async fn write_to_majority(&mut self) -> Result<(Vec<usize>, Vec<usize>)> {
+        let mut majority = Vec::from_iter(0..self.ways.len());
+        majority.shuffle(&mut self.random);
+        let minority = majority.split_off(self.ways.len() / 2 + 1);
+        for one in &minority {
+            self.cluster.machines[*one].kill(&self.cluster.world)?;
+        }
+        let way = &self.ways[majority[0]];
+        let key = Bytes::from(format!("damage/{}", self.keys.len()));
+        let put = PutRequest {
+            key: key.clone(),
+            ..PutRequest::default()
+        };
+        let write = async || anyhow::Ok(KvClient::new(way().await?).put(put.clone()).await?);
+        let writes = async {
+            while !matches!(timeout(PROGRESS / 3, write()).await, Ok(Ok(_))) {
+                sleep(Duration::from_millis(50)).await;
+            }
+        };
+        timeout(AGREEMENT, writes)
+            .await
+            .context("a bare majority takes no write")?;
+        self.keys.push(key);
+        Ok((majority, minority))
+    }
+
+    fn strike(&mut self, one: usize, damage: Damage, is_aimed: bool) -> Result<()> {
+        let machine = &mut self.cluster.machines[one];
+        let target = self.keys.last().filter(|_| is_aimed).map(|key| &key[..]);
+        let path = damage.strike(&machine.disk, target, &mut self.random)?;
+        let state = if machine.is_on() { "running" } else { "off" };
+        eprintln!(
+            "m{}, {state}: {damage:?} in {}",
+            machine.number,
+            path.display()
+        );
+        machine.is_damaged = true;
+        Ok(())
+    }
+
+    /// Damages one member, which must come back without a loss. Calls `before_start` with it.
+    async fn damage_one(
+        &mut self,
+        damage: Damage,
+        before_start: fn(&Machine) -> Result<()>,
+    ) -> Result<()> {
+        let (majority, minority) = self.write_to_majority().await?;
+        let (victim, is_aimed) = (majority[0], self.random.random_ratio(2, 3));
+        let is_running = self.random.random_ratio(1, 4);
+        if is_running {
+            self.strike(victim, damage, is_aimed)?;
+            sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
+        }
+        // The others may keep their leader, which knows what the victim had.
+        let crashing = if self.random.random_ratio(1, 4) {
+            1
+        } else {
+            majority.len()
+        };
+        for one in &majority[..crashing] {
+            let machine = &mut self.cluster.machines[*one];
+            match self.random.random() {
+                true => machine.kill(&self.cluster.world)?,
+                false => machine.cut_power(&self.cluster.world, self.random.random())?,
+            }
+        }
+        if !is_running {
+            self.strike(victim, damage, is_aimed)?;
+        }
+        before_start(&self.cluster.machines[victim])?;
+        let places = self.cluster.places();
+        for one in minority.into_iter().chain([victim]) {
+            self.cluster.machines[one].start(&self.cluster.world, &places)?;
+        }
+        sleep(TEMPTATION).await;
+        self.count_readers().await?;
+        self.cluster.heal(&mut self.random)?;
+        self.all_agree().await?;
+        self.cluster.machines[victim].is_damaged = false;
+        Ok(())
+    }
+
+    /// Damages the last write on all members that have it. The cluster may serve only if a store has it.
+    async fn damage_majority(&mut self) -> Result<&'static str> {
+        let (majority, _) = self.write_to_majority().await?;
+        for one in &majority {
+            self.cluster.machines[*one].kill(&self.cluster.world)?;
+        }
+        for one in majority {
+            let damage = *Damage::ALL.choose(&mut self.random).context("a kind")?;
+            self.strike(one, damage, true)?;
+        }
+        self.cluster.heal(&mut self.random)?;
+        sleep(2 * TEMPTATION).await;
+        Ok(match self.count_readers().await? {
+            0 => "refuses",
+            _ => "still had the write",
+        })
+    }
+
+    /// Waits until every member serves, and checks that it has all keys.
+    async fn all_agree(&self) -> Result<()> {
+        checks::writes_succeed(&self.ways, "after the damage").await?;
+        let all_read = async {
+            while self.count_readers().await? < self.ways.len() {
+                sleep(Duration::from_millis(100)).await;
+            }
+            anyhow::Ok(())
+        };
+        timeout(AGREEMENT, all_read)
+            .await
+            .context("a member does not come back")?
+    }
+
+    /// Returns the number of members that answer a linearizable read.
+    ///
+    /// Errors: an answer lacks an acknowledged key.
+    async fn count_readers(&self) -> Result<usize> {
+        let count = RangeRequest {
+            key: Bytes::from_static(b"damage/"),
+            range_end: Bytes::from_static(b"damage0"),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let mut readers = 0;
+        for (way, machine) in self.ways.iter().zip(&self.cluster.machines) {
+            let read =
+                async { anyhow::Ok(KvClient::new(way().await?).range(count.clone()).await?) };
+            let Ok(Ok(answer)) = timeout(Duration::from_secs(1), read).await else {
+                continue;
+            };
+            let (found, written) = (answer.into_inner().count, self.keys.len() as i64);
+            ensure!(
+                found == written,
+                "a write is lost: m{} has {found} of {written} keys",
+                machine.number
+            );
+            readers += 1;
+        }
+        Ok(readers)
+    }
+}
