@@ -473,6 +473,8 @@ fn a_raised_revision_is_compacted_up_to_there() {
     let options = kvd_mvcc::RangeOptions::default();
     let keys = restored.range(b"key ", b"key!", &options).unwrap();
     assert_eq!(keys.count, 500);
+    let count = |store: &Store| store.range(b"\0", b"\0", &options).unwrap().count;
+    assert_eq!(count(&restored), count(&source.store));
     assert!(restored.hash_kv(current).is_err());
     let mut txn = writer.txn();
     txn.put("new".into(), "value".into(), 0).unwrap();

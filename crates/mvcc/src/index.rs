@@ -49,7 +49,8 @@ impl<'a> KeyRange<'a> {
     fn span<'s>(&'s self, resume: Option<&'s [u8]>) -> Option<Span<'s>> {
         let start = match (resume, self.key) {
             (Some(resume), _) => Bound::Excluded(resume),
-            (None, [] | [0]) => Bound::Unbounded, // no key is empty
+            // The record that raises a restored revision has the empty key. No client's range includes it.
+            (None, []) => Bound::Unbounded,
             (None, key) => Bound::Included(key),
         };
         let end = match self.end {
