@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::catalog::{Catalog, DamageMark};
 use crate::error::{Error, Result};
+use crate::legacy_keys::LegacyKeys;
 use crate::lineage::Branch;
 use crate::planner::{Planner, RestorableRange};
 use crate::reader::Pages;
@@ -38,6 +39,11 @@ pub struct Audit {
     pub needs_old_key: bool,
     /// The number of clones that write to this history.
     pub branches: usize,
+    /// True if the history has several branches, so that a restore must name one.
+    pub has_forked: bool,
+    /// True if a restore could take another cluster's segments for the continuation of the head. A delta
+    /// repairs that, even an empty one.
+    pub needs_delta: bool,
 }
 
 /// A member's view of its history.
@@ -49,6 +55,7 @@ pub struct Auditor {
     opened: HashSet<u64>,
     /// The segments that an audit could not read.
     unreadable: HashSet<u64>,
+    legacy_keys: LegacyKeys,
     /// The last full backup that a cleanup has read.
     checked_base: Option<u64>,
 }
@@ -61,6 +68,7 @@ impl Auditor {
             history: history.to_owned(),
             opened: HashSet::new(),
             unreadable: HashSet::new(),
+            legacy_keys: LegacyKeys::new(repository, history),
             checked_base: None,
         }
     }
@@ -90,6 +98,9 @@ impl Auditor {
             .collect();
         self.opened.retain(|id| listed.contains(id));
         self.unreadable.retain(|id| listed.contains(id));
+        self.unreadable
+            .extend(self.legacy_keys.locked(catalog).await?);
+        let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
         let recent = catalog.last_written().unwrap_or(0) - ACTIVE;
         let is_active = |branch: &&Branch| branch.end.written > recent;
@@ -98,6 +109,8 @@ impl Auditor {
             let mut audit = Audit {
                 ranges: planner.ranges(),
                 branches: planner.branches().iter().filter(is_active).count(),
+                has_forked: !planner.branches().is_empty(),
+                needs_delta,
                 ..Audit::default()
             };
             let Some(plan) = planner.plan_through(head.index) else {
@@ -188,8 +201,12 @@ impl Auditor {
                 ));
             }
         }
+        let locked: HashSet<u64> = self.locked_for_checks(catalog).await?;
         let mut due: Vec<Arc<StoredSegment>> = Vec::new();
-        for stored in planner.segments() {
+        for stored in planner
+            .segments()
+            .filter(|stored| !locked.contains(&stored.segment.id))
+        {
             if stored.is_whole() && (is_due(stored) || is_marked(stored.segment.id)) {
                 due.push(Arc::clone(stored));
             }
@@ -207,8 +224,7 @@ impl Auditor {
             }
         }
         let is_sound = |mark: &&DamageMark| {
-            due.iter()
-                .any(|stored| stored.segment.id == mark.id && self.can_read(stored))
+            due.iter().any(|stored| stored.segment.id == mark.id)
                 && !damaged.iter().any(|(other, _)| other.id == mark.id)
         };
         let stale: Vec<String> = catalog
@@ -221,21 +237,33 @@ impl Auditor {
         Ok(findings)
     }
 
-    /// Returns false if a segment names a key that this member lacks.
-    fn can_read(&self, stored: &StoredSegment) -> bool {
-        let keys = self.repository.keys().clone().allow_unencrypted(true);
-        stored.segment.key().is_none_or(|key| keys.accepts(key))
+    /// Returns the destination for reads that only check objects, so unencrypted ones do no harm.
+    fn for_checks(&self) -> Repository {
+        let keys = self.repository.keys().clone();
+        self.repository.with_keys(keys.allow_unencrypted(true))
     }
 
-    /// Reads the segments whose keys this member has. Returns those that are unusable.
+    /// Returns the IDs of the segments that cannot be checked, because this member lacks their key.
+    async fn locked_for_checks(&self, catalog: &Catalog) -> Result<HashSet<u64>> {
+        let repository = self.for_checks();
+        let legacy = LegacyKeys::new(&repository, &self.history)
+            .locked(catalog)
+            .await?;
+        let segments = catalog.segments.iter().map(|stored| stored.segment);
+        let named = segments.filter(|segment| {
+            segment
+                .key()
+                .is_some_and(|key| !repository.keys().accepts(key))
+        });
+        Ok(named.map(|segment| segment.id).chain(legacy).collect())
+    }
+
+    /// Reads segments. Returns those that are unusable.
     async fn find_damage(
         &self,
         mut segments: Vec<Arc<StoredSegment>>,
     ) -> Result<Vec<(DamageMark, Error)>> {
-        segments.retain(|stored| self.can_read(stored));
-        let repository = self
-            .repository
-            .with_keys(self.repository.keys().clone().allow_unencrypted(true));
+        let repository = self.for_checks();
         let mut damaged = Vec::new();
         while let Err(error) = Pages::new(&repository, &self.history, segments.clone())
             .check()
@@ -261,13 +289,16 @@ impl Auditor {
         head: Head,
         retention: Retention,
     ) -> Result<usize> {
-        let expired = retention.expired(catalog, head.id, self.repository.keys());
+        let locked = self.legacy_keys.locked(catalog).await?;
+        let expired = retention.expired(catalog, head.id, self.repository.keys(), &locked);
         if let Some(base) = expired
             .new_base
             .filter(|base| self.checked_base != Some(base.segment.id))
         {
             let id = base.segment.id;
-            if let Some((mark, error)) = self.find_damage(vec![base]).await?.pop() {
+            if !self.locked_for_checks(catalog).await?.contains(&id)
+                && let Some((mark, error)) = self.find_damage(vec![base]).await?.pop()
+            {
                 self.repository.mark(&self.history, mark).await?;
                 return Err(error);
             }
@@ -278,4 +309,22 @@ impl Auditor {
             .await?;
         Ok(expired.names.len())
     }
+}
+
+/// Returns true if a restore without a choice neither ends at the head nor offers it as a branch. Also
+/// returns true if a clone has written long after the head, because the clone would take this branch for a
+/// dead one.
+fn needs_delta(catalog: &Catalog, head: Head) -> bool {
+    let is_head =
+        |stored: &&Arc<StoredSegment>| stored.segment.id == head.id && stored.is_finished();
+    let Some(own) = catalog.segments.iter().find(is_head) else {
+        return false;
+    };
+    let lineage = Planner::new(catalog, None).lineage;
+    let branches = lineage.branches.iter().map(|branch| &branch.end);
+    let ends: Vec<_> = lineage.head.iter().chain(branches).collect();
+    !ends.is_empty() && !ends.iter().any(is_head)
+        || ends
+            .iter()
+            .any(|end| end.written > own.written + ACTIVE / 2)
 }

@@ -9,6 +9,9 @@ use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
+/// The folder of a history with its notices of expiry. See `ancestors`.
+pub(crate) const NOTICES: &str = "expires";
+
 /// A note in the destination that a segment is lost or damaged: an empty object `damaged/INDEX-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct DamageMark {
@@ -49,6 +52,8 @@ pub struct Catalog {
     pub(crate) marks: Vec<DamageMark>,
     /// Temporary files of writes to a folder.
     pub(crate) temporary: Vec<ListedObject>,
+    /// The time of each notice of expiry, by the history that it is about.
+    pub(crate) notices: HashMap<String, i64>,
 }
 
 impl Catalog {
@@ -73,6 +78,9 @@ impl Catalog {
                 let name = name.to_owned();
                 catalog.temporary.push(ListedObject { name, ..object });
                 continue;
+            }
+            if let Some((NOTICES, ancestor)) = name.split_once('/') {
+                catalog.notices.insert(ancestor.to_owned(), object.written);
             }
             catalog.marks.extend(DamageMark::parse(name));
             let chunk = [Kind::Full, Kind::Delta].into_iter().find_map(|kind| {
@@ -125,6 +133,7 @@ impl Catalog {
         let mut names: Vec<String> = chunks.collect();
         names.extend(self.marks.iter().map(DamageMark::name));
         names.extend(self.temporary.iter().map(|object| object.name.clone()));
+        names.extend(self.notices.keys().map(|name| format!("{NOTICES}/{name}")));
         names.sort_by(|a, b| b.cmp(a));
         names
     }

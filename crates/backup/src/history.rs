@@ -5,10 +5,12 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
+use crate::chunk::Entry;
 use crate::dates::time;
 use crate::error::{Error, Result};
-use crate::planner::{Plan, Planner};
+use crate::planner::{Chain, Link, Plan, Planner};
 use crate::reader::Pages;
+use crate::replay::Tables;
 use crate::repository::Repository;
 use crate::stored::StoredSegment;
 use crate::timeline;
@@ -53,6 +55,8 @@ pub struct Restored<T> {
     pub output: T,
     /// The restored revision.
     pub revision: i64,
+    /// The log index of the last segment that was read. See [`Planner::up_to`].
+    pub index: u64,
     /// Sentences that the user must see.
     pub warnings: Vec<String>,
 }
@@ -138,6 +142,7 @@ impl History {
             let error = match self.plan(&planner, target, runtime) {
                 Ok((plan, mut warnings)) => {
                     let revision = plan.revision;
+                    let index = plan.segments.last().map_or(0, |last| last.segment.index);
                     warnings.extend(
                         skipped
                             .iter()
@@ -148,6 +153,7 @@ impl History {
                             return Ok(Restored {
                                 output,
                                 revision,
+                                index,
                                 warnings,
                             });
                         }
@@ -215,6 +221,43 @@ impl History {
         times.sort_unstable();
         Ok(times)
     }
+}
+
+/// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only
+/// the last chunks.
+///
+/// Errors: those of [`Pages::next`].
+pub async fn newest_tables(
+    repository: &Repository,
+    history: &str,
+    planner: &Planner,
+) -> Result<Tables> {
+    let mut tables = Tables::new();
+    let Some(Chain { full, .. }) = planner.chains(Link::Exact).next_back() else {
+        return Ok(tables);
+    };
+    for chunk in full.chunks.iter().rev() {
+        let stored = StoredSegment {
+            chunks: vec![*chunk],
+            ..StoredSegment::clone(full)
+        };
+        let entries = Pages::new(repository, history, vec![Arc::new(stored)])
+            .next()
+            .await?;
+        for entry in entries.into_iter().flatten().rev() {
+            match entry {
+                Entry::Edit {
+                    table,
+                    key,
+                    value: Some(value),
+                    ..
+                } => drop(tables.insert((table, key), value)),
+                Entry::AllTables { .. } => return Ok(tables),
+                _ => {}
+            }
+        }
+    }
+    Ok(tables)
 }
 
 /// Describes a history in a line: its name, and its newest revision.

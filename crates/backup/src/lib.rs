@@ -7,6 +7,7 @@
 //!             full/NAME.000001.last        the last chunk: without it, the backup does not count
 //!             part/NAME.000000.last        the changes since the segment before
 //!             damaged/INDEX-ID             a note that a verification found a segment lost or damaged
+//!             expires/OTHER                a notice that this cluster is going to remove the history OTHER
 //!
 //! NAME = INDEX-REVISION-SINCE-SECONDS-PARENT-ID
 //!        log index and revision at its end; the revision that it begins after;
@@ -33,6 +34,7 @@
 //! A *history* belongs to one cluster. Its name is in the replicated state, and a restored cluster begins
 //! another one. If a data directory was copied and both clusters run, both continue the same history, each
 //! with segments of its own. A restore then asks which of the [branches](Planner::branches) is meant.
+//! A quiet cluster uploads empty deltas to get a branch of its own, and to answer a notice of expiry.
 //!
 //! # One planner
 //!
@@ -55,6 +57,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod ancestors;
 mod audit;
 mod catalog;
 mod chunk;
@@ -64,6 +67,7 @@ mod error;
 mod folder;
 mod history;
 mod key;
+mod legacy_keys;
 mod lineage;
 mod objects;
 mod planner;
@@ -77,12 +81,13 @@ mod stored;
 mod timeline;
 mod writer;
 
+pub use ancestors::{Ancestors, IN_USE, last_notice};
 pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
 pub use dates::{read_date, read_time, time};
 pub use error::{Error, Result};
-pub use history::{Choice, History, Restored, Target, describe};
+pub use history::{Choice, History, Restored, Target, describe, newest_tables};
 pub use key::{KeyId, Keyring};
 pub use lineage::Branch;
 pub use objects::{ListedObject, Objects};

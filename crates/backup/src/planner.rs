@@ -111,6 +111,21 @@ impl Planner {
         self.without(locked)
     }
 
+    /// Plans without the segments after a log index, so that later uploads change no plan.
+    ///
+    /// Errors: [`Error::Unreachable`] if no segment ends at that index.
+    pub fn up_to(mut self, index: u64) -> Result<Planner> {
+        if !self.segments().any(|stored| stored.segment.index == index) {
+            return Err(Error::Unreachable(format!(
+                "no upload ends at log index {index}: give the --log-index that the first restore has printed"
+            )));
+        }
+        for segments in [&mut self.lineage.fulls, &mut self.lineage.deltas] {
+            segments.retain(|stored| stored.segment.index <= index);
+        }
+        Ok(self)
+    }
+
     /// The ends of other lineages. There are some only if a clone of the cluster writes to this history.
     pub fn branches(&self) -> &[Branch] {
         &self.lineage.branches

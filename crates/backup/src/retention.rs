@@ -45,12 +45,17 @@ impl Retention {
     }
 
     /// Returns the objects that no moment of the window needs. `head` is the cluster's last segment.
-    pub fn expired(&self, catalog: &Catalog, head: u64, keys: &Keyring) -> Expired {
+    /// `locked` are the segments that name no key, and that `keys` cannot read.
+    pub fn expired(&self, catalog: &Catalog, head: u64, keys: &Keyring, locked: &[u64]) -> Expired {
         let now = self.now(catalog);
         let planner = Planner::new(catalog, Some(head)).without_marked(catalog);
+        let readable = planner
+            .clone()
+            .with_keys(keys)
+            .without(locked.iter().copied());
         let start = self.keep.map(|keep| now.saturating_sub(keep));
         let mut expired = start
-            .map(|start| before_window(catalog, &planner, keys, start))
+            .map(|start| before_window(catalog, &planner, &readable, start))
             .unwrap_or_default();
         expired.names.extend(failed_uploads(catalog, &planner, now));
         expired.names.sort();
@@ -112,13 +117,13 @@ fn needed(planner: &Planner, start: i64) -> Vec<u64> {
         .collect()
 }
 
-fn before_window(catalog: &Catalog, planner: &Planner, keys: &Keyring, start: i64) -> Expired {
+fn before_window(catalog: &Catalog, planner: &Planner, readable: &Planner, start: i64) -> Expired {
     let Some(base) = base(planner, start) else {
         return Expired::default();
     };
     // The user may have all keys, or only those of this member. A clone that still writes has a window, too.
     let mut kept: HashSet<u64> = needed(planner, start).into_iter().collect();
-    kept.extend(needed(&planner.clone().with_keys(keys), start));
+    kept.extend(needed(readable, start));
     for branch in planner
         .branches()
         .iter()

@@ -1,18 +1,97 @@
 //! Runs `--restore-from` before the first member of a new cluster starts.
 
-use anyhow::{Context, ensure};
-use kvd_server::Config;
-use kvd_server::features::backup::Recovery;
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::task::Poll;
+use std::time::Duration;
 
-/// Restores the data of the only member in `config.initial_cluster`.
+use anyhow::{Context, ensure};
+use http::{Request, Response};
+use kvd_server::Config;
+use kvd_server::datadir::identity;
+use kvd_server::features::backup::Recovery;
+use tokio::sync::mpsc;
+
+use crate::auto::early::Ports;
+use crate::serve::{self, Options, Protocols, Services, limits};
+
+/// Time for a peer to connect, beyond the two election timeouts in which it calls.
+const CONNECT: Duration = Duration::from_secs(1);
+
+/// Restores a member without autopilot, unless a running cluster counts it as a member.
 ///
 /// Errors: the cluster has several members, or the restore has failed.
-pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
+pub async fn restore_alone(
+    recovery: &Recovery,
+    ports: &Ports<'_>,
+    config: &mut Config,
+) -> anyhow::Result<()> {
     ensure!(
         config.initial_cluster.len() == 1,
         "--restore-from needs a single member or autopilot, because only one member may restore: start one \
-         member, add the others and remove the flag, or run kvutl restore for each"
+         member and add the others, or run kvutl restore for each"
     );
+    ensure!(
+        !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
+        "--restore-from: a running cluster calls this member, so only this member's data is lost. Replace it \
+         with `kvctl member remove`, `kvctl member add` and --initial-cluster-state=existing. To restore all \
+         the same, stop the other members first"
+    );
+    // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.
+    let nonce = u128::from_be_bytes(identity::random()?);
+    config.initial_cluster_token = format!("{}#{nonce:032x}", config.initial_cluster_token);
+    restore(recovery, config).await
+}
+
+/// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
+async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
+    let (sender, mut calls) = mpsc::channel(1);
+    let options = Options {
+        protocols: Protocols::Both,
+        tls: Some(ports.security.of_peers()),
+        ..Options::default()
+    };
+    let serving = serve::start(
+        ports.listeners.try_clone()?.peer,
+        &Services::alike(PeerCalls(sender)),
+        options.for_peers(),
+        ports.workers,
+        &limits::peer_connections(),
+    );
+    let serving = serving.context("listening for peers")?;
+    let call = tokio::time::timeout(time, calls.recv()).await;
+    serving.stop(Duration::ZERO).await;
+    Ok(matches!(call, Ok(Some(()))))
+}
+
+/// Refuses all requests, and reports those of peers.
+#[derive(Clone)]
+struct PeerCalls(mpsc::Sender<()>);
+
+impl<B> tower_service::Service<Request<B>> for PeerCalls {
+    type Response = Response<tonic::body::Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        if request.headers().contains_key(kvd_raft::SENDER_HEADER) {
+            // A full queue has the news already.
+            let _ = self.0.try_send(());
+        }
+        let mut response = kvd_api::error::peer_unavailable("this member has no data").into_http();
+        *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
+        ready(Ok(response))
+    }
+}
+
+/// Restores the data of the only member in `config.initial_cluster`.
+///
+/// Errors: the restore has failed.
+pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
     let (recovery, config) = (recovery.clone(), config.clone());
     let (sender, restored) = tokio::sync::oneshot::channel();
     // A thread of its own, so that a signal does not wait for it.

@@ -182,13 +182,13 @@ impl Run<'_> {
         listeners: &Listeners,
     ) -> anyhow::Result<autopilot::Settings> {
         forced::resolve(config)?;
+        let ports = Ports {
+            listeners,
+            security: &self.security,
+            workers: &self.workers,
+            connections: &self.connections,
+        };
         if let Some(auto) = &self.settings.autopilot {
-            let ports = Ports {
-                listeners,
-                security: &self.security,
-                workers: &self.workers,
-                connections: &self.connections,
-            };
             return auto::start::resolve_identity(self.settings, auto, &ports, config).await;
         }
         let is_new = !config.member_dir().join("identity").exists();
@@ -203,7 +203,7 @@ impl Run<'_> {
             .as_ref()
             .filter(|_| is_new && config.join.is_none())
         {
-            crate::recovery::restore(recovery, config).await?;
+            crate::recovery::restore_alone(recovery, &ports, config).await?;
         }
         Ok(auto::start::watching(self.settings))
     }

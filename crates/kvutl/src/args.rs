@@ -158,6 +158,9 @@ pub(crate) struct FromBackup {
     /// Restore the state at this revision (default: the newest state)
     #[arg(long, value_parser = clap::value_parser!(i64).range(0..))]
     pub(crate) revision: Option<i64>,
+    /// Ignore later uploads, so that all members get the same leases and users; the first restore prints it
+    #[arg(long, value_name = "INDEX", requires = "revision")]
+    pub(crate) log_index: Option<u64>,
     /// The history to restore, if the backup has several
     #[arg(long, value_name = "NAME")]
     pub(crate) history: Option<String>,

@@ -132,12 +132,9 @@ impl Edits {
 
     /// Adds an edit of the current command.
     pub(crate) fn add(&self, table: Table, key: &Bytes, value: Option<&Bytes>) {
-        // A restored cluster has members of its own.
-        let is_restored = !matches!(
-            table,
-            Table::Members | Table::MembersRemoved | Table::Cluster
-        );
-        if self.is_on && is_restored {
+        // A restored cluster has members of its own, but a restore checks if it is one of the former ones.
+        let is_needed = !matches!(table, Table::MembersRemoved | Table::Cluster);
+        if self.is_on && is_needed {
             self.state.lock().open.push(TableEdit {
                 index: 0,
                 revision: 0,

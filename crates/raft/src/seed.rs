@@ -46,6 +46,14 @@ pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
     })
 }
 
+/// Returns true for a position that [`seed_log`] has returned: the store has applied nothing since.
+pub fn is_seeded(bytes: Bytes) -> bool {
+    decode_position(bytes).is_ok_and(|(applied, stored)| {
+        let seeded = Some(log_id(TERM, stored.membership().nodes().count() as u64));
+        applied == seeded && *stored.log_id() == seeded
+    })
+}
+
 /// Decodes an entry of the log.
 ///
 /// Errors: [`Error::Unusable`] if its format is unknown.

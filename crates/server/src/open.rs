@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::datadir::identity::{self, Resolved};
 use crate::datadir::space::Space;
-use crate::datadir::{directories, forced, log_location};
+use crate::datadir::{directories, forced, log_location, origin};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
@@ -70,7 +70,7 @@ pub(crate) async fn open(
         metrics: Arc::clone(&metrics),
     });
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
-    options.origin = crate::datadir::origin::read(&config.member_dir())?;
+    options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
     let node = Node::start(options, applier, bootstrap).await?;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {

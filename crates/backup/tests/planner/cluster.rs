@@ -1,5 +1,7 @@
 //! A model of a cluster: a log of puts and changes of leases, and the segments that a member makes of it.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use kvd_backup::{Entry, KeyId, Kind, Segment, Tables};
 
@@ -30,6 +32,8 @@ pub struct Cluster {
     pub head: Segment,
     /// The log index at which the uploading member has restarted.
     pub restarted: u64,
+    /// The revisions of the deltas that begin after a restart. They have all tables instead of their changes.
+    pub blurred: Vec<RangeInclusive<i64>>,
 }
 
 /// Returns the encoded revision and the value of a record.
@@ -62,6 +66,7 @@ impl Cluster {
                 id: 0,
             },
             restarted: 0,
+            blurred: Vec::new(),
         }
     }
 
@@ -71,6 +76,16 @@ impl Cluster {
 
     pub fn last(&self) -> &Command {
         self.log.last().unwrap()
+    }
+
+    /// Appends a command that changes nothing, such as the note of an upload.
+    pub fn apply_note(&mut self) {
+        let last = self.last();
+        self.log.push(Command {
+            lease: None,
+            tables: last.tables.clone(),
+            ..*last
+        });
     }
 
     /// Appends a put, or grants or revokes a lease.

@@ -81,7 +81,7 @@ fn expired(segments: &[Segment], head: u64, day: i64, keep: i64, quiet: i64) -> 
         quiet: quiet * DAY,
     };
     let names = retention
-        .expired(&catalog(segments), head, &Keyring::default())
+        .expired(&catalog(segments), head, &Keyring::default(), &[])
         .names;
     let is_expired = |segment: &&Segment| {
         names
@@ -173,7 +173,7 @@ fn an_unfinished_full_backup_does_not_count_and_is_removed() {
             clock: 50 * DAY,
             quiet,
         }
-        .expired(&catalog, 5, &Keyring::default())
+        .expired(&catalog, 5, &Keyring::default(), &[])
     };
     assert!(expired(60).names.is_empty());
     assert_eq!(expired(DAY).names, [name]);
@@ -244,7 +244,7 @@ fn time_passes_without_uploads_but_not_by_a_clock_that_jumped() {
     };
     assert!(
         retention
-            .expired(&catalog, 5, &Keyring::default())
+            .expired(&catalog, 5, &Keyring::default(), &[])
             .names
             .is_empty()
     );

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod cluster;
+mod legacy_keys;
 mod listings;
 mod memory;
 mod model;

@@ -4,18 +4,23 @@
 //! late; members restart, compact and rotate keys. With odd seeds, objects are also lost or damaged, old keys
 //! are thrown away, compactions overtake uploads, and clocks are wrong. After each step:
 //!
-//! - every revision that the audit calls restorable is restored and equals the model, and so do some times;
+//! - every revision that the audit calls restorable is restored and equals the model;
+//! - so is the moment of each such revision, and the second before the next one, unless a wrong clock
+//!   explains a refusal or a warning;
+//! - the audit lists every revision whose objects are intact;
 //! - the cleanup has taken nothing from the window;
-//! - the window is whole, unless a fault explains the gap, and the newest state is repaired.
+//! - the window is whole since the last fault, and the newest state is repaired.
 //!
-//! `KVD_SEED=N` replays one run.
+//! With some seeds, the segments of the first days name no key, as those of version 0.1.0. `KVD_SEED=N`
+//! replays one run, and `KVD_SEEDS=N` makes more.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use kvd_backup::{
-    Audit, Auditor, Catalog, Choice, Head, History, Keyring, Kind, Pages, Plan, Replay, Repository,
-    Restored, Retention, SegmentWriter, Target,
+    Audit, Auditor, Catalog, Choice, Entry, Head, History, Keyring, Kind, Pages, Plan, Replay,
+    Repository, Restored, Retention, Segment, SegmentWriter, Target,
 };
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -48,8 +53,15 @@ struct Run<'a> {
     /// The log index at the last fault. Its effect may show only in the next delta.
     fault_index: u64,
     outage_until: i64,
-    /// The plans that were restored since the last fault.
+    /// The time until which segments name no key.
+    legacy_until: i64,
+    /// The segments that the log has accepted, and the full backups.
+    accepted: Vec<Segment>,
+    /// The key of each segment that is not damaged.
+    intact: HashMap<u64, Option<String>>,
+    /// The plans and the moments that were restored since the last fault.
     checked: HashSet<(Vec<u64>, i64)>,
+    checked_moments: HashSet<i64>,
 }
 
 impl Run<'_> {
@@ -71,6 +83,7 @@ impl Run<'_> {
             // The repair comes in the next step, whose writes may have no chain.
             (self.spoiled, self.fault_index) = (i64::MAX, self.cluster.index());
             self.checked.clear();
+            self.checked_moments.clear();
         }
         happens
     }
@@ -95,11 +108,11 @@ impl Run<'_> {
             .unwrap()
     }
 
-    fn write(&mut self, may_have_wrong_clock: bool) {
+    fn write(&mut self) {
         for _ in 0..self.random.random_range(0..3) {
             self.wait(2);
             let lease = self.chance(35).then(|| self.random.random_range(0..4));
-            let is_wrong = may_have_wrong_clock && self.has_faults && self.chance(4);
+            let is_wrong = self.has_faults && self.chance(4);
             let error = if is_wrong {
                 [-1800, 1800, 400 * DAY][self.random.random_range(0..3)]
             } else {
@@ -119,10 +132,17 @@ impl Run<'_> {
 
     /// Puts an upload into the destination. The log accepts it if it follows the head and `is_noted`.
     fn land(&mut self, upload: Option<Upload>, is_noted: bool) {
-        let Some(Upload { segment, entries }) = upload else {
+        let Some(Upload {
+            mut segment,
+            entries,
+        }) = upload
+        else {
             return;
         };
         self.wait(2);
+        if self.now() < self.legacy_until {
+            segment.id = self.random.random();
+        }
         let mut writer = SegmentWriter::new(&self.repository(), HISTORY, segment, None);
         self.runtime.block_on(async {
             for entry in &entries {
@@ -130,8 +150,20 @@ impl Run<'_> {
             }
             writer.finish().await.unwrap();
         });
-        if is_noted && segment.parent == self.cluster.head.id {
+        self.intact.insert(segment.id, self.keys.first().cloned());
+        if segment.kind == Kind::Delta
+            && entries
+                .iter()
+                .any(|entry| matches!(entry, Entry::AllTables { .. }))
+        {
+            self.cluster.blurred.push(segment.since..=segment.revision);
+        }
+        let is_accepted = is_noted && segment.parent == self.cluster.head.id;
+        if is_accepted {
             self.cluster.head = segment;
+        }
+        if is_accepted || segment.kind == Kind::Full {
+            self.accepted.push(segment);
         }
         if segment.kind == Kind::Full {
             (self.last_full, self.needs_full) = (self.now(), false);
@@ -145,21 +177,21 @@ impl Run<'_> {
         if self.chance(10) {
             // The upload has timed out, and arrives even so.
             self.land(self.read_delta(), false);
-            self.write(false);
+            self.write();
         }
         let (delta, mut rival, mut full) = (self.read_delta(), None, None);
         if self.chance(10) {
-            self.write(false);
+            self.write();
             rival = self.read_delta();
         }
         if self.needs_full || self.now() - self.last_full > DAY {
             // It begins while the delta is in flight.
-            self.write(false);
+            self.write();
             full = Some(self.read(Kind::Full));
         }
         self.land(delta, true);
         self.land(rival, true);
-        self.write(false);
+        self.write();
         self.land(self.read_delta(), true);
         self.land(full, false);
     }
@@ -198,6 +230,10 @@ impl Run<'_> {
         let Some(name) = segments.choose(&mut self.random).cloned() else {
             return;
         };
+        if is_lost || is_damaged {
+            self.intact
+                .retain(|id, _| !name.contains(&format!("-{id:016x}.")));
+        }
         if is_lost {
             content.objects.remove(&name);
         } else if is_damaged {
@@ -207,9 +243,8 @@ impl Run<'_> {
             content.listing_delay = 0;
             drop(content);
             let (auditor, catalog) = (Auditor::new(&self.repository(), HISTORY), self.catalog());
-            self.runtime
-                .block_on(auditor.scrub(&catalog, self.head(), 0, |_| true))
-                .unwrap();
+            let scrub = auditor.scrub(&catalog, self.head(), 0, |_| true);
+            self.runtime.block_on(scrub).unwrap();
         }
     }
 
@@ -237,7 +272,7 @@ impl Run<'_> {
     fn step(&mut self) {
         self.wait(5 * HOUR);
         let is_reachable = self.now() > self.outage_until;
-        self.write(is_reachable);
+        self.write();
         if is_reachable {
             self.upload();
             self.damage();
@@ -264,8 +299,28 @@ impl Run<'_> {
             "the cleanup has changed the window"
         );
         self.check_restores(&audit);
+        // Objects that are listed late are checked again when they are there.
         if self.catalog().segments().len() < self.segment_count() {
-            return;
+            self.memory.lock().now += 30;
+            return self.check();
+        }
+        let listed = audit
+            .ranges
+            .iter()
+            .flat_map(|range| range.first..=range.last);
+        let missing = &self.intact_revisions() - &BTreeSet::from_iter(listed);
+        assert!(missing.is_empty(), "{missing:?} are not in {audit:?}");
+        let catalog = self.catalog();
+        let is_marked = |id: u64| catalog.marks().iter().any(|mark| mark.id == id);
+        let mut ids = catalog.segments().iter().map(|stored| stored.segment.id);
+        assert!(
+            !ids.any(|id| is_marked(id) && self.intact.contains_key(&id)),
+            "an intact segment is marked"
+        );
+        assert!(!audit.has_forked, "one cluster has two branches");
+        if audit.needs_delta {
+            self.cluster.apply_note();
+            self.land(self.read_delta(), true);
         }
         assert!(!self.needs_full, "the repair was not made");
         self.needs_full = audit.problem.is_some() || audit.needs_old_key;
@@ -281,6 +336,43 @@ impl Run<'_> {
             last.last >= head && last.first <= start.max(self.spoiled),
             "a hole after {start}: {audit:?}"
         );
+    }
+
+    /// Returns the revisions that an intact full backup and the intact deltas after it have.
+    fn intact_revisions(&self) -> BTreeSet<i64> {
+        let stored = self.catalog();
+        let stored: HashSet<u64> = stored.segments().iter().map(|it| it.segment.id).collect();
+        let is_intact = |segment: &Segment| {
+            let has_key =
+                |key: &Option<String>| key.as_ref().is_none_or(|key| self.keys.contains(key));
+            stored.contains(&segment.id) && self.intact.get(&segment.id).is_some_and(has_key)
+        };
+        let of = |kind: Kind| {
+            self.accepted
+                .iter()
+                .filter(move |segment| segment.kind == kind)
+        };
+        let mut revisions = BTreeSet::new();
+        for full in of(Kind::Full).filter(|full| is_intact(full)) {
+            let mut end = full;
+            for delta in of(Kind::Delta).filter(|delta| delta.index > full.index) {
+                // Only a delta's parent tells if it has the changes of leases right after the full backup.
+                let is_first = end == full
+                    && (delta.since < full.revision
+                        || delta.since == full.revision && delta.parent == full.parent
+                        || self.accepted.iter().any(|it| {
+                            it.id == delta.parent
+                                && it.index <= full.index
+                                && stored.contains(&it.id)
+                        }));
+                if !is_intact(delta) || !is_first && delta.parent != end.id {
+                    break;
+                }
+                end = delta;
+            }
+            revisions.extend(full.revision..=end.revision);
+        }
+        revisions
     }
 
     fn segment_count(&self) -> usize {
@@ -309,42 +401,68 @@ impl Run<'_> {
                     revision
                 );
             }
-            let [from, until] =
-                [range.first, range.last].map(|revision| self.cluster.at(revision)[0].time);
-            let write = self
-                .cluster
-                .at(self.random.random_range(range.first..=range.last))[0]
-                .time;
-            for time in [
-                from,
-                (from + 1).min(until),
-                write,
-                self.random.random_range(from..=until),
-            ] {
-                let wanted = self.cluster.revision_at(time);
-                match self.restore(&history, Target::Time(time)) {
-                    Ok(restored) if restored.revision == wanted => {}
-                    Ok(restored) => assert!(
-                        self.has_faults && !restored.warnings.is_empty(),
-                        "{restored:?} instead of {wanted}"
-                    ),
-                    Err(error) => assert!(
-                        self.has_wrong_clock_near(wanted),
-                        "{error} instead of {wanted}"
-                    ),
+            let time = |revision: i64| self.cluster.at(revision)[0].time;
+            let moments = (range.first..range.last)
+                .flat_map(|revision| [time(revision), time(revision + 1) - 1]);
+            let moments = BTreeSet::from_iter(moments.chain([time(range.last)]));
+            for (at, moment) in moments.iter().enumerate() {
+                // Uploads and cleanups change the ends of a range. Only a fault changes the rest.
+                if self.checked_moments.insert(*moment) || at < 2 || at + 2 >= moments.len() {
+                    self.check_moment(&history, *moment);
                 }
             }
         }
     }
 
-    fn has_wrong_clock_near(&self, revision: i64) -> bool {
-        let near = self
-            .cluster
-            .log
+    fn check_moment(&mut self, history: &History, moment: i64) {
+        let wanted = self.cluster.revision_at(moment);
+        match self.restore(history, Target::Time(moment)) {
+            Ok(restored) if restored.revision == wanted => {}
+            // A clock that is behind cannot be told from an outage before the upload.
+            Ok(restored) => assert!(
+                restored.revision > wanted
+                    && self.has_wrong_clock(wanted + 1, restored.revision)
+                    && restored
+                        .warnings
+                        .iter()
+                        .any(|text| text.contains("clock was behind")),
+                "{restored:?} instead of {wanted}"
+            ),
+            Err(error) => {
+                let (first, last) = self.uploads_around(wanted);
+                // A clock that is behind can move the last write before a gap to before the moment.
+                let is_before_gap = self.audit().ranges.iter().any(|range| {
+                    (wanted..=last).contains(&range.last)
+                        && self.has_wrong_clock(range.last, range.last)
+                });
+                let is_disagreement = error.to_string().contains("clocks disagree");
+                assert!(
+                    is_before_gap || is_disagreement && self.has_wrong_clock(first, last),
+                    "{error} instead of {wanted}"
+                );
+            }
+        }
+    }
+
+    /// Returns the first revision of the upload that has `revision`, and the last one of the two uploads
+    /// after it.
+    fn uploads_around(&self, revision: i64) -> (i64, i64) {
+        let deltas = self
+            .accepted
             .iter()
-            .filter(|command| command.revision.abs_diff(revision) < 16);
-        near.into_iter()
-            .any(|command| command.claimed != command.time)
+            .filter(|segment| segment.kind == Kind::Delta);
+        let ends = BTreeSet::from_iter(deltas.map(|delta| delta.revision));
+        let before = ends.range(..revision).next_back().unwrap_or(&0);
+        (
+            before + 1,
+            *ends.range(revision + 1..).nth(1).unwrap_or(&i64::MAX),
+        )
+    }
+
+    fn has_wrong_clock(&self, first: i64, last: i64) -> bool {
+        let mut puts = (first..=last.min(self.cluster.last().revision))
+            .map(|revision| &self.cluster.at(revision)[0]);
+        puts.any(|put| put.claimed != put.time)
     }
 
     fn restore(&mut self, history: &History, target: Target) -> kvd_backup::Result<Restored<()>> {
@@ -353,6 +471,7 @@ impl Run<'_> {
             self.runtime.handle(),
             |error| Some(error),
             |plan| {
+                assert!(!plan.may_lack_edits, "{plan:?}");
                 let ids = plan.segments.iter().map(|stored| stored.segment.id);
                 let key = (ids.collect(), plan.revision);
                 if !self.checked.contains(&key) {
@@ -382,8 +501,21 @@ impl Run<'_> {
             true => end,
             false => self.cluster.at(plan.revision).last().unwrap(),
         };
+        let Some(nearest) = replay.tables_of else {
+            assert_eq!(replay.tables, wanted.tables, "{plan:?}");
+            return Ok(());
+        };
+        // After a restart they are those of the upload before it, and the restore says so.
+        let is_blurred = |revisions: &RangeInclusive<i64>| {
+            *revisions.start() == nearest && revisions.contains(&plan.revision)
+        };
         assert!(
-            replay.tables_of.is_some() || plan.may_lack_edits || replay.tables == wanted.tables,
+            self.cluster.blurred.iter().any(is_blurred),
+            "no restart explains {plan:?}"
+        );
+        let mut states = self.cluster.at(nearest).iter();
+        assert!(
+            states.any(|state| state.tables == replay.tables),
             "{plan:?}"
         );
         Ok(())
@@ -404,7 +536,11 @@ fn run(runtime: &Runtime, seed: u64) {
         spoiled: 1,
         fault_index: 0,
         outage_until: 0,
+        legacy_until: if seed % 8 >= 4 { START + LENGTH / 2 } else { 0 },
+        accepted: Vec::new(),
+        intact: HashMap::new(),
         checked: HashSet::new(),
+        checked_moments: HashSet::new(),
     };
     run.memory.lock().now = START;
     run.upload();
@@ -432,6 +568,6 @@ fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
     };
     match number("KVD_SEED") {
         Some(seed) => run(&runtime, seed),
-        None => (0..number("KVD_SEEDS").unwrap_or(16)).for_each(|seed| run(&runtime, seed)),
+        None => (0..number("KVD_SEEDS").unwrap_or(12)).for_each(|seed| run(&runtime, seed)),
     }
 }

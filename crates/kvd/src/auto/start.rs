@@ -9,6 +9,7 @@ use kvd_server::Config;
 use kvd_server::config::Join;
 use kvd_server::datadir::identity;
 use kvd_server::features::autopilot::{self, Desired};
+use kvd_server::features::backup::Recovery;
 
 use super::begin::{self, Bootstrapped, Bootstrapper};
 use super::desired;
@@ -105,7 +106,11 @@ async fn restore(
     config.initial_cluster_token = format!("{token}-restored");
     config.initial_cluster = [(config.name.clone(), config.peer_urls.clone())].into();
     if let Some(recovery) = &settings.recovery {
-        crate::recovery::restore(recovery, config).await?;
+        let recovery = Recovery {
+            all_are_empty: true,
+            ..recovery.clone()
+        };
+        crate::recovery::restore(&recovery, config).await?;
     }
     // Founders without the flag may have started a cluster of their own.
     if let Some(identity) = identity::load(&config.data_dir)? {

@@ -50,7 +50,23 @@ pub(super) fn recovery(read: &Reader<'_>) -> Result<Option<Recovery>> {
             ));
         }
     };
+    let revision = Some(read.uint("restore-revision")).filter(|revision| *revision > 0);
+    let choices = [
+        ("history", read.non_empty("restore-history")),
+        ("branch", read.non_empty("restore-branch")),
+        ("at", read.non_empty("restore-at")),
+        ("revision", revision.map(|revision| revision.to_string())),
+    ];
+    let given = choices
+        .into_iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     Ok(Some(Recovery {
+        choice: Vec::from_iter(given).join(" "),
+        // `read` above reports a wrong URL.
+        backup_to: read
+            .non_empty("backup-to")
+            .and_then(|url| Location::parse(&url).ok()),
+        all_are_empty: false,
         from: Location::parse(&url)
             .map_err(|error| unusable(format!("--restore-from: {error}")))?,
         key_file: read.path("backup-key-file"),

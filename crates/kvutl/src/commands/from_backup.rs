@@ -8,13 +8,14 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kvd_backup::{
-    Choice, History, Keyring, Location, Repository, Restored, Target, read_time, time,
+    Choice, History, Keyring, Location, Repository, Restored, Segment, Tables, Target, read_time,
+    time,
 };
 use kvd_server::datadir::snapshot::Restore;
 use kvd_server::features::backup;
 use tokio::runtime::Runtime;
 
-use super::restore::{bump, new_member};
+use super::restore::{bump, cluster, new_member};
 use super::save;
 use crate::args::{FromBackup, NewMember};
 use crate::failure::{BAD_ARGS, Failure, Outcome};
@@ -42,7 +43,11 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         branch: args.branch.as_deref(),
         flag_prefix: "",
     };
-    let history = runtime.block_on(History::open(&repository, choice))?;
+    let mut history = runtime.block_on(History::open(&repository, choice))?;
+    let newest = history.planner.newest().map(|newest| newest.segment);
+    if let Some(index) = args.log_index {
+        history.planner = history.planner.up_to(index)?;
+    }
     let to_directory = |member: &NewMember| {
         let restore = Restore {
             bump_revision: bump(&args.bump)?,
@@ -59,15 +64,27 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         Some(file) => to_file(&args.member, file, to_directory)?,
         None => to_directory(&args.member)?,
     };
-    print(&history, &restored, out)
+    print(&history.name, newest, &restored, out)?;
+    let has_others = cluster(&args.member.initial_cluster)?.len() > 1;
+    if has_others && args.to_file.is_none() && args.log_index.is_none() {
+        // Leases and users change without a new revision.
+        let Restored {
+            revision, index, ..
+        } = restored;
+        writeln!(
+            out,
+            "Restore the other members with --revision={revision} --log-index={index}"
+        )?;
+    }
+    Ok(())
 }
 
 /// Restores to a temporary directory beside the file, and saves a snapshot from there.
 fn to_file(
     member: &NewMember,
     file: &Path,
-    to_directory: impl Fn(&NewMember) -> Outcome<Restored<()>>,
-) -> Outcome<Restored<()>> {
+    to_directory: impl Fn(&NewMember) -> Outcome<Restored<Tables>>,
+) -> Outcome<Restored<Tables>> {
     let folder = file
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
@@ -81,13 +98,18 @@ fn to_file(
     Ok(restored)
 }
 
-fn print(history: &History, restored: &Restored<()>, out: &mut dyn Write) -> Outcome {
+fn print(
+    history: &str,
+    newest: Option<Segment>,
+    restored: &Restored<Tables>,
+    out: &mut dyn Write,
+) -> Outcome {
     writeln!(
         out,
         "Restored revision {} of history {}",
-        restored.revision, history.name
+        restored.revision, history
     )?;
-    if let Some(newest) = history.planner.newest().map(|newest| newest.segment) {
+    if let Some(newest) = newest {
         let (last, time) = (newest.revision, time(newest.seconds));
         writeln!(out, "The backup ends with revision {last} of {time}")?;
     }

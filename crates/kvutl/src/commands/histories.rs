@@ -3,14 +3,11 @@
 use std::io::Write;
 use std::time::SystemTime;
 
-use kvd_backup::{Catalog, Keyring, Location, Repository, describe, time};
+use kvd_backup::{Catalog, IN_USE, Keyring, Location, Repository, describe, time};
 
 use super::from_backup::runtime;
 use crate::args::BackupCommand;
 use crate::failure::{Failure, Outcome};
-
-/// Seconds since the last upload for which a history counts as in use. A quiet cluster uploads once a day.
-const IN_USE: i64 = 25 * 3600;
 
 pub(crate) fn run(command: &BackupCommand, out: &mut dyn Write) -> Outcome {
     let (BackupCommand::List { url } | BackupCommand::Delete { url, .. }) = command;

@@ -76,7 +76,7 @@ fn peer_urls(text: &str) -> Outcome<Vec<String>> {
 }
 
 /// Reads `name=url,name=url`. A name may be repeated with another URL.
-fn cluster(text: &str) -> Outcome<Cluster> {
+pub(super) fn cluster(text: &str) -> Outcome<Cluster> {
     let mut cluster = Cluster::new();
     for entry in text.split(',').filter(|entry| !entry.is_empty()) {
         let Some((name, url)) = entry.split_once('=').filter(|(name, _)| !name.is_empty()) else {

@@ -6,7 +6,7 @@
 //! | `kvd-from` | the sender's member ID, in hexadecimal |
 //! | `kvd-to` | the receiver's member ID, in hexadecimal |
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
-//! | `kvd-origin` | the hash of the state that the sender was restored from; absent if it has none |
+//! | `kvd-origin` | the hash of the state that the sender began with; 0 if empty; absent if unknown |
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const CLUSTER: &str = "kvd-cluster-id";
-const FROM: &str = "kvd-from";
+/// The header that names the sender. Every request of a peer has it.
+pub const SENDER_HEADER: &str = "kvd-from";
 const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
 const LEVEL: &str = "kvd-level";
@@ -46,8 +47,9 @@ pub(crate) enum Refusal {
     )]
     BelowLevel { from: u64, ours: u32, theirs: u32 },
     #[error(
-        "member {from:x} was restored from another state than this member, so their data differs: restore \
-         all members from one snapshot file, which kvutl restore --to-file makes of a backup"
+        "member {from:x} was restored from another state than this member, or one of them was started empty, \
+         so their data differs: restore all members from one snapshot file, which kvutl restore --to-file \
+         makes of a backup"
     )]
     OtherOrigin { from: u64 },
 }
@@ -56,7 +58,11 @@ impl Identity {
     /// Returns the metadata of a request to member `to`.
     pub(crate) fn metadata(&self, to: u64) -> MetadataMap {
         let mut metadata = MetadataMap::new();
-        for (key, id) in [(CLUSTER, self.cluster_id), (FROM, self.member_id), (TO, to)] {
+        for (key, id) in [
+            (CLUSTER, self.cluster_id),
+            (SENDER_HEADER, self.member_id),
+            (TO, to),
+        ] {
             let value = MetadataValue::try_from(format!("{id:x}"));
             metadata.insert(key, value.expect("hexadecimal digits are ASCII"));
         }
@@ -74,7 +80,7 @@ impl Identity {
             text.and_then(|text| u64::from_str_radix(text, 16).ok())
                 .ok_or(Refusal::Anonymous)
         };
-        let (theirs, from, to) = (read(CLUSTER)?, read(FROM)?, read(TO)?);
+        let (theirs, from, to) = (read(CLUSTER)?, read(SENDER_HEADER)?, read(TO)?);
         if theirs != self.cluster_id {
             return Err(Refusal::OtherCluster {
                 from,

@@ -68,6 +68,19 @@ pub fn create(dirs: &[&Path], durable: bool) -> Result<()> {
     Ok(())
 }
 
+/// Removes a directory with its content, if it exists.
+///
+/// Errors: [`Error::Io`].
+pub(crate) fn remove(dir: &Path) -> Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
+    fs::remove_dir_all(dir).map_err(|source| Error::Io {
+        path: dir.to_owned(),
+        source,
+    })
+}
+
 /// Errors: this user may not write in `dir`. Other obstacles are reported by the write that meets them.
 fn check_access(dir: &Path) -> io::Result<()> {
     match rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) {

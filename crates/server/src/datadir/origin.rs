@@ -2,17 +2,60 @@
 //!
 //! A restore runs once for each member. The IDs depend only on URLs and token, as in etcd, and all logs begin
 //! alike. So members with different data would form one cluster, if they did not compare this hash.
+//!
+//! A first member that starts empty has a fixed origin. One that joins has none, because it gets its data
+//! from the others.
 
 use std::io::ErrorKind;
 use std::path::Path;
 
 use kvd_mvcc::{EngineKind, Options, Store, Table};
+use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
-use super::identity::{first_8_bytes, write_durably};
+use super::identity::{Identity, first_8_bytes, write_durably};
+use super::log_location;
+use crate::config::Config;
 use crate::error::{Error, Result};
 
 const FILE: &str = "origin";
+/// The origin of a first member that has started without data.
+const EMPTY: u64 = 0;
+
+/// Returns the origin of a starting member, or `None` if it is unknown. Records it at the first start of an
+/// empty member, and of one that an older kvutl has restored. `founders` are the first members if this
+/// start founds the cluster.
+///
+/// Errors: those of the store and of [`read`].
+pub(crate) async fn resolve(
+    config: &Config,
+    store: &Store,
+    identity: &Identity,
+    founders: Option<&[Member]>,
+) -> Result<Option<u64>> {
+    let member_dir = config.member_dir();
+    if let Some(origin) = read(&member_dir)? {
+        return Ok(Some(origin));
+    }
+    let is_restored = identity.peers.is_empty()
+        && store.table_scan(Table::Members).len() > 1
+        && store
+            .applied()
+            .is_some_and(|position| kvd_raft::is_seeded(position.bytes));
+    let origin = if is_restored {
+        let store = store.clone();
+        let hashed = tokio::task::spawn_blocking(move || hash(&store)).await;
+        hashed
+            .map_err(|error| Error::Internal(format!("hashing the restored store: {error}")))??
+    } else if founders.is_some_and(|founders| founders.len() > 1)
+        && !log_location::has_begun(config)
+    {
+        EMPTY
+    } else {
+        return Ok(None);
+    };
+    write(&member_dir, origin).map(|()| Some(origin))
+}
 
 /// Hashes the restored store of a member, and writes the file.
 ///
@@ -25,9 +68,13 @@ pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
     let (store, _) = kvd_mvcc::open(&member_dir.join("store"), options)?;
     let origin = hash(&store);
     store.close();
+    write(member_dir, origin?)
+}
+
+fn write(member_dir: &Path, origin: u64) -> Result<()> {
     write_durably(
         &member_dir.join(FILE),
-        format!("{:016x}\n", origin?).as_bytes(),
+        format!("{origin:016x}\n").as_bytes(),
     )
 }
 
@@ -56,10 +103,10 @@ fn hash(store: &Store) -> Result<u64> {
     Ok(first_8_bytes(&hash.finalize()))
 }
 
-/// Returns the hash, or `None` if the member was not restored together with others.
+/// Returns the hash, or `None` if there is no file.
 ///
 /// Errors: [`Error::Io`]; [`Error::Identity`] if the file is damaged.
-pub(crate) fn read(member_dir: &Path) -> Result<Option<u64>> {
+fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -4,6 +4,7 @@ mod audits;
 mod bucket;
 mod clocks;
 mod connections;
+mod copies;
 mod destinations;
 mod handover;
 mod keys;

@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
 use kvd_tests::wait;
 
 use super::audits::start;
@@ -21,6 +22,25 @@ async fn lose_cluster(bucket: &Bucket) -> Result<String> {
 
 fn value(cluster: &Cluster, index: usize) -> Result<String> {
     kvctl(&cluster.members[index], &["get", "a", "--print-value-only"])
+}
+
+/// Starts a member that is alone in its `--initial-cluster`.
+fn start_alone(member: &mut Member) -> Result<()> {
+    member.start(&format!("{}={}", member.name(), member.peer_url()))
+}
+
+fn lose_disk(member: &mut Member) -> Result<()> {
+    member.kill()?;
+    Ok(fs::remove_dir_all(member.data_dir())?)
+}
+
+/// Starts a member, which must exit with `reason` and leave no data.
+async fn fails_to_start(member: &mut Member, reason: &str) -> Result<()> {
+    start_alone(member)?;
+    ensure!(!member.wait_exit(SOON).await?.success());
+    ensure!(member.log().contains(reason), "{}", member.log());
+    ensure!(!member.data_dir().join("member").exists());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,6 +72,18 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     wait_fresh(&cluster.members[0]).await?;
     let said = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
     ensure!(!said.contains("--restore-from"), "{said}");
+    // At the next disaster the same flags would lose "newer".
+    let status = wait_fresh(&cluster.members[0]).await?;
+    let advice = format!(
+        "--restore-history={}",
+        status["history"].as_str().context("a history")?
+    );
+    lose_disk(&mut cluster.members[0])?;
+    fails_to_start(&mut cluster.members[0], &advice).await?;
+    // Without a choice, the history that has replaced the lost one and the empty one counts.
+    cluster.members[0].add_arguments(&["--restore-history="]);
+    cluster.start_all().await?;
+    ensure!(value(&cluster, 0)? == "newer\n");
     Ok(())
 }
 
@@ -72,4 +104,80 @@ async fn a_start_that_cannot_restore_fails() -> Result<()> {
         ensure!(!member.data_dir().join("member").exists());
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_restore() -> Result<()>
+{
+    let bucket = Bucket::start().await?;
+    lose_cluster(&bucket).await?;
+    let flags = [
+        "--restore-from",
+        URL,
+        "--backup-to",
+        URL,
+        "--backup-interval=200ms",
+    ];
+    let mut cluster = Cluster::prepare(2, &flags)?;
+    let both = cluster.initial_cluster().to_owned();
+    let [first, second] = &mut cluster.members[..] else {
+        unreachable!("two members")
+    };
+    bucket.give_to(first);
+    bucket.give_to(second);
+    start_alone(first)?;
+    first.wait_ready(SOON).await?;
+    wait_fresh(first).await?;
+    kvctl(
+        first,
+        &[
+            "member",
+            "add",
+            second.name(),
+            "--peer-urls",
+            &second.peer_url(),
+        ],
+    )?;
+    second.add_arguments(&["--initial-cluster-state=existing"]);
+    second.start(&both)?;
+    second.wait_ready(SOON).await?;
+    put(first, "a", "newer", 0).await?;
+    let status = wait_fresh(first).await?;
+    lose_disk(first)?;
+    fails_to_start(first, "a running cluster calls this member").await?;
+    second.kill()?;
+    let advice = format!(
+        "--restore-history={}",
+        status["history"].as_str().context("a history")?
+    );
+    fails_to_start(first, &format!("If all data is lost, add {advice}")).await?;
+    first.add_arguments(&[&advice]);
+    start_alone(first)?;
+    first.wait_ready(SOON).await?;
+    ensure!(value(&cluster, 0)? == "newer\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_separate_log_is_restored_into_its_mount_point() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    lose_cluster(&bucket).await?;
+    let wal_dir = tempfile::tempdir()?;
+    fs::create_dir(wal_dir.path().join("lost+found"))?;
+    let flag = format!("--wal-dir={}", wal_dir.path().display());
+    let mut cluster = start(&bucket, &["--backup-to=", "--restore-from", URL, &flag]).await?;
+    let data_dir = cluster.members[0].data_dir();
+    ensure!(!data_dir.join("member/wal").exists());
+    // As after a crash between the move of the log and that of the data.
+    cluster.members[0].kill()?;
+    fs::create_dir(data_dir.join("restoring"))?;
+    fs::rename(data_dir.join("member"), data_dir.join("restoring/member"))?;
+    cluster.start_all().await?;
+    ensure!(value(&cluster, 0)? == "saved\n");
+    put(&cluster.members[0], "a", "newer", 0).await?;
+    cluster.members[0].kill()?;
+    cluster.start_all().await?;
+    ensure!(value(&cluster, 0)? == "newer\n");
+    lose_disk(&mut cluster.members[0])?;
+    fails_to_start(&mut cluster.members[0], "has the log of an earlier member").await
 }

@@ -129,34 +129,54 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_restored_from_another_state_stays_outside() -> Result<()> {
+async fn members_that_were_restored_from_another_state_or_started_empty_stay_outside() -> Result<()>
+{
     let bucket = Bucket::start().await?;
     let old = start(&bucket, &[]).await?;
     let earlier = format!("--revision={}", put(&old.members[0], "a", "1", 0).await?);
     put(&old.members[0], "a", "2", 0).await?;
     wait_fresh(&old.members[0]).await?;
-    let mut cluster = Cluster::prepare(3, &[])?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    for (index, point) in [&[][..], &[], &[&*earlier]].into_iter().enumerate() {
-        restore_member(&cluster, index, URL, point, &bucket.variables())?;
-        cluster.members[index].start(&initial_cluster)?;
+    let (mut cluster, variables) = (Cluster::prepare(5, &[])?, bucket.variables());
+    let said = restore_member(&cluster, 0, URL, &[], &variables)?;
+    let (_, same) = said
+        .split_once("the other members with ")
+        .context(said.clone())?;
+    let same: Vec<&str> = same.split_whitespace().collect();
+    // The source goes on, and the revision stays.
+    grant(&old)?;
+    wait_fresh(&old.members[0]).await?;
+    for (index, point) in [(1, &same[..]), (2, &same), (3, &[&earlier])] {
+        restore_member(&cluster, index, URL, point, &variables)?;
     }
-    cluster.members[0].wait_ready(SOON).await?;
-    ensure!(kvctl(&cluster.members[0], &["get", "a", "--print-value-only"])? == "2\n");
-    wait::until("a refusal", SOON, || async {
-        ensure!(
-            cluster.members[2]
-                .log()
-                .contains("restored from another state")
-        );
+    // An older kvutl writes no such file.
+    for member in &cluster.members[2..4] {
+        std::fs::remove_file(member.data_dir().join("member/origin"))?;
+    }
+    // The empty member is first. Otherwise it would learn that the cluster has begun, and exit.
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[4].start(&initial_cluster)?;
+    wait::until("the empty member", SOON, || async {
+        ensure!(cluster.members[4].log().contains("starting a member"));
         Ok(())
     })
     .await?;
-    ensure!(
-        !cluster.members[2]
-            .kvctl(&["--command-timeout=2s", "get", "a"])?
-            .status
-            .success()
-    );
+    for member in &mut cluster.members[..4] {
+        member.start(&initial_cluster)?;
+    }
+    cluster.members[2].wait_ready(SOON).await?;
+    ensure!(kvctl(&cluster.members[2], &["get", "a", "--print-value-only"])? == "2\n");
+    for member in &cluster.members[3..] {
+        wait::until("a refusal", SOON, || async {
+            ensure!(member.log().contains("restored from another state"));
+            Ok(())
+        })
+        .await?;
+        ensure!(
+            !member
+                .kvctl(&["--command-timeout=1s", "get", "a"])?
+                .status
+                .success()
+        );
+    }
     Ok(())
 }

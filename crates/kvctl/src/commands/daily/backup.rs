@@ -90,6 +90,11 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
         rows.push(("restorable", format!("since {}", time(since))));
     }
     rows.extend(ranges(status));
+    if let Some(branch) = status["branch"].as_str() {
+        let text =
+            format!("a clone has written here too: restore this cluster with --branch {branch}");
+        rows.push(("branch", text));
+    }
     if let Some(key) = status["key"].as_str() {
         rows.push(("key", key.to_owned()));
     }

@@ -91,7 +91,8 @@ impl Backup {
             Condition::checked(
                 "backup_writers",
                 (branches > 0).then(|| "a clone of this cluster writes to its backup".to_owned()),
-                "Give the clone another --backup-to. A restore asks for --branch.",
+                "Give the clone another --backup-to. A restore asks for --branch: `kvctl backup status` tells \
+                 that of this cluster.",
             ),
         ];
         conditions.extend(

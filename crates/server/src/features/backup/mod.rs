@@ -5,6 +5,7 @@
 //! | `feature` | holds the settings and the status, and starts the task |
 //! | `point` | reads a point of the backup for a restore |
 //! | `recovery` | restores a point at the first start of a cluster |
+//! | `succession` | chooses its history, and refuses flags that an earlier recovery has left |
 //! | `predecessor` | notices an empty cluster beside the backup of a lost one |
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | uploads it, and notes that in the log |
@@ -29,6 +30,7 @@ mod report;
 mod requests;
 mod schedule;
 mod status;
+mod succession;
 mod threads;
 mod throttle;
 mod turns;

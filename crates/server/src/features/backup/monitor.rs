@@ -1,15 +1,16 @@
 //! Audits the destination, so that the status tells what is there and not what was sent, and cleans it up.
 //!
 //! Every member audits with its own credentials and keys. The member whose turn it is also removes expired
-//! objects, whether uploads succeed or not, and repairs a broken backup with a new full one.
+//! objects, whether uploads succeed or not, and repairs a broken backup with a new full one. If the cluster
+//! is quiet, it uploads an empty delta when a clone or a restored copy could take the history for abandoned.
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Audit, Auditor, Catalog, Head, Retention};
+use kvd_backup::{Ancestors, Audit, Auditor, Catalog, Head, Retention};
 use kvd_mvcc::Table;
 
+use super::schedule::UPLOAD_CHANGES;
 use super::status::{Epoch, Finding};
 use super::uploader::{Uploader, head};
 use crate::datadir::snapshot::RESTORED_FROM;
@@ -47,9 +48,7 @@ struct Monitor<'a> {
     failed_repairs: u32,
     /// The time of the newest object, and when a listing first had it.
     newest: Option<(i64, Instant)>,
-    /// The time of the newest object of each history that this cluster was restored from. `None` if it is
-    /// gone.
-    ancestors: HashMap<String, Option<i64>>,
+    ancestors: Ancestors,
     warned: Option<Instant>,
 }
 
@@ -68,10 +67,17 @@ impl Uploader {
             monitor.step(&state).await;
         }
     }
+
+    /// The time between two audits of a small history.
+    fn audit_period(&self) -> Duration {
+        let intervals = self.settings.interval.saturating_mul(INTERVALS);
+        intervals.clamp(PERIOD_MIN, PERIOD_MAX)
+    }
 }
 
 impl<'a> Monitor<'a> {
     fn new(uploader: &'a Uploader, history: &str) -> Monitor<'a> {
+        let answer_time = 2 * uploader.audit_period() + PERIOD_MIN;
         Monitor {
             uploader,
             auditor: Auditor::new(&uploader.repository, history),
@@ -80,7 +86,11 @@ impl<'a> Monitor<'a> {
             suspicion: None,
             failed_repairs: 0,
             newest: None,
-            ancestors: HashMap::new(),
+            ancestors: Ancestors::new(
+                &uploader.repository,
+                history,
+                answer_time.as_secs().cast_signed(),
+            ),
             warned: None,
         }
     }
@@ -104,6 +114,7 @@ impl<'a> Monitor<'a> {
             Err(error) => Err(error.clone()),
         };
         let is_sound = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
+        let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
         let segments = catalog
             .as_ref()
             .map_or(0, |catalog| catalog.segments().len());
@@ -120,8 +131,15 @@ impl<'a> Monitor<'a> {
             return;
         };
         let retention = self.retention(&catalog);
-        if self.uploader.are_away(&before).await
-            && let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
+        if !self.uploader.are_away(&before).await {
+            return;
+        }
+        if needs_delta || retention.quiet > 0 && self.has_notice(&catalog).await {
+            let uploaded = self.show_life(head).await;
+            let status = &self.uploader.backup.status;
+            status.note(&self.uploader.member, UPLOAD_CHANGES, &uploaded);
+        }
+        if let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
             && self
                 .warned
                 .is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL)
@@ -132,6 +150,29 @@ impl<'a> Monitor<'a> {
         }
     }
 
+    /// Returns true if a restored copy is going to remove this history, unless a newer segment appears.
+    async fn has_notice(&self, catalog: &Catalog) -> bool {
+        match kvd_backup::last_notice(&self.uploader.repository, self.auditor.history()).await {
+            Ok(notice) => notice.is_some() && notice >= catalog.last_written(),
+            Err(error) => {
+                tracing::debug!(%error, "the other histories cannot be listed");
+                false
+            }
+        }
+    }
+
+    /// Uploads a delta after `head`, even an empty one, unless the cluster has uploaded one since.
+    async fn show_life(&mut self, head: Head) -> Result<()> {
+        // A member that is behind would take the uploads of its own cluster for those of a clone.
+        self.uploader.member.read_barrier().await?;
+        let state = self.uploader.state()?;
+        if state.link == head.id {
+            self.uploader.upload_delta(&state, false).await?;
+            self.next = self.next.min(Instant::now() + PERIOD_MIN);
+        }
+        Ok(())
+    }
+
     /// Passes the result of an audit to the status, and sets the time of the next one.
     fn publish(
         &mut self,
@@ -140,12 +181,7 @@ impl<'a> Monitor<'a> {
         audit: kvd_backup::Result<Audit>,
         segments: usize,
     ) {
-        let usual = self
-            .uploader
-            .settings
-            .interval
-            .saturating_mul(INTERVALS)
-            .clamp(PERIOD_MIN, PERIOD_MAX);
+        let usual = self.uploader.audit_period();
         let mut period =
             usual.max(PERIOD_PER_SEGMENT * u32::try_from(segments).unwrap_or(u32::MAX));
         let mut needs_full = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
@@ -195,18 +231,14 @@ impl<'a> Monitor<'a> {
             tracing::info!(objects, "removed expired objects from the backup");
             self.next = Instant::now();
         }
-        match retention.keep.filter(|_| is_sound) {
-            Some(keep) => {
-                self.expire_ancestors(retention.now(catalog).saturating_sub(keep))
-                    .await
-            }
-            None => Ok(()),
+        match is_sound {
+            true => self.expire_ancestors(catalog, retention).await,
+            false => Ok(()),
         }
     }
 
-    /// Removes the histories that this cluster was restored from, if they have no object since `start`.
-    async fn expire_ancestors(&mut self, start: i64) -> Result<()> {
-        let repository = &self.uploader.repository;
+    /// Removes the histories that this cluster was restored from, when they are old and have no cluster.
+    async fn expire_ancestors(&mut self, catalog: &Catalog, retention: Retention) -> Result<()> {
         let entries = self.uploader.member.store.table_scan(Table::Meta);
         let names = entries
             .iter()
@@ -214,25 +246,14 @@ impl<'a> Monitor<'a> {
         for history in
             names.filter(|name| kvd_backup::is_history(name) && *name != self.auditor.history())
         {
-            let is_old = |newest: Option<i64>| newest.is_some_and(|newest| newest < start);
-            if self
-                .ancestors
-                .get(history)
-                .is_some_and(|newest| !is_old(*newest))
-            {
-                continue;
-            }
-            let catalog = Catalog::read(repository, history).await?;
-            if is_old(catalog.last_written()) {
-                let objects = repository.delete_history(history, &catalog).await?;
+            let objects = self.ancestors.expire(history, catalog, retention).await?;
+            if objects > 0 {
                 tracing::info!(
                     history,
                     objects,
                     "removed the expired history that this cluster was restored from"
                 );
             }
-            self.ancestors
-                .insert(history.to_owned(), catalog.last_written());
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Target};
+use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
 use kvd_mvcc::{Builder, RevKey, Table};
 use prost::Message;
 use tokio::runtime::Handle;
@@ -21,6 +21,7 @@ const TIME: &[u8] = b"time";
 const UNKNOWN_TTL: i64 = 10;
 
 /// Restores a point of `history` to the directory that `restore` names. `runtime` does the requests. Blocks.
+/// The output is the small tables as the backup has them.
 ///
 /// Errors: those of [`History::restore`] and [`Restore::run_from`].
 pub fn restore(
@@ -28,17 +29,28 @@ pub fn restore(
     target: Target,
     restore: &Restore,
     runtime: &Handle,
-) -> Result<Restored<()>> {
-    let restored = history.restore(target, runtime, cause, |plan| {
+) -> Result<Restored<Tables>> {
+    restore_chosen(history, target, restore, runtime, "")
+}
+
+/// As [`restore`]. The store keeps `choice`, the flags that have chosen the point, with the history's name.
+pub(super) fn restore_chosen(
+    history: &History,
+    target: Target,
+    restore: &Restore,
+    runtime: &Handle,
+    choice: &str,
+) -> Result<Restored<Tables>> {
+    let mut warnings = Vec::new();
+    let mut restored = history.restore(target, runtime, cause, |plan| {
         let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
+        choice.clone_into(&mut point.choice);
         restore.run_from(|_, _| Ok(()), || Ok(&mut point))?;
-        Ok(point.warnings())
+        warnings = point.warnings();
+        Ok(point.replay.tables)
     })?;
-    Ok(Restored {
-        output: (),
-        revision: restored.revision,
-        warnings: [restored.warnings, restored.output].concat(),
-    })
+    restored.warnings.append(&mut warnings);
+    Ok(restored)
 }
 
 fn cause(error: &Error) -> Option<&kvd_backup::Error> {
@@ -51,6 +63,7 @@ fn cause(error: &Error) -> Option<&kvd_backup::Error> {
 /// A point that is read while it is restored.
 pub(super) struct Point {
     history: String,
+    choice: String,
     pages: Pages,
     runtime: Handle,
     revision: i64,
@@ -69,6 +82,7 @@ impl Point {
     ) -> Point {
         Point {
             history: history.to_owned(),
+            choice: String::new(),
             pages: Pages::new(repository, history, plan.segments.clone()),
             runtime,
             revision: plan.revision,
@@ -111,7 +125,7 @@ impl Point {
             }
         }
         let origin = [RESTORED_FROM, self.history.as_bytes()].concat();
-        entries.push((Table::Meta, origin.into(), Bytes::new()));
+        entries.push((Table::Meta, origin.into(), self.choice.clone().into()));
         Ok(())
     }
 

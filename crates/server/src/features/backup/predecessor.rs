@@ -82,8 +82,9 @@ impl Backup {
             format!(
                 "If that cluster was lost, stop all members, remove their data, and start them with \
                  `--restore-from={url} --restore-history={history}`, or use \
-                 `kvutl restore {url} --history={history}`. Otherwise give this cluster another \
-                 --backup-to, or remove that history with `kvutl backup delete`."
+                 `kvutl restore {url} --history={history}`. On Kubernetes, run \
+                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. Otherwise give this cluster \
+                 another --backup-to, or remove that history with `kvutl backup delete`."
             ),
         )
     }

@@ -3,16 +3,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvd_backup::{Choice, History, Keyring, Location, Repository, Target};
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_backup::{Choice, History, Keyring, Location, Repository, Tables, Target};
+use kvd_mvcc::Table;
+use prost::Message;
 
-use super::point;
+use super::{point, succession};
 use crate::config::Config;
-use crate::datadir::directories;
+use crate::datadir::directories::{self, remove};
+use crate::datadir::log_location;
 use crate::datadir::snapshot::Restore;
 use crate::error::{Error, Result};
 
-/// The folder in the data directory in which the member's directory is made.
+/// The folder in which the member's directory is made, inside the data directory.
 const STAGING: &str = "restoring";
+/// The folder in which a separate log is made, inside its own directory.
+const WAL_STAGING: &str = "restoring-log";
 
 /// The backup from which a new cluster starts. Nothing in it is opened unless a restore runs.
 #[derive(Clone, Debug)]
@@ -29,6 +35,12 @@ pub struct Recovery {
     pub branch: Option<String>,
     /// The point to restore.
     pub target: Target,
+    /// The flags that choose history, branch and point, as the user wrote them. Empty if there are none.
+    pub choice: String,
+    /// The destination of the new cluster's backup.
+    pub backup_to: Option<Location>,
+    /// True if all members have reported empty disks.
+    pub all_are_empty: bool,
     /// See [`Restore::bump_revision`].
     pub bump_revision: u64,
 }
@@ -37,57 +49,63 @@ impl Recovery {
     /// Makes the data of the only member in `config.initial_cluster`. The data is whole or missing after a
     /// crash. Blocks, so async threads must not call it.
     ///
-    /// Errors: nothing can be restored, or the data directory is in use.
+    /// Errors: nothing can be restored, a directory is in use, or the flags are left from an earlier restore.
     pub fn run(&self, config: &Config) -> Result<()> {
         let (member_dir, staging) = (config.member_dir(), config.data_dir.join(STAGING));
-        if config.wal_dir.is_some() {
-            return Err(Error::Config(
-                "it does not work with --wal-dir: use kvutl restore".to_owned(),
-            ));
-        }
-        if fs::read_dir(&member_dir).is_ok_and(|mut entries| entries.next().is_some()) {
-            return Err(Error::Config(format!(
-                "{} has data of no member of kvd: move it away",
-                member_dir.display()
-            )));
-        }
-        directories::create(&[&config.data_dir], true)?;
-        if staging.exists() {
-            fs::remove_dir_all(&staging).map_err(io_at(&staging))?;
-        }
-        self.restore(&Restore {
+        let wal_dir = config.wal_path();
+        let absolute = |path: &Path| std::path::absolute(path).map_err(io_at(path));
+        let staged_wal = match absolute(&wal_dir)?.strip_prefix(absolute(&member_dir)?) {
+            Ok(inside) => staging.join("member").join(inside),
+            Err(_) => wal_dir.join(WAL_STAGING),
+        };
+        prepare(config, &staging, &staged_wal)?;
+        let restore = Restore {
             snapshot: PathBuf::new(),
             skip_hash_check: false,
             data_dir: staging.clone(),
-            wal_dir: None,
+            wal_dir: Some(staged_wal.clone()),
             name: config.name.clone(),
             initial_cluster: config.initial_cluster.clone(),
             token: config.initial_cluster_token.clone(),
             bump_revision: self.bump_revision,
             engine: config.store.engine,
-        })?;
+        };
+        if let Err(error) = self.restore(config, &restore) {
+            return remove(&staged_wal).and(remove(&staging)).and(Err(error));
+        }
+        log_location::record(&staging.join("member"), config.wal_dir.as_deref())?;
+        if !staged_wal.starts_with(&staging) {
+            for file in entries(&staged_wal)? {
+                let moved = wal_dir.join(file.file_name());
+                fs::rename(file.path(), &moved).map_err(io_at(&moved))?;
+            }
+            remove(&staged_wal)?;
+            kvd_api::directory::sync(&wal_dir).map_err(io_at(&wal_dir))?;
+        }
         fs::rename(staging.join("member"), &member_dir).map_err(io_at(&member_dir))?;
-        fs::remove_dir(&staging).map_err(io_at(&staging))?;
+        remove(&staging)?;
         kvd_api::directory::sync(&config.data_dir).map_err(io_at(&config.data_dir))
     }
 
-    fn restore(&self, restore: &Restore) -> Result<()> {
+    fn restore(&self, config: &Config, restore: &Restore) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build();
         let runtime =
             runtime.map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))?;
-        let keys = Keyring::read(&self.key_file)?.allow_unencrypted(self.allows_unencrypted);
-        let repository = Repository::new(self.from.open()?, keys);
-        let choice = Choice {
-            history: self.history.as_deref(),
-            branch: self.branch.as_deref(),
-            flag_prefix: "restore-",
-        };
-        let history = runtime.block_on(History::open(&repository, choice))?;
+        let history = runtime.block_on(self.open())?;
         tracing::info!(from = %self.from, history = history.name, "restoring the backup");
-        let restored = point::restore(&history, self.target, restore, runtime.handle())?;
+        let restored = point::restore_chosen(
+            &history,
+            self.target,
+            restore,
+            runtime.handle(),
+            &self.choice,
+        )?;
+        if !self.all_are_empty && self.history.is_none() {
+            refuse_one_of_several(config, &history.name, &restored.output)?;
+        }
         for note in &restored.warnings {
             tracing::warn!(note, "a note about the restored state");
         }
@@ -97,6 +115,97 @@ impl Recovery {
             "restored the backup"
         );
         Ok(())
+    }
+
+    /// Opens the chosen history, or for the newest state the one that has replaced the others.
+    async fn open(&self) -> Result<History> {
+        let keys = Keyring::read(&self.key_file)?.allow_unencrypted(self.allows_unencrypted);
+        let repository = Repository::new(self.from.open()?, keys.clone());
+        let mut histories = succession::summaries(&self.from, &repository).await?;
+        let newest = succession::newest(&histories).filter(|_| self.target == Target::Newest);
+        let choice = Choice {
+            history: self.history.as_deref().or(newest),
+            branch: self.branch.as_deref(),
+            flag_prefix: "restore-",
+        };
+        let history = History::open(&repository, choice).await?;
+        if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
+            match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
+                Ok(more) => histories.extend(more),
+                // The user may restore from a replica because that destination is down.
+                Err(error) => {
+                    tracing::warn!(%error, "cannot look for a newer history in --backup-to")
+                }
+            }
+        }
+        succession::refuse_leftover(&histories, &history.name, &self.choice)?;
+        Ok(history)
+    }
+}
+
+/// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut
+/// off.
+fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Result<()> {
+    let records = tables
+        .iter()
+        .filter(|((table, _), _)| *table == Table::Members as u8);
+    let members: Vec<Member> = records
+        .filter_map(|(_, record)| Member::decode(record.clone()).ok())
+        .collect();
+    let is_this = |member: &Member| {
+        member
+            .peer_ur_ls
+            .iter()
+            .any(|url| config.peer_urls.contains(url))
+    };
+    if members.len() < 2 || !members.iter().any(is_this) || succession::ancestors(tables).is_empty()
+    {
+        return Ok(());
+    }
+    Err(Error::Config(format!(
+        "this member was one of {} in the cluster of history {history}, and the others may still have their data. \
+         If they do, replace this member with `kvctl member remove`, `kvctl member add` and \
+         --initial-cluster-state=existing. If all data is lost, add --restore-history={history}",
+        members.len()
+    )))
+}
+
+/// Checks that the member has no data, and removes what an interrupted restore has left.
+fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
+    let (member_dir, wal_dir) = (config.member_dir(), config.wal_path());
+    if !entries(&member_dir)?.is_empty() {
+        return Err(Error::Config(format!(
+            "{} has data of no member of kvd: move it away",
+            member_dir.display()
+        )));
+    }
+    // Only a complete restore moves its log into place.
+    let is_own_log = staging.join("member").join("identity").exists();
+    for path in entries(&wal_dir)?.iter().map(fs::DirEntry::path) {
+        match path.extension() == Some("wal".as_ref()) {
+            true if is_own_log => fs::remove_file(&path).map_err(io_at(&path))?,
+            true => {
+                return Err(Error::Config(format!(
+                    "{} has the log of an earlier member. Is the disk of --data-dir mounted? If that data is \
+                     lost, move the log away",
+                    wal_dir.display()
+                )));
+            }
+            false => {}
+        }
+    }
+    remove(staged_wal)?;
+    remove(staging)?;
+    directories::create(&[&config.data_dir], true)
+}
+
+/// Lists a directory. A missing one is empty.
+fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>> {
+    match dir.exists() {
+        true => fs::read_dir(dir)
+            .and_then(Iterator::collect)
+            .map_err(io_at(dir)),
+        false => Ok(Vec::new()),
     }
 }
 

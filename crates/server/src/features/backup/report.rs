@@ -70,6 +70,7 @@ impl Backup {
             json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
         });
         let audit = self.status.current_audit(&state);
+        let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
         let problem = match self.status.verdict(&state) {
             Verdict::Broken { cause, .. } => Some(cause),
@@ -81,6 +82,7 @@ impl Backup {
             "enabled": true,
             "to": settings.to.to_string(),
             "history": Some(&state.history).filter(|name| !name.is_empty()),
+            "branch": has_forked.then(|| format!("{:016x}", state.link)),
             "key": (key != KeyId::NONE).then(|| key.to_string()),
             "waits_for_take_over": !self.member.owns_data(),
             "age_seconds": self.age(&state),

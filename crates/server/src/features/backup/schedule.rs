@@ -25,6 +25,9 @@ const VERIFICATION_RETRY: u64 = 3600;
 /// Longest pause after a failed full backup or verification. The first one is the interval of uploads.
 const PAUSE_MAX: Duration = Duration::from_secs(120);
 
+/// The name of the upload of a delta in the status.
+pub(super) const UPLOAD_CHANGES: &str = "upload changes";
+
 /// Work that takes long.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Work {
@@ -102,7 +105,7 @@ impl Uploader {
             }
             self.backup
                 .status
-                .note(&self.member, "upload changes", &uploaded);
+                .note(&self.member, UPLOAD_CHANGES, &uploaded);
         }
     }
 

@@ -5,7 +5,6 @@
 //! checksums: all that are new since the last verification, and a share of the older ones.
 
 use std::collections::HashSet;
-use std::fs;
 use std::path::Path;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
@@ -15,6 +14,7 @@ use kvd_mvcc::{EngineKind, HashKv, Position, Store, Table};
 use super::point::Point;
 use super::upload::{self, Sink};
 use super::uploader::{LISTED_LATE, Uploader, blocking, head};
+use crate::datadir::directories::remove;
 use crate::datadir::snapshot::Import;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
@@ -228,16 +228,6 @@ async fn rebuild(
         Ok(compared?.then_some(plan))
     })
     .await
-}
-
-fn remove(folder: &Path) -> Result<()> {
-    if !folder.exists() {
-        return Ok(());
-    }
-    fs::remove_dir_all(folder).map_err(|source| Error::Io {
-        path: folder.to_owned(),
-        source,
-    })
 }
 
 /// Returns true if `plan` restores the state of `checkpoint`, and false if it has another moment.

@@ -1,0 +1,130 @@
+//! Chooses the history of a disaster recovery, and refuses flags that an earlier recovery has left behind.
+//!
+//! A restored store names its *ancestors*: the histories that it came from, each with the flags that chose
+//! the point. So each backup tells which histories it continues.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
+use kvd_mvcc::Table;
+
+use crate::datadir::snapshot::RESTORED_FROM;
+use crate::error::{Error, Result};
+
+/// The facts about a history that decide the choice.
+#[derive(Debug)]
+pub(super) struct Summary {
+    destination: Location,
+    name: String,
+    /// The times of its oldest and its newest segment, by the clock of the destination.
+    first_written: i64,
+    last_written: i64,
+    /// The newest revision.
+    revision: i64,
+    ancestors: HashMap<String, Bytes>,
+}
+
+/// Returns the ancestors that the tables of a store name, each with its flags.
+pub(super) fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
+    let meta = tables
+        .iter()
+        .filter(|((table, _), _)| *table == Table::Meta as u8);
+    meta.filter_map(|((_, key), choice)| {
+        let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
+        Some((name.to_owned(), choice.clone()))
+    })
+    .collect()
+}
+
+/// Reads the summaries of all histories in a destination.
+///
+/// Errors: the destination does not answer.
+pub(super) async fn summaries(
+    destination: &Location,
+    repository: &Repository,
+) -> Result<Vec<Summary>> {
+    let mut summaries = Vec::new();
+    for name in repository.histories().await? {
+        let catalog = Catalog::read(repository, &name).await?;
+        let mut planner = Planner::new(&catalog, None);
+        let tables = loop {
+            match newest_tables(repository, &name, &planner).await {
+                Ok(tables) => break tables,
+                Err(error) => {
+                    let unusable = error.segment().ok_or_else(|| error.clone())?;
+                    tracing::warn!(history = name, %error, "a full backup cannot be read");
+                    planner = planner.without([unusable.id]);
+                }
+            }
+        };
+        let segments = || catalog.segments().iter();
+        summaries.push(Summary {
+            destination: destination.clone(),
+            name,
+            first_written: segments().map(|stored| stored.written).min().unwrap_or(0),
+            last_written: catalog.last_written().unwrap_or(0),
+            revision: segments()
+                .map(|stored| stored.segment.revision)
+                .max()
+                .unwrap_or(0),
+            ancestors: ancestors(&tables),
+        });
+    }
+    Ok(summaries)
+}
+
+/// Returns the only history that has keys and that no other one has replaced, or `None` if there are several.
+/// A history that went on after the restore was copied, not replaced.
+pub(super) fn newest(histories: &[Summary]) -> Option<&str> {
+    let is_replaced = |old: &Summary| {
+        let replaces = |new: &Summary| {
+            new.ancestors.contains_key(&old.name) && new.first_written >= old.last_written
+        };
+        histories.iter().any(replaces)
+    };
+    let mut current = histories
+        .iter()
+        .filter(|history| history.revision > 1 && !is_replaced(history));
+    let only = current.next().filter(|_| current.next().is_none())?;
+    Some(&only.name)
+}
+
+/// Checks that the flags in `choice` have not made one of `histories` already. They would lose its changes.
+///
+/// Errors: [`Error::Config`], which names the flags of the newest state.
+pub(super) fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
+    let written = histories.iter().find(|history| history.name == chosen);
+    let written = written.map_or(0, |history| history.last_written);
+    let continues = |history: &&Summary| {
+        history.ancestors.contains_key(chosen) && history.last_written >= written
+    };
+    let has_choice = |history: &&Summary| match history.name == chosen {
+        true => !choice.is_empty() && history.ancestors.values().any(|flags| flags == choice),
+        false => continues(history) && history.ancestors[chosen] == choice,
+    };
+    let made = histories.iter().filter(has_choice);
+    let Some(Summary {
+        destination,
+        name,
+        revision,
+        last_written,
+        ..
+    }) = made.max_by_key(|history| history.last_written)
+    else {
+        if let Some(newer) = histories.iter().rfind(continues) {
+            tracing::warn!(
+                chosen,
+                newer = newer.name,
+                "a newer history continues the chosen one"
+            );
+        }
+        return Ok(());
+    };
+    Err(Error::Config(format!(
+        "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \
+         state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. To \
+         lose its changes, choose the older state with another --restore-at or --restore-revision",
+        time(*last_written)
+    )))
+}

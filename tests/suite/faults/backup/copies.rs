@@ -1,0 +1,89 @@
+//! A quiet cluster keeps its backup beside a clone, and beside a restored copy.
+
+use std::collections::HashSet;
+
+use anyhow::{Context, Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::copy_dir;
+use kvd_tests::wait;
+
+use super::audits::start;
+use super::bucket::Bucket;
+use super::{
+    SOON, URL, kvctl, put, read, refused, restore, restore_member, wait_fresh, wait_status,
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut production = start(&bucket, &[]).await?;
+    put(&production.members[0], "a", "production", 0).await?;
+    wait_fresh(&production.members[0]).await?;
+    production.members[0].terminate(SOON).await?;
+    let mut clone = Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms"])?;
+    copy_dir(
+        &production.members[0].data_dir(),
+        &clone.members[0].data_dir(),
+    )?;
+    bucket.give_to(&mut clone.members[0]);
+    clone.start_all().await?;
+    for _ in 0..3 {
+        put(&clone.members[0], "a", "clone", 0).await?;
+        wait_fresh(&clone.members[0]).await?;
+    }
+    production.start_all().await?;
+    let dir = production.folder().join("restored");
+    wait::until("a question", SOON, || async {
+        let scratch = tempfile::tempdir()?;
+        let question = refused(URL, &[], scratch.path(), &bucket.variables())?;
+        ensure!(question.contains("--branch"), "{question}");
+        Ok(())
+    })
+    .await?;
+    for (cluster, value) in [(&production, "production"), (&clone, "clone")] {
+        let member = &cluster.members[0];
+        let status = wait_status(member, |status| status["branch"].is_string()).await?;
+        let said = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
+        ensure!(said.contains("a clone of this cluster"), "{said}");
+        ensure!(kvctl(member, &["backup", "status"])?.contains("--branch "));
+        let (branch, dir) = (status["branch"].as_str().context("an ID")?, dir.join(value));
+        restore(URL, &["--branch", branch], &dir, &bucket.variables())?;
+        ensure!(read(&dir, "a")?.1.as_deref() == Some(value));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let live = start(&bucket, &[]).await?;
+    put(&live.members[0], "a", "1", 0).await?;
+    let status = wait_fresh(&live.members[0]).await?;
+    let history = format!("/{}/", status["history"].as_str().context("a history")?);
+    let objects = || {
+        HashSet::<String>::from_iter(
+            bucket
+                .names()
+                .into_iter()
+                .filter(|name| name.contains(&history)),
+        )
+    };
+    let before = objects();
+    let flags = [
+        "--backup-to",
+        URL,
+        "--backup-interval=200ms",
+        "--backup-keep=1s",
+    ];
+    let mut copy = Cluster::prepare(1, &flags)?;
+    restore_member(&copy, 0, URL, &[], &bucket.variables())?;
+    bucket.give_to(&mut copy.members[0]);
+    copy.start_all().await?;
+    wait::until("answers to two notices", SOON, || async {
+        ensure!(objects().len() >= before.len() + 2);
+        Ok(())
+    })
+    .await?;
+    ensure!(objects().is_superset(&before));
+    Ok(())
+}
