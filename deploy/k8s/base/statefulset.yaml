@@ -56,6 +56,11 @@ spec:
         - name: config
           image: kvd:local
           command: [/bin/sh, /etc/kvd/render.sh]
+          # Exists while restore-cluster.sh runs.
+          envFrom:
+            - configMapRef:
+                name: etcd-restore
+                optional: true
           resources:
             requests:
               cpu: 100m

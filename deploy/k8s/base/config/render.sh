@@ -6,3 +6,9 @@ cat /etc/kvd/*.yaml | sed \
   -e "s|@NAME@|$HOSTNAME|g" \
   -e "s|@SCHEME@|${SCHEME:-http}|g" \
   >/run/kvd/kvd.yaml
+
+# restore-cluster.sh sets these flags for one start. They replace those of the templates.
+if [ -n "${RESTORE:-}" ]; then
+  others=$(grep -v '^restore-' /run/kvd/kvd.yaml)
+  printf '%s\n%s\n' "$others" "$RESTORE" >/run/kvd/kvd.yaml
+fi

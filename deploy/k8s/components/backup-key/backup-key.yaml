@@ -1,0 +1,1 @@
+backup-key-file: /etc/kvd-backup-key/key
