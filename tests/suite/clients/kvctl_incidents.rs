@@ -120,20 +120,36 @@ async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_doctor_fixes_only_what_loses_nothing_and_asks_first() -> Result<()> {
+async fn the_doctor_asks_and_then_frees_all_members() -> Result<()> {
     let mut forwarded = Forwarded::prepare(&["--quota-backend-bytes=6000000"])?;
     forwarded.cluster.start_all().await?;
     let (cluster, member) = (&forwarded.cluster, &forwarded.cluster.members[0]);
     fill(member).await?;
     let (is_ok, text) = run(member, "doctor --fix")?;
     ensure!(!is_ok && text.contains("nothing was changed"), "{text}");
-    let (is_ok, text) = run(member, "doctor --fix --yes")?;
-    ensure!(!is_ok && text.contains("NOSPACE stays"), "{text}");
-    ensure!(succeed(member, "get big --rev=2 --keys-only")?.contains("big"));
     succeed(member, "compaction now")?;
     let (_, text) = run(member, "doctor --fix --yes")?;
     ensure!(text.contains("disarmed NOSPACE"), "{text}");
     all_take_writes(cluster).await
+}
+
+#[tokio::test]
+async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    succeed(&cluster.members[0], "put a old")?;
+    succeed(
+        &cluster.members[0],
+        &format!("put a {}", "x".repeat(50_000)),
+    )?;
+    cluster.members[0].terminate(LONG).await?;
+    cluster.members[0].add_arguments(&["--quota-backend-bytes=10000"]);
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    ensure!(!run(member, "put b 1")?.0);
+    let (is_ok, text) = run(member, "doctor --fix --yes")?;
+    ensure!(!is_ok && text.contains("NOSPACE stays"), "{text}");
+    ensure!(succeed(member, "get a --rev=2")? == "a\nold\n");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
