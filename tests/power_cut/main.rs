@@ -212,7 +212,8 @@ async fn a_disk_that_lies_is_caught() -> Result<()> {
     let lost = "acknowledged revisions are lost";
     let lies: [(&str, Lies, &str); 3] = [
         ("everything", |_| true, lost),
-        ("the log", |path| path.ends_with(".wal"), lost),
+        // The vote files may show the loss. The member then refuses to start.
+        ("the log", |path| path.ends_with(".wal"), "are lost"),
         (
             "the log's directory",
             |path| path.ends_with("/wal"),

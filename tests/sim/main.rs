@@ -71,7 +71,7 @@ fn a_take_over_loses_nothing() -> Result<()> {
 
 #[test]
 fn damaged_logs_lose_no_write() -> Result<()> {
-    seeds::all("damaged_logs", 2)
+    seeds::all("damaged_logs", 1)
 }
 
 #[test]

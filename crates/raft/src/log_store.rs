@@ -244,6 +244,11 @@ impl LogStore {
     ) -> io::Result<()> {
         let term = self.wal.vote().map_or(0, |vote| vote.term);
         let id = log_id(term.max(last.leader_id.term), last.index + 1);
+        self.write(id, payload).await
+    }
+
+    /// Appends the entry `id`, and waits until it is durable.
+    pub(crate) async fn write(&self, id: LogId, payload: EntryPayload) -> io::Result<()> {
         let entry = entry_out(Entry::new(id, payload));
         durably(|done| self.wal.append(vec![entry], done)).await
     }

@@ -40,7 +40,7 @@ use crate::transport::client::Peers;
 use crate::transport::codec::decode_position;
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
-use crate::type_config::PeerNode;
+use crate::type_config::{EntryPayload, Membership, PeerNode, log_id};
 use crate::{doubt, force, prober, promoter, stall, ticks, transfer, wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
@@ -100,6 +100,7 @@ impl Node {
             options.events.clone(),
         )?;
         log.reconcile(applier.applied())?;
+        restore_first_entry(&log, bootstrap.as_deref()).await?;
         if let Some(member) = &options.force_new_cluster {
             force::alone(&mut log, applier.membership(), member).await?;
         }
@@ -392,6 +393,7 @@ async fn open_log(
     let is_forced = options.force_new_cluster.is_some();
     let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id);
     wal.vote_copy = Some(options.vote_copy.clone());
+    wal.has_begun = options.has_begun;
     wal.stored = position.and_then(|(applied, _)| applied).map(id_out);
     wal.is_only_copy = voters == [options.member_id] && !is_forced;
     wal.segment_bytes = options.segment_bytes;
@@ -429,6 +431,22 @@ fn first_status(log: &LogStore) -> Status {
         log_findings: findings.map(ToString::to_string).collect(),
         ..Status::default()
     }
+}
+
+/// Writes the first membership to a log that has lost it, as in a power cut during the first start. With a
+/// vote, openraft would wait for a leader forever. Without one, it would campaign in spite of a doubt.
+async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Result<()> {
+    let has_begun = log.voted_term() > 0 || log.doubt().is_some();
+    let Some(members) = bootstrap.filter(|_| has_begun && log.last().is_none()) else {
+        return Ok(());
+    };
+    let nodes: BTreeMap<u64, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
+    let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes)
+        .map_err(|error| Error::Membership(error.to_string()))?;
+    let written = log
+        .write(log_id(0, 0), EntryPayload::Membership(membership))
+        .await;
+    written.map_err(|error| Error::io("write the first entry of the log", error))
 }
 
 /// Writes the first membership. Every member of a new cluster writes the same one.

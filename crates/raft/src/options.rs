@@ -27,6 +27,8 @@ pub struct Options {
     pub wal_dir: PathBuf,
     /// The second copy of the vote: a file outside of `wal_dir`, in a folder that exists.
     pub vote_copy: PathBuf,
+    /// True if an earlier start has created the log. An empty folder then means that it is lost.
+    pub has_begun: bool,
     /// Folder for received snapshots until they are installed. Leftovers are removed at the start.
     pub snapshot_dir: PathBuf,
     /// Interval between a leader's heartbeats.

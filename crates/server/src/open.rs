@@ -219,6 +219,7 @@ fn raft_options(
         origin: None,
         wal_dir: config.wal_path(),
         vote_copy: config.member_dir().join(log_location::VOTE_COPY),
+        has_begun: log_location::has_begun(config),
         snapshot_dir: config.member_dir().join("snap"),
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,

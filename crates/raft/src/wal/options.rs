@@ -23,6 +23,8 @@ pub struct Options {
     pub member_id: u64,
     /// The second vote file. It belongs outside of `dir`, so that it outlives the log.
     pub vote_copy: Option<PathBuf>,
+    /// True if the log was created before. An empty `dir` then means that it is lost.
+    pub has_begun: bool,
     /// The last entry that is durable in the state machine. Damage up to it does no harm.
     pub stored: Option<LogId>,
     /// True if no other member can bring lost entries back. A log that has lost any is then refused.
@@ -60,6 +62,7 @@ impl Options {
             cluster_id,
             member_id,
             vote_copy: None,
+            has_begun: false,
             stored: None,
             is_only_copy: true,
             segment_bytes: 64 << 20,

@@ -253,7 +253,8 @@ impl Scan {
     /// Checks that nothing is missing after the last valid frame. `mark` is that of the vote files.
     fn check_end(&mut self, options: &Options, mark: Option<Mark>) {
         let Some((last, _)) = self.segments.last() else {
-            if self.numbers.is_empty() && (mark.is_some() || options.stored.is_some()) {
+            let has_begun = options.has_begun || mark.is_some() || options.stored.is_some();
+            if self.numbers.is_empty() && has_begun {
                 self.damage.push(Finding::new(
                     &options.dir,
                     0,

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kvd_raft::{Damage, Role};
+use kvd_raft::{Damage, Role, wal};
 
-use crate::harness::{Cluster, ELECTION, Setup, TestMember, eventually};
+use crate::harness::{CLUSTER_ID, Cluster, ELECTION, Setup, TestMember, eventually, member};
 
 /// The command that is acknowledged and then damaged.
 const VICTIM: u64 = 777;
@@ -107,7 +107,8 @@ fn waits_for_the_member_that_has_the_entry(damage: fn(&TestMember)) {
         forget(&cluster.members[place]);
     }
     damage(&cluster.members[follower]);
-    cluster.members[follower].start(None);
+    let founders = (1..=3).map(|id| member(id, true));
+    cluster.members[follower].start(Some(founders.collect()));
     assert!(!cluster.members[follower].status().log_findings.is_empty());
     // The doubt outlives the damage.
     crash(&mut cluster.members[follower]);
@@ -134,6 +135,14 @@ fn a_zeroed_last_page_is_not_lost() {
 #[test]
 fn a_member_without_log_and_vote_waits_for_all_others() {
     waits_for_the_member_that_has_the_entry(delete_log_and_vote);
+}
+
+#[test]
+fn a_member_without_log_vote_and_state_is_not_taken_for_a_new_one() {
+    waits_for_the_member_that_has_the_entry(|member| {
+        delete_log_and_vote(member);
+        *member.state.content.lock() = Default::default();
+    });
 }
 
 #[test]
@@ -212,6 +221,27 @@ fn a_majority_that_has_lost_an_entry_refuses_until_it_is_forced() {
     cluster.members[leader].start(None);
     cluster.members[leader].write(2);
     assert_recovers(&cluster, &[1, 2]);
+}
+
+#[test]
+fn a_first_start_that_saved_only_its_vote_is_repeated() {
+    for size in [1, 3] {
+        let mut cluster = Cluster::prepare(size, Setup::default());
+        for member in &cluster.members {
+            let options = wal::Options::new(member.dir.join("wal"), CLUSTER_ID, member.id);
+            let log = wal::Wal::open(options).expect("a fresh log");
+            let vote = wal::Vote {
+                term: 1,
+                node: member.id,
+                committed: false,
+            };
+            log.save_vote(vote, Box::new(drop)).expect("queued");
+            log.close().expect("written");
+        }
+        cluster.begin();
+        cluster.members[cluster.leader()].write(1);
+        assert_recovers(&cluster, &[1]);
+    }
 }
 
 #[test]

@@ -92,6 +92,7 @@ impl TestMember {
             cluster_id: self.setup.cluster_id,
             wal_dir: self.dir.join("wal"),
             vote_copy: self.dir.join("vote-copy"),
+            has_begun: self.dir.join("snapshots").exists(),
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
             election: ELECTION,
@@ -174,7 +175,10 @@ impl TestMember {
         std::fs::rename(&wal, self.dir.join("replaced")).expect("moved");
         std::fs::create_dir(&wal).expect("made");
         copy_files(log.path(), &wal);
-        std::fs::copy(wal.join("vote"), self.dir.join("vote-copy")).expect("copied");
+        // A new file, because the threads of a killed member may still write to the old one.
+        let vote_copy = self.dir.join("vote-copy");
+        std::fs::remove_file(&vote_copy).expect("removed");
+        std::fs::copy(wal.join("vote"), vote_copy).expect("copied");
         self.state = Arc::default();
     }
 
