@@ -16,7 +16,7 @@
 
 use bytes::{Buf, Bytes};
 
-use super::record::{LogId, decode_optional_id, encode_optional_id};
+use super::record::{LogId, decode_optional_id};
 
 /// First bytes of a mark. They differ from those of a frame in the last one.
 pub(crate) const MARK_MAGIC: [u8; 4] = *b"KVDe";
@@ -34,14 +34,19 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Appends the mark's bytes. The checksum starts from `seed`.
-    pub(crate) fn encode(&self, seed: u32, out: &mut Vec<u8>) {
-        let start = out.len();
-        out.extend_from_slice(&MARK_MAGIC);
-        out.extend_from_slice(&self.sequence.to_le_bytes());
-        encode_optional_id(self.last, out);
-        let crc = crc32c::crc32c_append(seed, &out[start..]);
-        out.extend_from_slice(&crc.to_le_bytes());
+    /// Returns the mark's bytes. The checksum starts from `seed`.
+    pub(crate) fn encode(&self, seed: u32) -> [u8; MARK_BYTES] {
+        let mut bytes = [0; MARK_BYTES];
+        bytes[..4].copy_from_slice(&MARK_MAGIC);
+        bytes[4..12].copy_from_slice(&self.sequence.to_le_bytes());
+        if let Some(last) = self.last {
+            bytes[12] = 1;
+            bytes[13..21].copy_from_slice(&last.term.to_le_bytes());
+            bytes[21..29].copy_from_slice(&last.index.to_le_bytes());
+        }
+        let crc = crc32c::crc32c_append(seed, &bytes[..29]);
+        bytes[29..].copy_from_slice(&crc.to_le_bytes());
+        bytes
     }
 
     /// Reads the mark at the front of `bytes`. Returns `None` if none was written there with `seed`.

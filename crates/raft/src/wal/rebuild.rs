@@ -103,11 +103,8 @@ pub(crate) fn rebuild(
         seal_frame(&mut frame, sequence, header.seed());
         sequence += 1;
         if indexes.is_empty() {
-            Mark {
-                sequence,
-                last: salvage.last,
-            }
-            .encode(header.seed(), &mut frame);
+            let last = salvage.last;
+            frame.extend_from_slice(&Mark { sequence, last }.encode(header.seed()));
         }
         let written = spare.file.write_at(&frame, offset);
         written.map_err(|error| Error::io("write a new log", &spare.path, error))?;

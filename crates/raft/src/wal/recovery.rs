@@ -237,7 +237,7 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
         sequence: scan.sequence,
         last: scan.log.last(),
     };
-    end_mark.encode(segment.seed, &mut bytes);
+    bytes.extend_from_slice(&end_mark.encode(segment.seed));
     write(&segment, &bytes, offset)?;
     // Older frames need a sync only if the member ran without syncs.
     for (segment, _) in &scan.segments {

@@ -234,8 +234,6 @@ pub(crate) struct VoteFiles {
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
-    /// Reused for each sync mark.
-    buffer: Vec<u8>,
 }
 
 impl VoteFiles {
@@ -246,7 +244,6 @@ impl VoteFiles {
             disk: options.disk.clone(),
             identity: options.identity(),
             generation: saved.generation,
-            buffer: Vec::new(),
         }
     }
 
@@ -291,7 +288,7 @@ impl VoteFiles {
         };
         let mut bytes = stored.encode(self.identity);
         bytes.resize(SYNC_MARK_OFFSET, 0);
-        record.mark.encode(seed(self.generation), &mut bytes);
+        bytes.extend_from_slice(&record.mark.encode(seed(self.generation)));
         bytes
     }
 
@@ -301,11 +298,10 @@ impl VoteFiles {
     }
 
     /// Writes the sync mark. Syncs it if `must_last`. The frames before `mark` must be durable.
-    pub(crate) fn note(&mut self, mark: Mark, must_last: bool) -> Result<()> {
-        self.buffer.clear();
-        mark.encode(seed(self.generation), &mut self.buffer);
+    pub(crate) fn note(&self, mark: Mark, must_last: bool) -> Result<()> {
+        let bytes = mark.encode(seed(self.generation));
         let (path, file) = self.open_file(0);
-        let written = file.write_at(&self.buffer, SYNC_MARK_OFFSET as u64);
+        let written = file.write_at(&bytes, SYNC_MARK_OFFSET as u64);
         let synced = written.and_then(|()| if must_last { file.sync_data() } else { Ok(()) });
         synced.map_err(|error| Error::io("write the sync mark", path, error))
     }
@@ -317,7 +313,7 @@ fn paths(options: &Options) -> impl Iterator<Item = PathBuf> {
 
 /// Returns the seed of a sync mark. It ties the mark to its record.
 fn seed(generation: u64) -> u32 {
-    crc32c::crc32c(&generation.to_le_bytes())
+    generation as u32
 }
 
 /// Reads a vote file past the page cache. Returns `None` if it is missing.

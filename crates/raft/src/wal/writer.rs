@@ -373,7 +373,8 @@ impl Writer {
             sequence: self.sequence + 1,
             last: draft.written.last,
         };
-        end_mark.encode(self.active.seed, &mut self.frame);
+        self.frame
+            .extend_from_slice(&end_mark.encode(self.active.seed));
         let (file, path) = (&self.active.file, &self.active.path);
         let events = &self.context.options.events;
         let start = Instant::now();
@@ -547,7 +548,7 @@ fn make_segment(
         sequence: sequence + u64::from(!frame.is_empty()),
         last: state.last,
     };
-    end_mark.encode(header.seed(), &mut frame);
+    frame.extend_from_slice(&end_mark.encode(header.seed()));
     let segment = activate(options.disk.as_ref(), &options.dir, spare, header, &frame)?;
     Ok((Arc::new(segment), offset))
 }
