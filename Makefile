@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart test verify fix tidy manifests doc foreign compare sim sim-disk robustness kubernetes fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -82,6 +82,11 @@ sim:
 sim-disk:
 	$(if $(SEED),KVD_SEED=$(SEED)) $(CARGO) test --release -p kvd-raft --test wal power_cut::
 	$(if $(SEED),KVD_SEED=$(SEED)) $(CARGO) test --release -p kvd-mvcc --test store -- power_cut:: kill::
+
+# Random damage to the files of real members, and of stores alone, so many times for each engine.
+damage:
+	$(if $(SEED),KVD_SEED=$(SEED)) KVD_DAMAGES=$(or $(DAMAGES),500) KVD_STORE_DAMAGES=$(or $(DAMAGES),500) \
+		$(CARGO) test --workspace --test faults -- --include-ignored --nocapture damage::random damage::stores
 
 # A million keys under mixed load with restarts: make soak MINUTES=60.
 soak: programs

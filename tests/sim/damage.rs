@@ -103,10 +103,11 @@ impl Damage {
     }
 }
 
-struct Run {
-    random: StdRng,
-    cluster: Cluster,
-    ways: Vec<Way>,
+/// A cluster, and the keys that it must keep.
+pub struct Run {
+    pub random: StdRng,
+    pub cluster: Cluster,
+    pub ways: Vec<Way>,
     /// The keys whose writes were acknowledged.
     keys: Vec<Bytes>,
 }
@@ -152,7 +153,7 @@ fn forget_doubt(machine: &Machine) -> Result<()> {
 }
 
 impl Run {
-    async fn start(mut random: StdRng) -> Result<Run> {
+    pub async fn start(mut random: StdRng) -> Result<Run> {
         let (net, card) = (Net::new(random.random()), Card::start()?);
         let members = if random.random_ratio(1, 3) { 5 } else { 3 };
         let cluster = Cluster::start(&net, 1..=members, Vec::new())?;
@@ -168,7 +169,7 @@ impl Run {
     }
 
     /// Kills a minority, and writes a key. Returns the members that have it, and the others.
-    async fn write_to_majority(&mut self) -> Result<(Vec<usize>, Vec<usize>)> {
+    pub async fn write_to_majority(&mut self) -> Result<(Vec<usize>, Vec<usize>)> {
         let mut majority = Vec::from_iter(0..self.ways.len());
         majority.shuffle(&mut self.random);
         let minority = majority.split_off(self.ways.len() / 2 + 1);
@@ -269,7 +270,7 @@ impl Run {
     }
 
     /// Waits until every member serves, and checks that it has all keys.
-    async fn all_agree(&self) -> Result<()> {
+    pub async fn all_agree(&self) -> Result<()> {
         checks::writes_succeed(&self.ways, "after the damage").await?;
         let all_read = async {
             while self.count_readers().await? < self.ways.len() {
@@ -285,7 +286,7 @@ impl Run {
     /// Returns the number of members that answer a linearizable read.
     ///
     /// Errors: an answer lacks an acknowledged key.
-    async fn count_readers(&self) -> Result<usize> {
+    pub async fn count_readers(&self) -> Result<usize> {
         let count = RangeRequest {
             key: Bytes::from_static(b"damage/"),
             range_end: Bytes::from_static(b"damage0"),

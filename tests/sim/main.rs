@@ -12,6 +12,7 @@
 //!      ├ net        streams with latency, loss and cuts
 //!      ├ faults     what goes wrong
 //!      ├ damage     a run of its own, in which the files of logs are damaged
+//!      ├ stores     the same for the files of stores
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
 //!      ├ paused     no stale read from a leader that was paused
@@ -53,6 +54,7 @@ mod paused;
 mod readers;
 mod run;
 mod seeds;
+mod stores;
 mod take_over;
 mod watchers;
 
@@ -72,6 +74,17 @@ fn a_take_over_loses_nothing() -> Result<()> {
 #[test]
 fn damaged_logs_lose_no_write() -> Result<()> {
     seeds::all("damaged_logs", 1)
+}
+
+#[test]
+fn damaged_stores_are_repaired_or_refused() -> Result<()> {
+    seeds::all("damaged_stores", 2)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see damaged_stores_are_repaired_or_refused"]
+fn damaged_stores() -> Result<()> {
+    seeds::play(stores::play)
 }
 
 #[test]

@@ -13,6 +13,7 @@ use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Connection, Dialer, Dialing, Role, wal};
 use kvd_server::cluster::corruption::IntegrityService;
+use kvd_server::cluster::damage::repair::repair;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::{AutoCompaction, Config};
@@ -32,6 +33,8 @@ use crate::{control, operator};
 pub const CLIENT_PORTS: Place = 1_000;
 /// Offset of the ports for the [`operator`].
 pub const OPERATOR_PORTS: Place = 3_000;
+/// Time between two scrubs. A scrub or a comparison that finds something in any run ends its member.
+pub const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 /// Size of a log's files.
 const SEGMENT_BYTES: u64 = 1 << 18;
 /// Interval of pings to peers, and the longest time for an answer, as in `kvd`.
@@ -134,6 +137,11 @@ impl Machine {
         self.folder.join(format!("m{}", self.number))
     }
 
+    /// Returns the directory of the store, which is on the real disk.
+    pub fn store_dir(&self) -> PathBuf {
+        self.data_dir().join("member").join("store")
+    }
+
     fn wal_dir(&self) -> PathBuf {
         self.data_dir().join("member").join("wal")
     }
@@ -232,6 +240,7 @@ impl Machine {
             initial_corrupt_check: false,
             corrupt_check_interval: None,
             compact_hash_check_interval: None,
+            scrub_interval: Some(SCRUB_INTERVAL),
             bootstrap_defrag_bytes: 0,
             wal_stall: Default::default(),
             wal_disk: Arc::new(self.disk.clone()),
@@ -334,6 +343,7 @@ fn run(start: Start) -> Result<String> {
         .build()?;
     runtime.block_on(async move {
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
+        repair(&start.config).await?;
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));

@@ -7,6 +7,7 @@
 //! - [`relay`]: a slow or partly broken network between members.
 //! - [`shim`]: C libraries that are preloaded into a program.
 //! - [`tmpfs`]: a small disk to fill.
+//! - [`damage`]: what bad disks do to files.
 //! - [`hosts`]: hosts with names and addresses of their own on this machine.
 //! - [`programs`]: etcd, and released versions.
 //! - [`cluster`]: several members, and the data that they must agree on.
@@ -21,6 +22,7 @@
 
 pub mod browser;
 pub mod cluster;
+pub mod damage;
 pub mod history;
 pub mod hosts;
 pub mod http;

@@ -41,6 +41,7 @@ hide! {
     etcdserverpb::AuthenticateResponse { header; token }
     etcdserverpb::AuthUserAddRequest { name, options; password, hashed_password }
     etcdserverpb::AuthUserChangePasswordRequest { name; password, hashed_password }
+    kvdpeerpb::FetchStoreReply { is_removed; chunk }
     v3electionpb::CampaignRequest { name, lease; value }
     v3electionpb::ProclaimRequest { leader; value }
     kvdcommandpb::Authenticate { name, auth_revision, is_adopted; token_digest }
@@ -182,7 +183,7 @@ mod tests {
     /// Text fields with secrets.
     const SECRET_TEXTS: [&str; 3] = ["password", "hashedPassword", "token"];
     /// Fields whose messages have their `Debug` in this module.
-    const HIDDEN: [&str; 22] = [
+    const HIDDEN: [&str; 23] = [
         "authpb.User.password",
         "etcdserverpb.AuthUserAddRequest.hashedPassword",
         "etcdserverpb.AuthUserAddRequest.password",
@@ -200,6 +201,7 @@ mod tests {
         "kvdcommandpb.V2Request.prev_value",
         "kvdcommandpb.V2Request.value",
         "kvdpeerpb.Entry.commands",
+        "kvdpeerpb.FetchStoreReply.chunk",
         "kvdpeerpb.ProposeRequest.commands",
         "kvdpeerpb.SnapshotPart.chunk",
         "mvccpb.KeyValue.value",

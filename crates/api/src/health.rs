@@ -36,6 +36,11 @@ impl Condition {
         Condition::new(name, State::Good, String::new(), String::new())
     }
 
+    /// Makes a good condition with a note, such as the time of the check.
+    pub fn noted(name: &str, note: impl Into<String>) -> Condition {
+        Condition::new(name, State::Good, note.into(), String::new())
+    }
+
     /// Makes a condition that was checked and does not hold.
     pub fn bad(name: &str, cause: impl Into<String>, remedy: impl Into<String>) -> Condition {
         Condition::new(name, State::Bad, cause.into(), remedy.into())

@@ -150,6 +150,5 @@ async fn not_yet(State(process): State<Arc<dyn Waiting>>, headers: HeaderMap) ->
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         return tonic::Status::from(WireError::NoLeader).into_http::<Body>();
     }
-    let line = format!("this process is not a member yet: {}", process.reason());
-    error::page_text(StatusCode::SERVICE_UNAVAILABLE, &line)
+    error::page_text(StatusCode::SERVICE_UNAVAILABLE, &process.reason())
 }

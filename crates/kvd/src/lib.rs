@@ -16,7 +16,8 @@
 //! 4. [`run`] binds the listeners ([`serve`]).
 //! 5. A member without data finds the others ([`discovery`]) and asks them about the cluster
 //!    ([`join`]). In auto mode, [`auto`] does both.
-//! 6. The member starts. It answers probes at once, and clients when it is ready ([`opening`]).
+//! 6. A member whose store is damaged fetches another one ([`repair`]).
+//! 7. The member starts. It answers probes at once, and clients when it is ready ([`opening`]).
 //!
 //! This crate knows nothing of keys, revisions or Raft.
 
@@ -39,6 +40,7 @@ pub mod notify;
 pub mod opening;
 pub mod ports;
 mod recovery;
+pub mod repair;
 pub mod request;
 pub mod run;
 pub mod serve;

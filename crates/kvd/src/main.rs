@@ -9,7 +9,7 @@ use kvd::flags::env::Environment;
 use kvd::flags::{help, secrets};
 use kvd::notes::Note;
 use kvd::settings::{LogSettings, Settings};
-use kvd::{logging, memory, run, version};
+use kvd::{logging, memory, repair, run, version};
 use tracing::{error, info, warn};
 
 #[global_allocator]
@@ -42,7 +42,7 @@ fn print(text: &str) -> ExitCode {
 }
 
 fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
-    let _guard = match logging::init(&settings.log) {
+    let guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {
             eprintln!("{error}");
@@ -55,7 +55,16 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
     }
     info!(args = ?secrets::own_command_line(), "Running: ");
     match run::run(settings) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(run::Exit::Stop) => ExitCode::SUCCESS,
+        Ok(run::Exit::Restart) => {
+            info!("starting again to repair the damage");
+            drop(guard);
+            eprintln!(
+                "kvd cannot start itself again: {}; start it to repair the damage",
+                repair::restart()
+            );
+            EXIT_FAILURE.into()
+        }
         Err(error) => {
             let reasons = reasons(&error) + sandbox_hint(&error);
             error!(target: logging::FATAL, error = reasons, "kvd stopped");

@@ -5,13 +5,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
+use futures_util::FutureExt;
 use kvd_gateway::V2;
 use kvd_server::TasksService;
 use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::Join;
-use kvd_server::datadir::{forced, identity, log_location};
+use kvd_server::datadir::{forced, identity, log_location, spare};
 use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
@@ -32,6 +33,7 @@ use crate::memory;
 use crate::notify;
 use crate::opening::Opening;
 use crate::ports::{Listeners, Security};
+use crate::serve::announcement::ClientListener;
 use crate::serve::{
     self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
 };
@@ -54,10 +56,19 @@ const RUNTIME_STOP: Duration = Duration::from_millis(300);
 /// that this member refuses, but not one that meets its end.
 const AFTER_HANDOVER: Duration = Duration::from_millis(300);
 
+/// The way in which a run ends without an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// The process ends.
+    Stop,
+    /// The member has found damage, and the process must [start again](crate::repair::restart).
+    Restart,
+}
+
 /// Runs a member until a signal stops it.
 ///
 /// Errors: the member cannot start, or cannot continue.
-pub fn run(settings: &Settings) -> anyhow::Result<()> {
+pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.memory_mlock {
         memory::lock()?;
     }
@@ -100,7 +111,11 @@ pub fn run(settings: &Settings) -> anyhow::Result<()> {
         }
         .member(listeners),
     );
-    runtime.shutdown_timeout(RUNTIME_STOP);
+    match outcome {
+        // A signal that arrives during a wait would be lost.
+        Ok(Exit::Restart) => runtime.shutdown_background(),
+        _ => runtime.shutdown_timeout(RUNTIME_STOP),
+    }
     outcome
 }
 
@@ -122,17 +137,34 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    async fn member(&self, listeners: Listeners) -> anyhow::Result<()> {
+    async fn member(&self, listeners: Listeners) -> anyhow::Result<Exit> {
         let mut signals = Signals::catch().context("catching signals")?;
+        let exit = self.until_exit(listeners, &mut signals).await?;
+        Ok(signals.next().now_or_never().map_or(exit, |_| Exit::Stop))
+    }
+
+    async fn until_exit(
+        &self,
+        listeners: Listeners,
+        signals: &mut Signals,
+    ) -> anyhow::Result<Exit> {
         let mut config = config(self.settings, &self.security);
         let mut features = self.settings.features.clone();
         features.autopilot = tokio::select! {
             completed = self.complete(&mut config, &listeners) => completed?,
             signal = signals.next() => return stopped_early(signal),
         };
+        let ports = self.ports(&listeners);
+        tokio::select! {
+            repaired = crate::repair::run(&config, &ports) => repaired?,
+            signal = signals.next() => return stopped_early(signal),
+        }
         let metrics = Arc::clone(&self.metrics);
         let server = tokio::select! {
-            server = Server::start(config, features, metrics) => server?,
+            server = Server::start(config, features, metrics) => match server {
+                Err(kvd_server::Error::Damaged(_)) => return Ok(Exit::Restart),
+                server => server?,
+            },
             signal = signals.next() => return stopped_early(signal),
         };
         forced::record(&server.member().config)?;
@@ -150,12 +182,11 @@ impl Run<'_> {
             never = self.opening.open_without_leader(server.member()) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
-                return stop(server, clients, peers, false).await;
+                return outcome(None, stop(server, clients, peers, false).await);
             }
         };
-        if let Some(ending) = early {
-            stop(server, clients, peers, false).await?;
-            return outcome(ending);
+        if early.is_some() {
+            return outcome(early, stop(server, clients, peers, false).await);
         }
         self.opening.set_ready();
         client_listeners.iter().for_each(ClientListener::emit);
@@ -170,8 +201,17 @@ impl Run<'_> {
             }
             ending = server.ended() => Some(ending),
         };
-        stop(server, clients, peers, ending.is_none()).await?;
-        ending.map_or(Ok(()), outcome)
+        let stopped = stop(server, clients, peers, ending.is_none()).await;
+        outcome(ending, stopped)
+    }
+
+    fn ports<'a>(&'a self, listeners: &'a Listeners) -> Ports<'a> {
+        Ports {
+            listeners,
+            security: &self.security,
+            workers: &self.workers,
+            connections: &self.connections,
+        }
     }
 
     /// Completes `config` with the facts in the data directory and the answers of other members. Returns the
@@ -181,13 +221,9 @@ impl Run<'_> {
         config: &mut Config,
         listeners: &Listeners,
     ) -> anyhow::Result<autopilot::Settings> {
+        spare::restore_files(&config.member_dir())?;
         forced::resolve(config)?;
-        let ports = Ports {
-            listeners,
-            security: &self.security,
-            workers: &self.workers,
-            connections: &self.connections,
-        };
+        let ports = self.ports(listeners);
         if let Some(auto) = &self.settings.autopilot {
             return auto::start::resolve_identity(self.settings, auto, &ports, config).await;
         }
@@ -446,45 +482,6 @@ impl Run<'_> {
     }
 }
 
-/// A client listener, for etcd's log lines about it. Tools wait for these lines.
-#[derive(Clone)]
-struct ClientListener {
-    protocols: Protocols,
-    address: String,
-    is_plain: bool,
-    is_tls: bool,
-}
-
-impl ClientListener {
-    fn of(listener: &Listener, protocols: Protocols) -> ClientListener {
-        let address = listener.local_address();
-        ClientListener {
-            protocols,
-            address: address.map_or_else(|| listener.url().to_string(), |at| at.to_string()),
-            is_plain: listener.is_plain(),
-            is_tls: listener.is_tls(),
-        }
-    }
-
-    fn emit(&self) {
-        let ClientListener { address, .. } = self;
-        let traffic = match self.protocols {
-            Protocols::Both => "grpc+http",
-            Protocols::GrpcOnly => "grpc",
-            Protocols::HttpOnly => "http",
-        };
-        if self.is_plain {
-            info!(
-                traffic,
-                address, "serving client traffic insecurely; this is strongly discouraged!"
-            );
-        }
-        if self.is_tls {
-            info!(traffic, address, "serving client traffic securely");
-        }
-    }
-}
-
 /// Stops without losing a request. In this order it refuses new clients, hands over leadership,
 /// finishes open requests, stops consensus and the store, and closes the peer port.
 async fn stop(
@@ -526,22 +523,25 @@ async fn stop(
 }
 
 /// Turns the member's end into the process's. As in etcd, a removed member ends with success.
-fn outcome(ending: Ending) -> anyhow::Result<()> {
-    match ending {
-        Ending::Failed(failure) => anyhow::bail!("{failure}"),
-        Ending::Removed => {
-            info!("the member was removed from the cluster and ends");
-            Ok(())
-        }
+fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Result<Exit> {
+    if let (Some(Ending::Damaged(_) | Ending::Failed(_)), Err(error)) = (&ending, &stopped) {
+        warn!(%error, "the member did not stop in order");
     }
+    match ending {
+        Some(Ending::Damaged(_)) => return Ok(Exit::Restart),
+        Some(Ending::Failed(failure)) => anyhow::bail!("{failure}"),
+        Some(Ending::Removed) => info!("the member was removed from the cluster and ends"),
+        None => {}
+    }
+    stopped.map(|()| Exit::Stop)
 }
 
-fn stopped_early(signal: &str) -> anyhow::Result<()> {
+fn stopped_early(signal: &str) -> anyhow::Result<Exit> {
     info!(
         signal,
         "received signal; stopping before the member was started"
     );
-    Ok(())
+    Ok(Exit::Stop)
 }
 
 fn texts(urls: &[Url]) -> Vec<String> {

@@ -1,15 +1,17 @@
 //! Creates a store from records of another source, such as a backup.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
 
 use crate::backend::schema::{self, DurablePosition, Table};
 use crate::backend::{self, Backend, Batch};
+use crate::digest::Blocks;
 use crate::directory::{Condition, Directory};
 use crate::error::{Error, Result};
 use crate::options::{EngineKind, Position};
-use crate::revision::RevKey;
+use crate::revision::{RevKey, Revision};
 
 /// Size of a batch.
 const BATCH_BYTES: usize = 1 << 20;
@@ -20,6 +22,7 @@ pub(crate) struct BulkLoader {
     batch: Batch,
     last: Option<RevKey>,
     durable: DurablePosition,
+    blocks: Blocks,
 }
 
 impl BulkLoader {
@@ -32,11 +35,12 @@ impl BulkLoader {
             return Err(Error::corrupt("the records", problem));
         }
         self.last = Some(key);
-        self.durable.revision = key.revision();
-        self.durable.records += 1;
-        self.durable.live_bytes += (key.as_bytes().len() + value.len()) as u64;
-        let key = schema::record_key(&key);
+        let (revision, key) = (key.revision(), schema::record_key(&key));
         let sealed = schema::seal(&key, value);
+        let digest = schema::digest(&key, &sealed);
+        self.raise_revision(revision);
+        self.durable.records += digest;
+        self.blocks.push(revision, digest);
         self.batch.put(key, sealed);
         if self.batch.bytes() >= BATCH_BYTES {
             self.write(engine)?;
@@ -44,8 +48,18 @@ impl BulkLoader {
         Ok(())
     }
 
+    /// Notes that the content reaches up to `revision`, even if that has no record.
+    pub(crate) fn raise_revision(&mut self, revision: Revision) {
+        self.durable.revision = self.durable.revision.max(revision);
+    }
+
+    /// Returns the number and the size of the records so far.
+    pub(crate) fn progress(&self) -> (u64, u64) {
+        (self.durable.records.count, self.durable.records.bytes)
+    }
+
     /// Writes the pending batch.
-    pub(crate) fn write(&mut self, engine: &dyn Backend) -> Result<()> {
+    fn write(&mut self, engine: &dyn Backend) -> Result<()> {
         if !self.batch.is_empty() {
             engine.write(&std::mem::take(&mut self.batch))?;
             engine.maintain()?;
@@ -59,19 +73,21 @@ impl BulkLoader {
         engine: &dyn Backend,
         tables: &[(Table, Bytes, Bytes)],
         position: Position,
-    ) -> Result<DurablePosition> {
+    ) -> Result<(DurablePosition, Blocks)> {
         self.durable.position = position;
-        for (table, key, value) in tables {
-            let key = schema::table_key(*table, key);
+        // Of two entries with one key, the later one counts.
+        let entries = tables
+            .iter()
+            .map(|(table, key, value)| (schema::table_key(*table, key), value));
+        for (key, value) in entries.collect::<BTreeMap<_, _>>() {
             let sealed = schema::seal(&key, value);
+            self.durable.tables += schema::digest(&key, &sealed);
             self.batch.put(key, sealed);
         }
-        let key = schema::position_key();
-        let sealed = schema::seal(&key, &schema::encode_position(&self.durable));
-        self.batch.put(key, sealed);
+        schema::put_position(&mut self.batch, &self.durable);
         engine.write(&self.batch)?;
         engine.flush()?;
-        Ok(self.durable)
+        Ok((self.durable, self.blocks))
     }
 }
 

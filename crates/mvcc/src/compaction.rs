@@ -21,6 +21,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 
 use crate::backend::schema::Table;
 use crate::edits::WAIT_MAX;
@@ -88,11 +89,9 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let mut from = Revision::default();
     let mut removed = 0;
     loop {
-        while parts.records.compaction_held() {
-            if parts.queue.pause(HOLD_POLL) {
-                return Ok(false);
-            }
-        }
+        let Some(in_batch) = wait_for_turn(parts) else {
+            return Ok(false);
+        };
         let batch = Instant::now();
         let limit = parts.options.compaction_batch_limit.max(1);
         let to = Revision::new(job.revision, i64::MAX);
@@ -112,6 +111,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
             None => vec![finish(parts, job.revision)],
         };
         parts.records.append(CompactionChanges { deletes, tables });
+        drop(in_batch);
         tell(CompactionStep::Batch(batch.elapsed()));
         let Some(next) = next else { break };
         from = next;
@@ -134,6 +134,16 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         "finished compaction"
     );
     Ok(true)
+}
+
+/// Begins a batch when no reader holds compaction back. Returns `None` if the job was interrupted.
+fn wait_for_turn(parts: &StoreParts) -> Option<MutexGuard<'_, ()>> {
+    loop {
+        let in_batch = parts.records.begin_batch();
+        if in_batch.is_some() || parts.queue.pause(HOLD_POLL) {
+            return in_batch;
+        }
+    }
 }
 
 /// Waits until the backup has what a compaction at `revision` removes, or for [`WAIT_MAX`]. Returns false if

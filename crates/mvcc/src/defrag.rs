@@ -21,21 +21,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use bytes::Bytes;
-
 use crate::backend::{self, Backend, Batch, Page, schema};
+use crate::digest::Digest;
 use crate::error::{Error, Result};
+use crate::io::Io;
 use crate::pipeline::{WriteBack, content_bytes};
 use crate::records::Records;
 use crate::revision::Revision;
+use crate::scan::StoredRecord;
+use crate::verify;
 
 const PAGE: Page = Page {
     pairs: 1000,
     bytes: 1 << 20,
 };
-const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
-/// Number of tries. A compaction that was running when it was held back may remove one more batch.
-const ATTEMPTS: usize = 3;
 /// Maximum number of passes over new records before the flush thread must wait for the rest.
 const PASSES: usize = 5;
 /// Number of records that are few enough for the flush thread to wait for them.
@@ -56,10 +55,9 @@ pub struct Defragmented {
 struct Copy<'a> {
     write_back: &'a WriteBack,
     target: Box<dyn Backend>,
-    /// Key of the next record to copy.
-    next: Bytes,
-    records: u64,
-    bytes: u64,
+    /// The first revision that is not copied, or `None` after the highest.
+    next: Option<Revision>,
+    records: Digest,
 }
 
 impl Records {
@@ -73,53 +71,36 @@ impl Records {
         let _rebuild = write_back.rebuild_guard();
         let _hold = self.compaction_hold();
         let before = write_back.with_engine(content_bytes)?;
-        for _ in 0..ATTEMPTS {
-            write_back.write_out()?;
-            let files = {
-                let directory = write_back.directory.lock();
-                directory.as_ref().ok_or(Error::Closed)?.next_generation()?
-            };
-            match self.copy_and_switch(&files) {
-                Ok(true) => {
-                    let after = write_back.with_engine(content_bytes)?;
-                    return Ok(Defragmented { before, after });
-                }
-                Ok(false) => {
-                    tracing::info!("records were removed during the copy: copying again");
-                    self.discard(&files);
-                }
-                Err(error) => {
-                    self.discard(&files);
-                    return Err(error);
-                }
-            }
-        }
-        Err(Error::Engine {
-            action: "copy the records",
-            message: "they changed during each try".to_owned(),
-        })
+        write_back.write_out()?;
+        let files = {
+            let directory = write_back.directory.lock();
+            directory.as_ref().ok_or(Error::Closed)?.next_generation()?
+        };
+        self.copy_and_switch(&files)
+            .inspect_err(|_| self.discard(&files))?;
+        let after = write_back.with_engine(content_bytes)?;
+        Ok(Defragmented { before, after })
     }
 
-    /// Copies everything and switches to the copy. Returns false if records were removed during the
-    /// copy, so that it cannot be used.
-    fn copy_and_switch(&self, files: &Path) -> Result<bool> {
+    /// Copies everything and switches to the copy.
+    fn copy_and_switch(&self, files: &Path) -> Result<()> {
         let write_back = &*self.write_back;
         let options = &write_back.options;
         let target = backend::open(options.engine, files, options.engine_cache_bytes)?;
         let mut copy = Copy {
             write_back,
             target,
-            next: schema::record_bounds(Revision::default(), LAST).0,
-            records: 0,
-            bytes: 0,
+            next: Some(Revision::default()),
+            records: Digest::default(),
         };
         for _ in 0..PASSES {
-            let before = copy.records;
+            let before = copy.records.count;
             // Ends at the current revision, because a writer may be faster than the copy.
             let written = write_back.io.lock().written.clone();
-            copy.records(written.unwrap_or_default().revision)?;
+            let to = written.unwrap_or_default().revision;
+            copy.records(|from| write_back.scan(from, to, PAGE))?;
             copy.target.flush()?;
-            if copy.records - before <= REST {
+            if copy.records.count - before <= REST {
                 break;
             }
         }
@@ -128,11 +109,7 @@ impl Records {
             if let Some(message) = self.failure() {
                 return Err(Error::Failed { message });
             }
-            copy.records(LAST)?;
-            if (copy.records, copy.bytes) != (io.records, io.live_bytes) {
-                return Ok(false);
-            }
-            copy.tables_and_position()?;
+            write_back.report_damage(copy.rest(&io))?;
             copy.target.flush()?;
             let mut guard = write_back.directory.lock();
             let directory = guard.as_mut().ok_or(Error::Closed)?;
@@ -150,7 +127,7 @@ impl Records {
         if let Some(directory) = &*write_back.directory.lock() {
             directory.remove_others()?;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Removes an unusable copy.
@@ -168,68 +145,56 @@ impl Records {
 }
 
 impl Copy<'_> {
-    /// Copies the records up to `to` that were not copied before.
-    fn records(&mut self, to: Revision) -> Result<()> {
-        let (_, end) = schema::record_bounds(Revision::default(), to);
+    /// Copies the records that `scan` returns, from the first one that is not copied.
+    fn records(&mut self, scan: impl Fn(Revision) -> Result<Vec<StoredRecord>>) -> Result<()> {
         let started = Instant::now();
-        loop {
-            let (from, write_back) = (self.next.clone(), self.write_back);
+        while let Some(from) = self.next {
             // Entries after a snapshot cannot be applied until it is installed, so the installation
             // must not wait.
-            if write_back.installs_waiting.load(Ordering::Acquire) > 0 {
+            if self.write_back.installs_waiting.load(Ordering::Acquire) > 0 {
                 return Err(Error::Superseded);
             }
-            let page = write_back.with_engine(|engine| engine.scan(&from, &end, PAGE))?;
-            let Some((last, _)) = page.last() else {
-                return Ok(());
-            };
-            self.next = after(last);
+            let page = scan(from)?;
+            let Some(last) = page.last() else { break };
+            self.next = last.key.revision().next();
             let mut batch = Batch::default();
-            for (key, sealed) in page {
-                let (record, value) = schema::open_record(&key, &sealed)?;
-                self.records += 1;
-                self.bytes += (record.as_bytes().len() + value.len()) as u64;
-                if self.records.is_multiple_of(PROGRESS_RECORDS) {
-                    let (records, bytes) = (self.records, self.bytes);
-                    tracing::info!(records, bytes, took = ?started.elapsed(), "defragmenting");
+            for StoredRecord {
+                raw: (key, sealed), ..
+            } in page
+            {
+                self.records += schema::digest(&key, &sealed);
+                let Digest { count, bytes, .. } = self.records;
+                if count.is_multiple_of(PROGRESS_RECORDS) {
+                    tracing::info!(records = count, bytes, took = ?started.elapsed(), "defragmenting");
                 }
                 batch.put(key, sealed);
             }
             self.target.write(&batch)?;
             self.target.maintain()?;
         }
-    }
-
-    fn tables_and_position(&mut self) -> Result<()> {
-        let (start, end) = schema::table_bounds();
-        let (mut from, write_back) = (Bytes::from_static(start), self.write_back);
-        loop {
-            let page = write_back.with_engine(|engine| engine.scan(&from, end, PAGE))?;
-            let Some((last, _)) = page.last() else { break };
-            from = after(last);
-            let mut batch = Batch::default();
-            for (key, sealed) in page {
-                schema::unseal(&key, &sealed)?;
-                batch.put(key, sealed);
-            }
-            self.target.write(&batch)?;
-        }
-        let key = schema::position_key();
-        if let Some(sealed) = write_back.with_engine(|engine| engine.get(&key))? {
-            schema::unseal(&key, &sealed)?;
-            let mut batch = Batch::default();
-            batch.put(key, sealed);
-            self.target.write(&batch)?;
-        }
         Ok(())
     }
-}
 
-/// Returns the first key after `key`.
-fn after(key: &Bytes) -> Bytes {
-    let mut next = key.to_vec();
-    next.push(0);
-    next.into()
+    /// Copies the last records, the small tables and the position. The caller has locked `io`.
+    fn rest(&mut self, io: &Io) -> Result<()> {
+        let write_back = self.write_back;
+        let engine = write_back.engine.read().clone();
+        self.records(|from| write_back.scan_unsettled(&*engine, from, Revision::LAST, PAGE))?;
+        self.records
+            .expect(io.records, || "the records".to_owned())?;
+        verify::read_tables(&*engine, io.written.as_ref(), |pairs| {
+            let mut batch = Batch::default();
+            pairs
+                .into_iter()
+                .for_each(|(key, sealed)| batch.put(key, sealed));
+            self.target.write(&batch)
+        })?;
+        let mut batch = Batch::default();
+        if let Some(written) = &io.written {
+            schema::put_position(&mut batch, written);
+        }
+        self.target.write(&batch)
+    }
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@
 //! CURRENT      the number of the current generation
 //! db/<n>/      a generation: the engine's files, and
 //! db/<n>.clean exists after an orderly close, removed while the store is open
+//! db/new/      the generation that replaces a damaged one, until it is checked
 //! ```
 //!
 //! A generation is the whole content of a store. To install a snapshot, the next generation is
 //! built beside the current one. Then `CURRENT` is replaced by a rename, so a crash leaves either
-//! the old content or the new. The next open removes all other generations. A damaged directory is
-//! never changed or removed.
+//! the old content or the new. The next open removes all other generations. A damaged directory stays
+//! as it is until a checked generation replaces it.
 //!
 //! A file whose sync failed never gets its name. The next try writes a new file. So no file here
 //! can have content that is only in the page cache.
@@ -30,8 +31,8 @@ use crate::options::EngineKind;
 /// The newest directory format that this release writes and reads.
 const FORMAT: u32 = 2;
 const FORMAT_NAME: &str = "kvd-mvcc";
-const ADVICE: &str = "nothing was changed; move the directory away and let the member rebuild it \
-                      from its peers, or restore a backup";
+/// Name of the generation that replaces a damaged one.
+const REPLACEMENT: &str = "new";
 /// Time limit for getting the lock. A process that is ending may hold it for a moment, and so may a
 /// forked process before it executes its program.
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
@@ -63,13 +64,7 @@ impl Directory {
     /// Errors: [`Error::Locked`], [`Error::NewerFormat`], [`Error::WrongEngine`],
     /// [`Error::ReadOnly`], [`Error::Corrupt`].
     pub(crate) fn open(root: &Path, engine: EngineKind) -> Result<(Self, Condition)> {
-        create_dir(root)?;
-        let lock = lock(&root.join("LOCK"))?;
-        let mut directory = Directory {
-            root: root.to_owned(),
-            generation: 0,
-            _lock: lock,
-        };
+        let mut directory = Directory::lock(root)?;
         let format = read(&directory.path("FORMAT"))?;
         let creating = read(&directory.path("CREATING"))?.is_some();
         match format {
@@ -99,10 +94,7 @@ impl Directory {
         };
         if empty {
             let place = files.display().to_string();
-            return Err(Error::corrupt(
-                place,
-                format!("the engine's files are missing; {ADVICE}"),
-            ));
+            return Err(Error::corrupt(place, "the engine's files are missing"));
         }
         directory.remove_others()?;
         let clean = directory.clean_marker(directory.generation).exists();
@@ -114,6 +106,60 @@ impl Directory {
                 Condition::Unclean
             },
         ))
+    }
+
+    /// Locks `root` without reading it. Creates it with mode 0700 if it is missing.
+    pub(crate) fn lock(root: &Path) -> Result<Self> {
+        create_dir(root)?;
+        Ok(Directory {
+            root: root.to_owned(),
+            generation: 0,
+            _lock: lock(&root.join("LOCK"))?,
+        })
+    }
+
+    /// Checks that the next open would find the current generation.
+    ///
+    /// Errors: [`Error::Corrupt`].
+    pub(crate) fn check(&self, engine: EngineKind) -> Result<()> {
+        if read(&self.path("FORMAT"))? != Some(format_text(engine)) {
+            return Err(self.damaged("FORMAT", "missing or changed"));
+        }
+        match self.read_current()? == self.generation {
+            true => Ok(()),
+            false => Err(self.damaged("CURRENT", "changed")),
+        }
+    }
+
+    /// Returns the directory of the generation that replaces a damaged one.
+    pub(crate) fn replacement_dir(&self) -> PathBuf {
+        self.path("db").join(REPLACEMENT)
+    }
+
+    /// Creates that directory, without the files of an earlier try.
+    pub(crate) fn begin_replacement(&self) -> Result<()> {
+        self.discard_replacement()?;
+        create_dir(&self.replacement_dir())
+    }
+
+    /// Removes that directory if it exists.
+    pub(crate) fn discard_replacement(&self) -> Result<()> {
+        remove_dir(&self.replacement_dir())
+    }
+
+    /// Makes the replacement the only generation, whatever the other files say. Its engine must be closed.
+    pub(crate) fn finish_replacement(&mut self, engine: EngineKind) -> Result<()> {
+        let db = self.path("db");
+        let names = fs::read_dir(&db).map_err(io_at(&db))?.flatten();
+        let numbers = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        self.generation = numbers.max().unwrap_or(0);
+        let next = self.dir_of(self.generation + 1);
+        fs::rename(self.replacement_dir(), &next).map_err(io_at(&next))?;
+        self.switch()?;
+        self.raise_format(engine)?;
+        self.finish_creation()?;
+        self.mark_clean()?;
+        self.remove_others()
     }
 
     /// The directory of the current generation.
@@ -181,7 +227,7 @@ impl Directory {
                 .and_then(|name| name.to_str())
                 .unwrap_or_default();
             let number = name.strip_suffix(".clean").unwrap_or(name).parse::<u64>();
-            if number.is_ok_and(|number| number != self.generation) {
+            if name == REPLACEMENT || number.is_ok_and(|number| number != self.generation) {
                 tracing::info!(path = %path.display(), "removing an unused generation");
                 if name.ends_with(".clean") {
                     remove_file(&path)?;
@@ -241,7 +287,8 @@ impl Directory {
         let name = lines
             .next()
             .and_then(|line| line.strip_prefix("engine "))
-            .ok_or_else(|| self.damaged("FORMAT", "the engine is missing"))?;
+            .filter(|name| name.parse::<EngineKind>().is_ok())
+            .ok_or_else(|| self.damaged("FORMAT", "the engine is missing or unknown"))?;
         if name != engine.to_string() {
             let (found, wanted) = (name.to_owned(), engine.to_string());
             return Err(Error::WrongEngine { found, wanted });
@@ -269,7 +316,7 @@ impl Directory {
 
     fn damaged(&self, name: &str, problem: &str) -> Error {
         let place = self.path(name).display().to_string();
-        Error::corrupt(place, format!("{problem}; {ADVICE}"))
+        Error::corrupt(place, problem)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -306,17 +353,6 @@ pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
     engine
         .map(Some)
         .ok_or_else(|| Error::corrupt(place, "the engine is missing or unknown"))
-}
-
-/// Adds advice for the operator to an error about damage.
-pub(crate) fn with_advice(error: Error) -> Error {
-    match error {
-        Error::Corrupt { place, problem } => Error::Corrupt {
-            place,
-            problem: format!("{problem}; {ADVICE}"),
-        },
-        other => other,
-    }
 }
 
 fn lock(path: &Path) -> Result<File> {

@@ -37,6 +37,8 @@ enum Task {
     Flush,
     OptimizeReads,
     End,
+    /// Another thread has found a fault.
+    Abort,
 }
 
 impl WriteBack {
@@ -121,17 +123,11 @@ impl WriteBack {
 
     /// The body of the thread.
     pub(crate) fn run_flush_thread(&self) {
-        let outcome = catch_panic("flush", || self.write_and_flush());
-        if let Err(error) = &outcome {
-            self.failed.store(true, Ordering::Release);
-            tracing::error!(%error, "the store has failed: it writes nothing more");
-            self.control.lock().failure = Some(error.to_string());
+        if let Err(error) = catch_panic("flush", || self.write_and_flush()) {
+            self.fail(&error);
         }
         self.control.lock().ended = true;
         self.progress.notify_all();
-        if let (Err(error), Some(on_fault)) = (&outcome, &self.options.on_fault) {
-            on_fault(error);
-        }
     }
 
     fn write_and_flush(&self) -> Result<()> {
@@ -149,6 +145,7 @@ impl WriteBack {
                     let _io = self.io.lock();
                     self.engine.read().clone().optimize_reads()?;
                 }
+                Task::Abort => return Ok(()),
                 Task::End => {
                     self.write_closed()?;
                     return self.flush_engine();
@@ -165,6 +162,9 @@ impl WriteBack {
                 let written = tail.written_count();
                 (written, is_due(&tail), tail.closed_count() > written)
             };
+            if control.failure.is_some() {
+                return Task::Abort;
+            }
             if control.closing {
                 return Task::End;
             }
@@ -213,13 +213,14 @@ impl WriteBack {
             return Ok(0);
         };
         let engine = self.engine.read().clone();
-        let batch = io.batch_of(&chunk, &*engine)?;
+        let (batch, changes) = io.batch_of(&chunk, &*engine)?;
         if !batch.is_empty() {
             engine.write(&batch)?;
             io.unflushed = true;
             io.unflushed_bytes += batch.bytes();
         }
-        self.live_bytes.store(io.live_bytes, Ordering::Relaxed);
+        changes.apply(&mut self.blocks.write());
+        self.live_bytes.store(io.records.bytes, Ordering::Relaxed);
         for (key, value) in &chunk.records {
             if !key.is_tombstone() {
                 self.cache.insert(key.revision(), value.clone());

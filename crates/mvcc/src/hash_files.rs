@@ -11,17 +11,14 @@ use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
 
 use crate::backend::schema::{self, Table};
-use crate::backend::{self, Backend, Page};
+use crate::backend::{self, Backend};
 use crate::directory::{self, Directory};
 use crate::error::{Error, Result};
 use crate::hash::{HashKv, Hasher};
 use crate::jobs::{self, FINISHED, SCHEDULED};
 use crate::revision::{RevKey, Revision};
+use crate::verify;
 
-const PAGE: Page = Page {
-    pairs: 1000,
-    bytes: 4 << 20,
-};
 const CACHE_BYTES: usize = 8 << 20;
 
 /// Returns the hash of the store in `dir` up to `revision`. It is that of
@@ -90,27 +87,19 @@ fn kept(engine: &dyn Backend, revision: i64) -> Result<Vec<Revision>> {
     Ok(kept)
 }
 
-/// Passes all records up to `revision` to `each`, in order.
+/// Passes all records up to `revision` to `each`, in order, and checks the whole store.
 fn each(
     engine: &dyn Backend,
     revision: i64,
     mut each: impl FnMut(RevKey, Bytes) -> Result<()>,
 ) -> Result<()> {
-    let last = Revision::new(revision, i64::MAX);
-    let (mut from, end) = schema::record_bounds(Revision::default(), last);
-    loop {
-        let page = engine.scan(&from, &end, PAGE)?;
-        let Some((key, _)) = page.last() else {
-            return Ok(());
-        };
-        let mut next = key.to_vec();
-        next.push(0);
-        from = next.into();
-        for (key, sealed) in &page {
-            let (key, value) = schema::open_record(key, sealed)?;
-            each(key, value)?;
-        }
-    }
+    let stored = verify::read_all(engine, false, &mut |records| {
+        let mut wanted = records
+            .into_iter()
+            .filter(|(key, _)| key.revision().main <= revision);
+        wanted.try_for_each(|(key, value)| each(key, value))
+    });
+    stored.map(drop)
 }
 
 #[cfg(test)]

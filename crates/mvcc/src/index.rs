@@ -6,6 +6,8 @@
 //! current revision, which publishes them. Every visit releases the lock after [`SLICE`] keys. The
 //! slices are consistent because they all read at the same revision, not because of the lock.
 
+mod content;
+
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -13,8 +15,9 @@ use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::error::{Error, Result};
 use crate::key_index::{KeyIndex, KeyState};
-use crate::key_tree::{CountLimits, Key, KeySlot, KeyTree, Span};
+use crate::key_tree::{CountLimits, Key, KeySlot, Span};
 use crate::revision::Revision;
+pub(crate) use content::IndexContent;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };
@@ -93,146 +96,6 @@ pub(crate) struct Index {
     compacted: AtomicI64,
 }
 
-/// The index's content.
-#[derive(Debug)]
-pub(crate) struct IndexContent {
-    keys: KeyTree,
-    current: i64,
-    compacted: i64,
-}
-
-impl Default for IndexContent {
-    fn default() -> Self {
-        IndexContent {
-            keys: KeyTree::default(),
-            current: 1,
-            compacted: -1,
-        }
-    }
-}
-
-impl IndexContent {
-    /// Adds a put from a record. Records must come in order of revision.
-    pub(crate) fn restore_put(&mut self, key: &[u8], key_state: KeyState, lease: i64) {
-        let revision = key_state.modified;
-        self.keys.change(key, revision.main, |place| match place {
-            KeySlot::Taken(entry) => entry.restore(key_state, lease),
-            KeySlot::Free(vacancy) => vacancy.insert(KeyIndex::new(key_state, lease)),
-        });
-        self.current = key_state.modified.main;
-    }
-
-    /// Adds a tombstone from a record. Records must come in order of revision.
-    pub(crate) fn restore_tombstone(&mut self, key: &[u8], revision: Revision) {
-        self.keys.change(key, revision.main, |place| match place {
-            KeySlot::Taken(entry) => {
-                if entry.tombstone(revision).is_none() {
-                    tracing::warn!(%revision, "a tombstone of a key that does not exist");
-                }
-            }
-            KeySlot::Free(vacancy) => vacancy.insert(KeyIndex::from_tombstone(revision)),
-        });
-        self.current = revision.main;
-    }
-
-    /// Returns the lease of a key, or 0 if it has none or does not exist.
-    pub(crate) fn lease(&self, key: &[u8]) -> i64 {
-        let latest = self.keys.get(key).and_then(KeyIndex::latest);
-        latest.map_or(0, |(_, lease)| lease)
-    }
-
-    /// Raises the current revision to at least `revision`, even if all its records are compacted.
-    pub(crate) fn raise_current(&mut self, revision: i64) {
-        self.current = self.current.max(revision);
-    }
-
-    /// Sets the compacted revision.
-    pub(crate) fn set_compacted(&mut self, revision: i64) {
-        self.compacted = revision;
-    }
-
-    /// The newest revision.
-    pub(crate) fn current(&self) -> i64 {
-        self.current
-    }
-
-    /// The compacted revision, or -1 if there is none.
-    pub(crate) fn compacted(&self) -> i64 {
-        self.compacted
-    }
-
-    fn check(&self, requested: i64) -> Result<()> {
-        if requested > self.current {
-            return Err(Error::FutureRevision {
-                requested,
-                current: self.current,
-            });
-        }
-        if requested < self.compacted {
-            return Err(Error::Compacted {
-                requested,
-                compacted: self.compacted,
-            });
-        }
-        Ok(())
-    }
-
-    /// Adds a tombstone. Returns the deleted state, or `None` if the key does not exist.
-    fn delete(&mut self, key: &[u8], revision: Revision) -> Previous {
-        self.keys.change(key, revision.main, |place| match place {
-            KeySlot::Taken(entry) => entry.tombstone(revision),
-            KeySlot::Free(_) => None,
-        })
-    }
-
-    /// Visits up to `most` entries of `range` after `resume`, until `each` returns false. Returns the
-    /// last one's key if there may be more.
-    fn slice(
-        &self,
-        range: KeyRange<'_>,
-        resume: Option<&[u8]>,
-        most: usize,
-        mut each: impl FnMut(&[u8], &KeyIndex) -> bool,
-    ) -> Option<Key> {
-        if let RangeEnd::Single = range.end {
-            if let Some(entry) = self.keys.get(range.key) {
-                each(range.key, entry);
-            }
-            return None;
-        }
-        let (mut left, mut last) = (most, None);
-        self.keys.visit(range.span(resume)?, |key, entry| {
-            left -= 1;
-            let goes_on = each(key, entry) && left > 0;
-            if !goes_on {
-                last = Some(key.clone());
-            }
-            goes_on
-        });
-        last
-    }
-
-    /// Counts the keys of `range` after `resume` that exist at revision `at`. Returns also the key to
-    /// resume after if a limit has ended the count.
-    fn count(
-        &self,
-        range: KeyRange<'_>,
-        resume: Option<&[u8]>,
-        at: i64,
-        most: CountLimits,
-    ) -> (i64, Option<Key>) {
-        match (range.end, range.span(resume)) {
-            (RangeEnd::Single, _) => {
-                let entry = self.keys.get(range.key);
-                let exists = entry.is_some_and(|entry| entry.get(at).is_some());
-                (i64::from(exists), None)
-            }
-            (_, Some(span)) => self.keys.count(span, at, most),
-            (_, None) => (0, None),
-        }
-    }
-}
-
 impl Index {
     /// Creates an index with this content.
     pub(crate) fn new(state: IndexContent) -> Self {
@@ -258,6 +121,11 @@ impl Index {
     /// The same as [`Self::compacted`], but waits for an installation in progress.
     pub(crate) fn compacted_after_install(&self) -> i64 {
         self.state.read().compacted
+    }
+
+    /// The keys' part of the [logical digest](crate::logical), including changes above the current revision.
+    pub(crate) fn digest(&self) -> u64 {
+        self.state.read().digest
     }
 
     /// Number of existing keys.
@@ -448,11 +316,11 @@ impl Index {
         length: impl FnOnce(Previous) -> u32,
     ) -> Previous {
         let mut state = self.state.write();
-        state.keys.change(key, revision.main, |place| match place {
+        let (previous, latest) = state.keys.change(key, revision.main, |place| match place {
             KeySlot::Taken(entry) => {
                 let previous = entry.latest();
                 entry.put(revision, lease, length(previous));
-                previous
+                (previous, entry.latest())
             }
             KeySlot::Free(vacancy) => {
                 let first = KeyState {
@@ -462,9 +330,11 @@ impl Index {
                     length: length(None),
                 };
                 vacancy.insert(KeyIndex::new(first, lease));
-                None
+                (None, Some((first, lease)))
             }
-        })
+        });
+        state.note(key, previous, latest);
+        previous
     }
 
     /// Adds tombstones above the current revision. The first gets `revision`, and each further one

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::backend::schema::Table;
+use crate::logical::entry_hash;
 use crate::options::Position;
 
 /// Entries of one or more tables.
@@ -28,6 +29,22 @@ struct LedgerContent {
     tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
     applied: Option<Position>,
     open: bool,
+    /// The tables' part of the [logical digest](crate::logical).
+    digest: u64,
+}
+
+impl LedgerContent {
+    /// Sets or removes a value.
+    fn change(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        let hash = |value: &Bytes| entry_hash(table, &key, value);
+        self.digest = self.digest.wrapping_add(value.as_ref().map_or(0, hash));
+        let entries = self.tables.entry(table).or_default();
+        let replaced = match value {
+            Some(value) => entries.insert(key.clone(), value),
+            None => entries.remove(&key),
+        };
+        self.digest = self.digest.wrapping_sub(replaced.as_ref().map_or(0, hash));
+    }
 }
 
 impl Ledger {
@@ -38,7 +55,7 @@ impl Ledger {
             ..LedgerContent::default()
         };
         for (table, key, value) in entries {
-            state.tables.entry(table).or_default().insert(key, value);
+            state.change(table, key, Some(value));
         }
         *self.state.lock() = state;
         self.closed.notify_all();
@@ -72,19 +89,19 @@ impl Ledger {
 
     /// Sets a value.
     pub(crate) fn set(&self, table: Table, key: Bytes, value: Bytes) {
-        self.state
-            .lock()
-            .tables
-            .entry(table)
-            .or_default()
-            .insert(key, value);
+        self.state.lock().change(table, key, Some(value));
     }
 
     /// Removes a value.
     pub(crate) fn remove(&self, table: Table, key: &[u8]) {
-        if let Some(entries) = self.state.lock().tables.get_mut(&table) {
-            entries.remove(key);
-        }
+        self.state
+            .lock()
+            .change(table, Bytes::copy_from_slice(key), None);
+    }
+
+    /// Returns the tables' part of the logical digest.
+    pub(crate) fn digest(&self) -> u64 {
+        self.state.lock().digest
     }
 
     /// Returns the position of the last commit.

@@ -27,6 +27,12 @@
 //! - *unit*: everything between two [`Writer::commit`]s. A crash keeps all of it or nothing.
 //! - *position*: the log's name for the end of a unit. The store does not interpret it.
 //!
+//! # Damage
+//!
+//! Every read checks the crc of each pair, and every scan a digest of the pairs that it should have met.
+//! Damage is [`Error::Corrupt`], never a shorter answer, and fails the store ([`Options::on_fault`]).
+//! [`Store::scrub`] looks for it, and a [`Replacement`] repairs it.
+//!
 //! # Layers
 //!
 //! [`Store`] is shared and reads. [`Writer`] exists once and makes all changes. Both use the key
@@ -41,6 +47,7 @@ mod compaction;
 mod content;
 mod copy;
 mod defrag;
+mod digest;
 mod directory;
 mod edits;
 mod error;
@@ -58,6 +65,7 @@ pub mod lanes;
 mod lease;
 mod ledger;
 mod listing;
+mod logical;
 mod open;
 mod options;
 mod parts;
@@ -65,13 +73,17 @@ mod pipeline;
 mod read;
 mod records;
 mod recovery;
+mod replace;
 mod restore;
 mod revision;
+mod scan;
+mod scrub;
 mod snapshot;
 mod snapshot_file;
 mod store;
 mod tail;
 mod times;
+mod verify;
 mod watch;
 mod write;
 
@@ -87,10 +99,13 @@ pub use hash_files::hash_files;
 pub use inspect::{Inspection, inspect};
 pub use lease::{Expiry, Lease, LeaseChange, Lessor};
 pub use listing::{Hold, ListOptions, Listing, LongRange, RangeSize};
+pub use logical::LogicalDigest;
 pub use open::open;
 pub use options::{CompactionStep, EngineKind, OnCompaction, OnFault, OnFlush, Options, Position};
 pub use read::{RangeOptions, RangeResult};
+pub use replace::Replacement;
 pub use revision::{RevKey, Revision};
+pub use scrub::Pause;
 pub use snapshot::SnapshotReader;
 pub use store::Store;
 pub use watch::{

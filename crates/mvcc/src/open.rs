@@ -12,23 +12,24 @@ use crate::hash::CompactionHashes;
 use crate::index::Index;
 use crate::jobs::Queue;
 use crate::ledger::Ledger;
+use crate::logical::Marks;
 use crate::options::Options;
 use crate::parts::{OpenStore, StoreParts};
 use crate::records::Records;
-use crate::restore::restore;
+use crate::restore::{build_index, resume};
 use crate::store::Store;
 use crate::watch::{self, Hub};
 use crate::write::Writer;
 
-/// Opens the store in `dir` and restores the key index and the small tables. Creates the directory
-/// with mode 0700 if it does not exist. A compaction that a crash interrupted continues in the
+/// Opens the store in `dir`, checks all its data, and restores the key index and the small tables. Creates
+/// the directory with mode 0700 if it does not exist. A compaction that a crash interrupted continues in the
 /// background.
 ///
 /// Errors: [`Locked`](crate::Error::Locked) if another process has it open, and those of its files and its
 /// engine.
 pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
-    let (records, recovered) = Records::open(dir, &options)?;
-    let (state, unfinished) = restore(&records, &recovered.tables)?;
+    let (mut state, (records, recovered)) = build_index(|sink| Records::open(dir, &options, sink))?;
+    let unfinished = resume(&mut state, &recovered.tables)?;
     let queue = Queue::default();
     queue.set_finished(state.compacted());
     let parts = Arc::new(StoreParts {
@@ -39,6 +40,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         queue,
         edits: Edits::new(options.is_backed_up),
         hashes: CompactionHashes::default(),
+        marks: Marks::default(),
         keep_gate: Mutex::new(()),
         options,
     });
@@ -50,6 +52,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     if let Some(job) = unfinished {
         compaction::resume(&parts, job)?;
     }
+    parts.mark(index);
     let threads = vec![
         compaction::spawn(parts.clone())?,
         watch::spawn(parts.clone())?,

@@ -47,7 +47,8 @@ impl FromStr for EngineKind {
 /// The flush thread calls it with the log index up to which the log may be purged, and the time
 /// that the engine's flush took.
 pub type OnFlush = Arc<dyn Fn(u64, Duration) + Send + Sync>;
-/// A background thread calls it once, with the fault after which nothing more is written.
+/// Called with the fault after which nothing more is written, by the thread that has met it. It must not use
+/// the store.
 pub type OnFault = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// A finished step of a compaction, for metrics.
@@ -95,7 +96,7 @@ pub struct Options {
     pub on_flush: Option<OnFlush>,
     /// Called after each step of a compaction.
     pub on_compaction: Option<OnCompaction>,
-    /// Called at the first fault of a background thread.
+    /// Called at the first fault of a background thread, and at the first damage that a read finds.
     pub on_fault: Option<OnFault>,
 }
 

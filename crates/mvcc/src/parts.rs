@@ -10,6 +10,7 @@ use crate::hash::CompactionHashes;
 use crate::index::Index;
 use crate::jobs::Queue;
 use crate::ledger::Ledger;
+use crate::logical::Marks;
 use crate::options::Options;
 use crate::records::Records;
 use crate::watch::Hub;
@@ -23,6 +24,7 @@ pub(crate) struct StoreParts {
     pub(crate) edits: Edits,
     pub(crate) hashes: CompactionHashes,
     pub(crate) hub: Hub,
+    pub(crate) marks: Marks,
     /// Locked while the index is compacted, or while a hash asks it for the revisions to keep.
     pub(crate) keep_gate: Mutex<()>,
     pub(crate) options: Options,

@@ -11,6 +11,7 @@ use quick_cache::Weighter;
 
 use crate::backend::Backend;
 use crate::backend::schema::DurablePosition;
+use crate::digest::Blocks;
 use crate::directory::Directory;
 use crate::error::{Error, Result};
 use crate::io::Io;
@@ -32,6 +33,8 @@ pub(crate) struct WriteBack {
     pub(crate) directory: Mutex<Option<Directory>>,
     /// An installed snapshot replaces it.
     pub(crate) engine: RwLock<Arc<dyn Backend>>,
+    /// The digests of the engine's records. They agree with it while `io` is locked.
+    pub(crate) blocks: RwLock<Blocks>,
     pub(crate) tail: RwLock<Tail>,
     pub(crate) cache: Cache,
     pub(crate) replaced: Mutex<Replaced>,
@@ -52,6 +55,8 @@ pub(crate) struct WriteBack {
     /// Number of bytes that the next flush may need on the disk.
     pub(crate) flush_room: AtomicU64,
     pub(crate) holds: AtomicUsize,
+    /// A compaction locks it during a batch, so that a new hold can wait for its end.
+    pub(crate) batch_gate: Mutex<()>,
     /// Number of times that a snapshot has replaced the content.
     pub(crate) installs: AtomicU64,
     /// True while an installation or a defragmentation builds the next generation.
@@ -129,16 +134,18 @@ impl WriteBack {
         directory: Directory,
         engine: Arc<dyn Backend>,
         durable: Option<DurablePosition>,
+        blocks: Blocks,
         options: Options,
     ) -> Result<Self> {
         let cache_bytes = options.cache_bytes;
         let at = durable.clone().unwrap_or_default();
         Ok(WriteBack {
             engine_bytes: AtomicU64::new(content_bytes(&*engine)?),
-            live_bytes: AtomicU64::new(at.live_bytes),
+            live_bytes: AtomicU64::new(at.records.bytes),
             flush_room: AtomicU64::new(0),
             directory: Mutex::new(Some(directory)),
             engine: RwLock::new(engine),
+            blocks: RwLock::new(blocks),
             tail: RwLock::new(Tail::after(&at)),
             cache: Cache::with_weighter(cache_bytes / USUAL_VALUE, cache_bytes as u64, Weight),
             replaced: Mutex::default(),
@@ -150,6 +157,7 @@ impl WriteBack {
             needs_optimization: AtomicBool::new(false),
             purgeable: Arc::new(AtomicU64::new(0)),
             holds: AtomicUsize::new(0),
+            batch_gate: Mutex::new(()),
             installs: AtomicU64::new(0),
             rebuilding: Mutex::new(false),
             rebuilt: Condvar::new(),
@@ -174,33 +182,45 @@ impl WriteBack {
     }
 
     /// Resets the state after the content was replaced. The caller must hold `io`.
-    pub(crate) fn replaced(&self, durable: &DurablePosition) {
+    pub(crate) fn replaced(&self, durable: &DurablePosition, blocks: Blocks) {
         self.installs.fetch_add(1, Ordering::AcqRel);
+        *self.blocks.write() = blocks;
         let count = {
             let mut tail = self.tail.write();
             tail.replace(durable);
             self.cache.clear();
             tail.closed_count()
         };
-        self.live_bytes.store(durable.live_bytes, Ordering::Relaxed);
+        self.live_bytes
+            .store(durable.records.bytes, Ordering::Relaxed);
         self.purgeable
             .store(durable.position.index, Ordering::Release);
         self.control.lock().durable_count = count;
         self.progress.notify_all();
     }
 
-    /// Stops all writing, because the content of the disk is unknown after a fault.
+    /// Stops all writing, because the content of the disk is unknown after a fault. Reports the first
+    /// fault.
     pub(crate) fn fail(&self, error: &Error) {
-        self.failed.store(true, Ordering::Release);
+        if self.failed.swap(true, Ordering::AcqRel) {
+            return;
+        }
         tracing::error!(%error, "the store has failed: it writes nothing more");
-        self.control
-            .lock()
-            .failure
-            .get_or_insert_with(|| error.to_string());
-        self.progress.notify_all();
+        // First, so that the owner learns the cause before its consequences.
         if let Some(on_fault) = &self.options.on_fault {
             on_fault(error);
         }
+        self.control.lock().failure = Some(error.to_string());
+        self.wake.notify_all();
+        self.progress.notify_all();
+    }
+
+    /// Fails the store if `result` shows that its files are damaged.
+    pub(crate) fn report_damage<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(error @ Error::Corrupt { .. }) = &result {
+            self.fail(error);
+        }
+        result
     }
 
     /// Updates the size of the engine's files.

@@ -17,26 +17,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::MutexGuard;
 
 use crate::backend::{self, Backend, Page, schema};
-use crate::directory::{Condition, Directory, with_advice};
+use crate::directory::{Condition, Directory};
 use crate::error::{Error, Result};
 use crate::ledger::Entries;
 use crate::options::{Options, Position};
 use crate::pipeline::{RebuildGuard, WriteBack};
-use crate::recovery::{read_content, remove_above, rename_former_keys};
+use crate::recovery::{remove_above, rename_former_keys};
 use crate::revision::{RevKey, Revision};
 use crate::snapshot_file::{self, Loaded};
 pub(crate) use crate::tail::{CompactionChanges, TableChange};
+use crate::verify::{self, RecordSink, Stored};
 
 /// Maximum number of records that are read from the engine at once.
 const ASKED_AT_ONCE: usize = 4096;
 /// Size of the memory that short records share, in bytes.
 const COPIES_BYTES: usize = 64 * 1024;
-/// Maximum number of pairs read from the engine at once.
-const PAGE_PAIRS: usize = 1000;
-/// Number of bytes of values after which a page from the engine ends.
-const PAGE_BYTES: usize = 4 << 20;
+
 /// All records of a store. Clones share them. Dropping the last clone closes them.
 #[derive(Clone)]
 pub(crate) struct Records {
@@ -124,17 +123,20 @@ impl Drop for Closer {
 }
 
 impl Records {
-    /// Opens the store's directory, removes the records of an unfinished unit and starts the flush
-    /// thread. After an unclean stop it reads and checks every record.
+    /// Opens the store's directory, checks everything in it, removes the records of an unfinished unit
+    /// and starts the flush thread. Passes all other records to `sink`.
     ///
     /// Errors: those of [`Directory::open`], and [`Error::Corrupt`] with the damaged part. In that
     /// case nothing is changed.
-    pub(crate) fn open(dir: &Path, options: &Options) -> Result<(Records, Recovered)> {
+    pub(crate) fn open(
+        dir: &Path,
+        options: &Options,
+        sink: RecordSink<'_>,
+    ) -> Result<(Records, Recovered)> {
         let (directory, condition) = Directory::open(dir, options.engine)?;
         let files = directory.generation_dir();
-        let engine = backend::open(options.engine, &files, options.engine_cache_bytes)
-            .map_err(with_advice)?;
-        Self::start(directory, condition, Arc::from(engine), options)
+        let engine = backend::open(options.engine, &files, options.engine_cache_bytes)?;
+        Self::start(directory, condition, Arc::from(engine), options, sink)
     }
 
     /// The same as [`open`](Records::open), with an engine that is already open.
@@ -143,26 +145,36 @@ impl Records {
         condition: Condition,
         engine: Arc<dyn Backend>,
         options: &Options,
+        sink: RecordSink<'_>,
     ) -> Result<(Records, Recovered)> {
-        let (durable, tables) = match condition {
+        let Stored {
+            durable,
+            tables,
+            blocks,
+        } = match condition {
             Condition::Fresh => {
                 engine.flush()?;
                 directory.finish_creation()?;
-                (None, Vec::new())
+                Stored::default()
             }
             Condition::Clean | Condition::Unclean => {
-                let content = read_content(&*engine, condition == Condition::Unclean);
-                let (durable, tables) = content.map_err(with_advice)?;
+                let stored = verify::read_all(&*engine, condition == Condition::Clean, sink)?;
                 directory.clear_clean()?;
                 // An older release must not open the store from here on: it would not find the keys.
                 directory.raise_format(options.engine)?;
                 rename_former_keys(&*engine)?;
-                remove_above(&*engine, durable.as_ref())?;
-                (durable, tables)
+                remove_above(&*engine, stored.durable.as_ref())?;
+                stored
             }
         };
         let position = durable.as_ref().map(|durable| durable.position.clone());
-        let write_back = Arc::new(WriteBack::new(directory, engine, durable, options.clone())?);
+        let write_back = Arc::new(WriteBack::new(
+            directory,
+            engine,
+            durable,
+            blocks,
+            options.clone(),
+        )?);
         let flusher = write_back.clone();
         let thread = thread::Builder::new()
             .name("mvcc-flush".into())
@@ -203,7 +215,8 @@ impl Records {
 
     /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
     ///
-    /// Errors: [`Error::Corrupt`] if the engine returns damaged bytes.
+    /// Errors: [`Error::Corrupt`] if the engine returns damaged bytes, or has lost the record. The store has
+    /// then failed.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
         let key = revision.key();
         if let Some(value) = self.write_back.tail.read().get(&key) {
@@ -213,13 +226,16 @@ impl Records {
             return Ok(Some(value));
         }
         let engine_key = schema::record_key(&key);
-        let Some(sealed) = self
-            .write_back
-            .with_engine(|engine| engine.get(&engine_key))?
-        else {
+        let read = self.write_back.with_engine(|engine| {
+            let sealed = engine.get(&engine_key)?;
+            sealed
+                .map(|sealed| schema::unseal(&engine_key, &sealed))
+                .transpose()
+        });
+        let Some(value) = self.write_back.report_damage(read)? else {
+            self.write_back.check_page(revision, revision)?;
             return Ok(None);
         };
-        let value = schema::unseal(&engine_key, &sealed)?;
         self.write_back.cache.insert(revision, value.clone());
         Ok(Some(value))
     }
@@ -278,22 +294,41 @@ impl Records {
                     None => missing.push(*place),
                 }
             }
-            let key = |place: &usize| schema::record_key(&revisions[*place].key());
-            let keys: Vec<Bytes> = missing.iter().map(key).collect();
-            let mut outcome = Ok(());
-            if !keys.is_empty() {
-                self.write_back.request_read_optimization();
-            }
-            self.write_back.with_engine(|engine| {
-                engine.get_each(&keys, &mut |index, sealed| match schema::check(
-                    &keys[index],
-                    sealed,
-                ) {
-                    Ok(record) => each(missing[index], &Record::Lent(record)),
-                    Err(error) => outcome = Err(error),
-                })
+            let stored: Vec<Revision> = missing.iter().map(|place| revisions[*place]).collect();
+            self.get_stored(&stored, |index, record| {
+                each(missing[index], &Record::Lent(record))
             })?;
-            outcome?;
+        }
+        Ok(())
+    }
+
+    /// Passes the encoded pairs that the engine has of the ascending `revisions` to `each`.
+    fn get_stored(&self, revisions: &[Revision], mut each: impl FnMut(usize, &[u8])) -> Result<()> {
+        if revisions.is_empty() {
+            return Ok(());
+        }
+        let write_back = &self.write_back;
+        write_back.request_read_optimization();
+        let key = |revision: &Revision| schema::record_key(&revision.key());
+        let keys: Vec<Bytes> = revisions.iter().map(key).collect();
+        let (mut outcome, mut is_found) = (Ok(()), vec![false; keys.len()]);
+        let read = write_back.with_engine(|engine| {
+            engine.get_each(&keys, &mut |index, sealed| {
+                is_found[index] = true;
+                match schema::check(&keys[index], sealed) {
+                    Ok(record) => each(index, record),
+                    Err(error) => outcome = Err(error),
+                }
+            })
+        });
+        write_back.report_damage(read.and(outcome))?;
+        // A compaction has removed the others, or the engine has lost them.
+        for (revision, _) in revisions
+            .iter()
+            .zip(is_found)
+            .filter(|(_, is_found)| !is_found)
+        {
+            write_back.check_page(*revision, *revision)?;
         }
         Ok(())
     }
@@ -326,7 +361,7 @@ impl Records {
     }
 
     /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many
-    /// more bytes than [`PAGE_BYTES`]. Only an empty page means that there are no more. Does not change
+    /// more bytes than [`Page::USUAL`]. Only an empty page means that there are no more. Does not change
     /// the cache. Records that are deleted at the same time may be included or not.
     pub(crate) fn scan_page(
         &self,
@@ -338,8 +373,8 @@ impl Records {
             return Ok(Vec::new());
         }
         let page = Page {
-            pairs: limit.min(PAGE_PAIRS),
-            bytes: PAGE_BYTES,
+            pairs: limit.min(Page::USUAL.pairs),
+            ..Page::USUAL
         };
         let mut from = from;
         loop {
@@ -352,19 +387,10 @@ impl Records {
                 }
                 first.filter(|first| *first <= to)
             };
-            let (start, end) = schema::record_bounds(from, to);
-            let end = first.map_or(end, |first| schema::record_key(&first.key()));
-            let pairs = self
-                .write_back
-                .with_engine(|engine| engine.scan(&start, &end, page))?;
+            let stored = self.write_back.scan(from, to, page)?;
             match first {
-                Some(first) if pairs.is_empty() => from = first,
-                _ => {
-                    return pairs
-                        .iter()
-                        .map(|(key, sealed)| schema::open_record(key, sealed))
-                        .collect();
-                }
+                Some(first) if stored.is_empty() => from = first,
+                _ => return Ok(stored.into_iter().map(|it| (it.key, it.value)).collect()),
             }
         }
     }
@@ -423,10 +449,17 @@ impl Records {
         self.write_back.close();
     }
 
-    /// Stops compaction from removing records until the guard is dropped.
+    /// Stops compaction from removing records until the guard is dropped. Waits for a batch in progress.
     pub(crate) fn compaction_hold(&self) -> HoldGuard {
         self.write_back.holds.fetch_add(1, Ordering::AcqRel);
+        drop(self.write_back.batch_gate.lock());
         HoldGuard(self.write_back.clone())
+    }
+
+    /// Begins a batch of a compaction, which lasts until the guard is dropped. Returns `None` if compaction
+    /// is held back.
+    pub(crate) fn begin_batch(&self) -> Option<MutexGuard<'_, ()>> {
+        Some(self.write_back.batch_gate.lock()).filter(|_| !self.compaction_held())
     }
 
     /// Returns true if compaction is held back.
@@ -451,7 +484,7 @@ impl Records {
             .next_generation()?;
         let kind = write_back.options.engine;
         let engine = backend::open(kind, &files, write_back.options.engine_cache_bytes)?;
-        let loaded = snapshot_file::load(file, &*engine, position)?;
+        let loaded = snapshot_file::load_file(file, &*engine, position)?;
         Ok(Prepared {
             _rebuild: rebuild,
             engine: Arc::from(engine),
@@ -470,7 +503,12 @@ impl Records {
         let Prepared {
             _rebuild,
             engine,
-            loaded: Loaded { durable, tables },
+            loaded:
+                Loaded {
+                    durable,
+                    tables,
+                    blocks,
+                },
         } = prepared;
         let old = {
             let mut io = write_back.io.lock();
@@ -479,7 +517,7 @@ impl Records {
             }
             directory.switch()?;
             let old = std::mem::replace(&mut *write_back.engine.write(), engine);
-            write_back.replaced(&durable);
+            write_back.replaced(&durable, blocks);
             io.replace(durable.clone());
             old
         };

@@ -7,7 +7,6 @@
 //! Long values are most of a store, and the index needs only their lengths. So no more than one page of
 //! them is in memory at any time.
 
-use std::ops::ControlFlow;
 use std::sync::mpsc;
 use std::thread;
 
@@ -23,6 +22,7 @@ use crate::key_index::KeyState;
 use crate::ledger::Entries;
 use crate::records::Records;
 use crate::revision::{RevKey, Revision};
+use crate::verify::RecordSink;
 
 /// Maximum number of pages that wait for the thread that builds the index.
 const PAGES_AHEAD: usize = 4;
@@ -30,7 +30,6 @@ const PAGES_AHEAD: usize = 4;
 const PAGE_RECORDS: usize = 4096;
 /// Length of a record in bytes above which its value is taken off.
 const LONG_RECORD: usize = 512;
-const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
 
 /// Records for the index. Long ones have no value.
 #[derive(Default)]
@@ -40,16 +39,30 @@ struct Page {
     lengths: Vec<usize>,
 }
 
-/// Builds the index from the records. Returns it with the compacted revision of the last finished
-/// compaction, and the unfinished compaction that must run again, if any.
+/// Builds the index from the records of an open store. Returns it with the result of [`resume`].
 pub(crate) fn restore(records: &Records, tables: &Entries) -> Result<(IndexContent, Option<Job>)> {
+    let (mut state, ()) = build_index(|sink| {
+        let mut next = Some(Revision::default());
+        while let Some(from) = next {
+            let page = records.scan_page(from, Revision::LAST, usize::MAX)?;
+            next = page.last().and_then(|(key, _)| key.revision().next());
+            sink(page)?;
+        }
+        Ok(())
+    })?;
+    let unfinished = resume(&mut state, tables)?;
+    Ok((state, unfinished))
+}
+
+/// Gives a new index the revision of the last finished compaction. Returns the unfinished compaction that
+/// must run again, if any.
+pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
     let meta = |name: &[u8]| {
         let mut entries = tables.iter();
         let entry = entries.find(|(table, key, _)| *table == Table::Meta && key == name);
         jobs::decode_revision(entry.map(|(_, _, value)| value.clone()))
     };
     let (finished, scheduled) = (meta(FINISHED)?, meta(SCHEDULED)?);
-    let mut state = restore_index(records)?;
     // All records up to the compacted revision may be removed, even the newest one of the store.
     state.raise_current(finished.unwrap_or(0).max(scheduled.unwrap_or(0)));
     if let Some(finished) = finished {
@@ -57,20 +70,21 @@ pub(crate) fn restore(records: &Records, tables: &Entries) -> Result<(IndexConte
     }
     let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
     let previous = state.compacted();
-    let job = unfinished.map(|revision| Job {
+    Ok(unfinished.map(|revision| Job {
         revision,
         previous,
         previous_finished: false,
-    });
-    Ok((state, job))
+    }))
 }
 
-/// Reads all records in one thread, while this thread builds the index from them.
-fn restore_index(records: &Records) -> Result<IndexContent> {
+/// Runs `read` in another thread, and builds the index from the records that it passes to its sink.
+pub(crate) fn build_index<T: Send>(
+    read: impl FnOnce(RecordSink<'_>) -> Result<T> + Send,
+) -> Result<(IndexContent, T)> {
     let mut state = IndexContent::default();
-    thread::scope(|scope| {
+    let result = thread::scope(|scope| {
         let (sender, pages) = mpsc::sync_channel(PAGES_AHEAD);
-        let reader = scope.spawn(move || read_all(records, &sender));
+        let reader = scope.spawn(move || send_pages(read, &sender));
         for Page { records, lengths } in pages {
             for (place, (key, pair)) in records.into_iter().enumerate() {
                 let length = lengths.get(place).copied().unwrap_or(pair.len());
@@ -81,25 +95,25 @@ fn restore_index(records: &Records) -> Result<IndexContent> {
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
-    Ok(state)
+    Ok((state, result))
 }
 
-fn read_all(records: &Records, pages: &mpsc::SyncSender<Page>) -> Result<()> {
-    let (mut next, mut outcome) = (Some(Revision::default()), Ok(()));
-    while let Some(from) = next {
-        let mut page = Page::default();
-        next = records.each_page(from, LAST, PAGE_RECORDS, |records| {
-            outcome = page.add(records);
-            match outcome {
-                Ok(()) => ControlFlow::Continue(()),
-                Err(_) => ControlFlow::Break(()),
-            }
-        })?;
-        if outcome.is_err() || pages.send(page).is_err() {
-            break; // one of the threads has refused a record
+fn send_pages<T>(
+    read: impl FnOnce(RecordSink<'_>) -> Result<T>,
+    pages: &mpsc::SyncSender<Page>,
+) -> Result<T> {
+    // The receiver ends early only with an error of its own, which replaces this one.
+    let send = |page| pages.send(page).map_err(|_| Error::Closed);
+    let mut page = Page::default();
+    let result = read(&mut |records| {
+        page.add(records)?;
+        match page.records.len() < PAGE_RECORDS {
+            true => Ok(()),
+            false => send(std::mem::take(&mut page)),
         }
-    }
-    outcome
+    })?;
+    send(page)?;
+    Ok(result)
 }
 
 impl Page {

@@ -27,6 +27,9 @@ pub struct Revision {
 }
 
 impl Revision {
+    /// The highest revision.
+    pub(crate) const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
+
     /// Creates the revision `main.sub`.
     pub const fn new(main: i64, sub: i64) -> Self {
         Revision { main, sub }

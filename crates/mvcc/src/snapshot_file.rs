@@ -22,8 +22,10 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::backend::schema::{self, DurablePosition, Table};
-use crate::backend::{Backend, Batch};
+use crate::backend::Backend;
+use crate::backend::schema::{DurablePosition, Table};
+use crate::build::BulkLoader;
+use crate::digest::Blocks;
 use crate::error::{Error, Result};
 use crate::ledger::Entries;
 use crate::options::Position;
@@ -73,6 +75,7 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 pub(crate) struct Loaded {
     pub(crate) durable: DurablePosition,
     pub(crate) tables: Entries,
+    pub(crate) blocks: Blocks,
 }
 
 /// Writes the snapshot in `file` to an empty `engine`, as the content of `position`, and flushes
@@ -80,77 +83,65 @@ pub(crate) struct Loaded {
 ///
 /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] with the file. The engine's content is
 /// then useless.
-pub(crate) fn load(file: &Path, engine: &dyn Backend, position: Position) -> Result<Loaded> {
-    let mut source = Source::open(file)?;
-    let mut loaded = Loaded {
-        durable: DurablePosition::default(),
-        tables: Vec::new(),
-    };
-    let mut last = None;
+pub(crate) fn load_file(path: &Path, engine: &dyn Backend, position: Position) -> Result<Loaded> {
+    let file = File::open(path).map_err(|error| Error::io(path, error))?;
+    load(
+        path,
+        &mut BufReader::with_capacity(1 << 18, file),
+        engine,
+        Some(position),
+    )
+}
+
+/// The same as [`load_file`] for any stream, which errors call `name`. Without `position`, the content gets
+/// the position in the snapshot.
+pub(crate) fn load(
+    name: &Path,
+    stream: &mut dyn Read,
+    engine: &dyn Backend,
+    position: Option<Position>,
+) -> Result<Loaded> {
+    let mut source = Source::open(name, stream)?;
+    let (own_position, revision) = source.head()?;
+    let (mut loader, mut tables) = (BulkLoader::default(), Entries::new());
+    loader.raise_revision(revision);
     let mut last_logged = Instant::now();
     loop {
-        let (kind, mut body) = source.frame()?;
+        let (kind, body) = source.frame()?;
+        let (records, bytes) = loader.progress();
         if last_logged.elapsed() >= PROGRESS {
             last_logged = Instant::now();
-            let (records, bytes) = (loaded.durable.records, loaded.durable.live_bytes);
-            tracing::info!(
-                records,
-                bytes,
-                of = source.bytes,
-                "reading a snapshot into the store"
-            );
+            tracing::info!(records, bytes, "reading a snapshot into the store");
         }
         match kind {
-            HEAD => {
-                loaded.durable.position.index = source.number(&mut body)?;
-                let main = source.number(&mut body)? as i64;
-                loaded.durable.revision = Revision::new(main, source.number(&mut body)? as i64);
-            }
-            TABLES => source.tables(body, &mut loaded.tables)?,
-            RECORDS => {
-                let batch = source.records(body, &mut loaded.durable, &mut last)?;
-                engine.write(&batch)?;
-                engine.maintain()?;
-            }
-            END => {
-                source.check_end(body, &loaded)?;
-                break;
-            }
+            TABLES => source.tables(body, &mut tables)?,
+            RECORDS => source.records(body, revision, |key, value| {
+                loader.record(engine, key, value)
+            })?,
+            END => break source.check_end(body, records, &tables)?,
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
     }
-    loaded.durable.position = position;
-    let mut batch = Batch::default();
-    for (table, key, value) in &loaded.tables {
-        let key = schema::table_key(*table, key);
-        let sealed = schema::seal(&key, value);
-        batch.put(key, sealed);
-    }
-    let key = schema::position_key();
-    let sealed = schema::seal(&key, &schema::encode_position(&loaded.durable));
-    batch.put(key, sealed);
-    engine.write(&batch)?;
-    engine.flush()?;
-    Ok(loaded)
+    let (durable, blocks) = loader.finish(engine, &tables, position.unwrap_or(own_position))?;
+    Ok(Loaded {
+        durable,
+        tables,
+        blocks,
+    })
 }
 
-/// A snapshot file that is being read.
+/// A snapshot that is being read.
 struct Source<'a> {
     path: &'a Path,
-    file: BufReader<File>,
-    /// Size of the whole file.
-    bytes: u64,
+    file: &'a mut dyn Read,
     frames: u64,
 }
 
 impl<'a> Source<'a> {
-    fn open(path: &'a Path) -> Result<Self> {
-        let file = File::open(path).map_err(|error| Error::io(path, error))?;
-        let bytes = file.metadata().map_or(0, |metadata| metadata.len());
+    fn open(path: &'a Path, file: &'a mut dyn Read) -> Result<Self> {
         let mut source = Source {
             path,
-            bytes,
-            file: BufReader::with_capacity(1 << 18, file),
+            file,
             frames: 0,
         };
         let mut start = [0; MAGIC.len() + 1];
@@ -169,6 +160,15 @@ impl<'a> Source<'a> {
             });
         }
         Ok(source)
+    }
+
+    /// Reads the first frame: the position and the newest revision.
+    fn head(&mut self) -> Result<(Position, Revision)> {
+        let (_, mut bytes) = self.frame()?;
+        let index = self.number(&mut bytes)?;
+        let main = self.number(&mut bytes)? as i64;
+        let revision = Revision::new(main, self.number(&mut bytes)? as i64);
+        Ok((Position { index, bytes }, revision))
     }
 
     fn frame(&mut self) -> Result<(u8, Bytes)> {
@@ -207,43 +207,31 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Returns the records of a frame as a batch. Counts them in `durable`. `last` is the previous
-    /// record.
+    /// Passes the records of a frame to `each`. None may be above `newest`.
     fn records(
         &self,
         mut body: Bytes,
-        durable: &mut DurablePosition,
-        last: &mut Option<RevKey>,
-    ) -> Result<Batch> {
-        let mut batch = Batch::default();
+        newest: Revision,
+        mut each: impl FnMut(RevKey, &[u8]) -> Result<()>,
+    ) -> Result<()> {
         while body.has_remaining() {
             let length = usize::from(body.get_u8());
             let key = RevKey::decode(&self.take(&mut body, length)?)?;
-            let value = self.bytes(&mut body)?;
-            if last.is_some_and(|last| key <= last) || key.revision() > durable.revision {
+            if key.revision() > newest {
                 return Err(self.corrupt(format!("revision {key:?} is out of order")));
             }
-            *last = Some(key);
-            durable.records += 1;
-            durable.live_bytes += (key.as_bytes().len() + value.len()) as u64;
-            let key = schema::record_key(&key);
-            let sealed = schema::seal(&key, &value);
-            batch.put(key, sealed);
+            each(key, &self.bytes(&mut body)?)?;
         }
-        Ok(batch)
+        Ok(())
     }
 
-    fn check_end(&mut self, mut body: Bytes, loaded: &Loaded) -> Result<()> {
+    fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Entries) -> Result<()> {
         let expected = (
             self.number(&mut body)?,
             self.number(&mut body)?,
             self.number(&mut body)?,
         );
-        let counted = (
-            loaded.durable.records,
-            loaded.tables.len() as u64,
-            self.frames - 1,
-        );
+        let counted = (records, tables.len() as u64, self.frames - 1);
         if expected != counted {
             let problem =
                 format!("(records, tables, frames) are {counted:?} instead of {expected:?}");

@@ -172,6 +172,7 @@ impl Writer {
         // Readers wait from here on, until the whole new content is visible.
         let _gate = parts.keep_gate.lock();
         let mut guard = parts.index.lock();
+        parts.marks.clear();
         let recovered = parts.records.finish_install(prepared)?;
         // Freed first, because there may be no memory for two indexes.
         *guard = IndexContent::default();
@@ -187,6 +188,7 @@ impl Writer {
         if let Some(job) = unfinished {
             compaction::resume(parts, job)?;
         }
+        parts.mark(index);
         Ok(())
     }
 

@@ -86,6 +86,7 @@ mod prober;
 mod promoter;
 mod quorum;
 mod read_index;
+pub mod repair;
 mod rounds;
 mod runtime;
 mod seed;

@@ -92,6 +92,8 @@ pub struct Config {
     pub corrupt_check_interval: Option<Duration>,
     /// Time between two comparisons of compactions. `None` disables them.
     pub compact_hash_check_interval: Option<Duration>,
+    /// Time between two scrubs. `None` disables them, and the comparison of digests.
+    pub scrub_interval: Option<Duration>,
     /// Free bytes in the store above which it is defragmented at the start. 0 disables that.
     pub bootstrap_defrag_bytes: u64,
     /// Settings of auth.

@@ -71,6 +71,12 @@ pub enum Error {
         /// The ID of this member.
         member: u64,
     },
+    /// The data is damaged, and the next start repairs it.
+    #[error("{0}")]
+    Damaged(String),
+    /// The data is damaged, and the member cannot repair it. The text has the remedy.
+    #[error("{0}")]
+    Unrepairable(String),
     /// A setting is wrong.
     #[error("{0}")]
     Config(String),
@@ -108,6 +114,8 @@ impl From<Error> for Status {
             | Error::Repository(_)
             | Error::Unverified(_)
             | Error::Inconsistent { .. }
+            | Error::Damaged(_)
+            | Error::Unrepairable(_)
             | Error::Internal(_)) => return internal(other.to_string()),
         };
         wire.into()
@@ -128,6 +136,11 @@ fn store_status(error: &kvd_mvcc::Error) -> Status {
     match error {
         kvd_mvcc::Error::Compacted { .. } => WireError::Compacted.into(),
         kvd_mvcc::Error::FutureRevision { .. } => WireError::FutureRevision.into(),
+        // With this code clients repeat a read at another member.
+        kvd_mvcc::Error::Corrupt { .. } => passed_on(
+            Code::Unavailable,
+            "kvd: the store of this member is damaged; use another member".to_owned(),
+        ),
         other => internal(other.to_string()),
     }
 }

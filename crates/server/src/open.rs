@@ -6,7 +6,8 @@ use kvd_raft::Node;
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::datadir::identity::{self, Resolved};
+use crate::datadir::damage::Damage;
+use crate::datadir::identity::{self, Identity};
 use crate::datadir::space::Space;
 use crate::datadir::{directories, forced, log_location, origin};
 use crate::error::{Error, Result};
@@ -43,10 +44,7 @@ pub(crate) async fn open(
     let space = Space::new(&config.member_dir(), &config.wal_path());
     // The lock of the store keeps a second process out, so the store comes first.
     let (store, writer) = open_store(&config, &metrics, supervisor).await?;
-    let Resolved {
-        identity,
-        bootstrap,
-    } = identify(&config, &store)?;
+    let (identity, bootstrap) = identify(&config, &store)?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(0);
@@ -88,6 +86,7 @@ pub(crate) async fn open(
             level_requests: LevelRequests::default(),
             leaderless: Leaderless::new(),
             changes: tokio::sync::Mutex::default(),
+            is_checked_in_tie: false.into(),
             config,
             store,
             node,
@@ -102,10 +101,13 @@ pub(crate) async fn open(
     }))
 }
 
-/// Returns which member this is, and logs it.
+/// Logs which member this is. Returns that, and the first members if this start founds the cluster.
 ///
 /// Errors: those of [`identity::resolve`] and [`identity::check_place`].
-fn identify(config: &Config, store: &kvd_mvcc::Store) -> Result<Resolved> {
+fn identify(
+    config: &Config,
+    store: &kvd_mvcc::Store,
+) -> Result<(Identity, Option<Vec<kvd_raft::Member>>)> {
     let resolved = identity::resolve(config, store.applied().is_none())?;
     let identity = &resolved.identity;
     identity::check_place(config, identity.member_id, &apply::members(store)?)?;
@@ -117,7 +119,7 @@ fn identify(config: &Config, store: &kvd_mvcc::Store) -> Result<Resolved> {
         fresh = resolved.bootstrap.is_some(),
         "starting a member"
     );
-    Ok(resolved)
+    Ok((resolved.identity, resolved.bootstrap))
 }
 
 /// Opens the store, and defragments it if the settings want that. It reports flushes to `metrics` and
@@ -133,7 +135,10 @@ async fn open_store(
     let supervisor = Arc::downgrade(supervisor);
     options.on_fault = Some(Arc::new(move |fault| {
         if let Some(supervisor) = supervisor.upgrade() {
-            supervisor.end(Ending::Failed(store_fault(fault)));
+            supervisor.end(match Damage::of_store(fault) {
+                Some(damage) => Ending::Damaged(damage),
+                None => Ending::Failed(store_fault(fault)),
+            });
         }
     }));
     let flushes = Arc::clone(metrics);
@@ -205,7 +210,7 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
 
 fn raft_options(
     config: &Config,
-    identity: &identity::Identity,
+    identity: &Identity,
     store: &kvd_mvcc::Store,
     waiters: &Arc<Waiters>,
     metrics: &Arc<Metrics>,

@@ -9,7 +9,9 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_raft::{Node, Role};
 
 use crate::cluster::corruption;
+use crate::cluster::damage::Monitor;
 use crate::config::Config;
+use crate::datadir::damage::{self, Damage};
 use crate::datadir::identity;
 use crate::error::{Error, Result};
 use crate::features::autopilot::Autopilot;
@@ -42,7 +44,8 @@ impl Server {
     /// Opens the data directory, recovers log and store, and joins consensus. The caller may serve
     /// peers at once ([`Server::node`]), and clients after [`Server::ready`].
     ///
-    /// Errors: everything that prevents a start, with the file or flag to check.
+    /// Errors: everything that prevents a start, with the file or flag to check. After [`Error::Damaged`] the
+    /// caller must [repair](crate::cluster::damage::repair) the member in a new process.
     pub fn start(
         config: Config,
         settings: features::Settings,
@@ -50,7 +53,10 @@ impl Server {
     ) -> BoxFuture<'static, Result<Server>> {
         Box::pin(async move {
             let supervisor = Supervisor::new(config.name.clone(), Arc::clone(&metrics));
-            let migration = open(config, &settings, metrics, &supervisor).await?;
+            let opened = open(config.clone(), &settings, metrics, &supervisor).await;
+            let migration =
+                opened.map_err(|error| record_if_damage(&config, &supervisor, error))?;
+            damage::record_start(&config)?;
             let member = Arc::clone(&migration.member);
             let features = Arc::new(Features {
                 backup: Backup::new(Arc::clone(&member), settings.backup),
@@ -61,8 +67,10 @@ impl Server {
             member.reporters.add(&features.migration);
             member.reporters.add(&features.backup);
             member.reporters.add(&supervisor);
+            let monitor = Monitor::new(Arc::clone(&member));
+            member.reporters.add(&monitor);
             check_at_start(&member).await?;
-            tasks::start(&supervisor, &features);
+            tasks::start(&supervisor, &features, &monitor);
             Ok(Server {
                 member,
                 features,
@@ -171,9 +179,15 @@ impl Server {
         member.propose(request).await.map(drop)
     }
 
-    /// Waits until the member must stop. Returns the reason.
+    /// Waits until the member must stop. Returns the reason. Damage is recorded on the disk by then.
     pub async fn ended(&self) -> Ending {
-        self.supervisor.ended().await
+        let ending = self.supervisor.ended().await;
+        if let Ending::Damaged(damage) = &ending
+            && let Err(error) = damage::record(&self.member.config, damage)
+        {
+            return Ending::Failed(error.to_string());
+        }
+        ending
     }
 
     /// Hands leadership over if this member leads and has other voters. Pending requests go on and
@@ -210,6 +224,20 @@ impl Server {
             self.supervisor.stop();
             stop_parts(&self.member).await
         })
+    }
+}
+
+/// Records the error of a start if it is due to damage, and returns the error for the caller.
+fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> Error {
+    let damage = match supervisor.ending() {
+        // An entry of the log has met the damage.
+        Some(Ending::Damaged(damage)) => Some(damage),
+        _ => Damage::of(&error),
+    };
+    let Some(damage) = damage else { return error };
+    match damage::record(config, &damage) {
+        Ok(()) => Error::Damaged(damage.to_string()),
+        Err(error) => error,
     }
 }
 

@@ -21,6 +21,7 @@ use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::datadir::damage::Damage;
 use crate::replica::health::Reporter;
 use crate::telemetry::metrics::Metrics;
 
@@ -36,6 +37,8 @@ const RECOVERY: Duration = Duration::from_secs(600);
 pub enum Ending {
     /// A fault, with its description.
     Failed(String),
+    /// The member has found damage. Its next start repairs it.
+    Damaged(Damage),
     /// The member was removed from the cluster.
     Removed,
 }
@@ -70,6 +73,11 @@ impl Supervisor {
     /// Waits until the member must stop. Returns the reason.
     pub(crate) async fn ended(&self) -> Ending {
         self.ending.wait().await.clone()
+    }
+
+    /// Returns the reason why the member must stop, if there is one.
+    pub(crate) fn ending(&self) -> Option<Ending> {
+        self.ending.get().cloned()
     }
 
     /// Starts a task of the core.

@@ -4,15 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::SetClusterVersion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_raft::Role;
 use tokio::task::JoinSet;
 
+use crate::cluster::damage::{self, Monitor};
 use crate::cluster::lease::expiry_loop;
 use crate::cluster::removal::{outdated, removed};
 use crate::cluster::{compactor, corruption, no_space, protocol};
+use crate::datadir::damage::{Damage, DamageKind};
 use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
 use crate::limits;
@@ -24,8 +27,18 @@ use crate::supervisor::{Ending, Supervisor};
 const RETRY: Duration = Duration::from_millis(200);
 
 /// Starts all tasks.
-pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Arc<Features>) {
+pub(crate) fn start(
+    supervisor: &Arc<Supervisor>,
+    features: &Arc<Features>,
+    monitor: &Arc<Monitor>,
+) {
     let member = || Arc::clone(&features.member);
+    let until_damage = |search: BoxFuture<'static, Damage>| {
+        let supervisor = Arc::clone(supervisor);
+        search
+            .map(move |damage| supervisor.end(Ending::Damaged(damage)))
+            .boxed()
+    };
     for (name, task) in [
         (
             "raft status",
@@ -36,6 +49,15 @@ pub(crate) fn start(supervisor: &Arc<Supervisor>, features: &Arc<Features>) {
         ("disk space", no_space::run(member()).boxed()),
         ("corruption check", corruption::periodic(member()).boxed()),
         ("compaction check", corruption::compaction(member()).boxed()),
+        (
+            "scrub",
+            until_damage(damage::scrub::run(Arc::clone(monitor)).boxed()),
+        ),
+        (
+            "comparison",
+            until_damage(damage::compare::run(Arc::clone(monitor)).boxed()),
+        ),
+        ("spare file", damage::keep_spare(member()).boxed()),
         ("protocol level", protocol::run(member()).boxed()),
         ("token sweep", sweep_tokens(member()).boxed()),
     ] {
@@ -89,7 +111,13 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
         let now = status.borrow_and_update().clone();
         member.metrics.raft_status(&now, member.member_id);
         if let Some(fault) = &now.fault {
-            return supervisor.end(Ending::Failed(format!("consensus failed: {fault}")));
+            return supervisor.end(match now.damage {
+                Some(kvd_raft::Damage::Log) => Ending::Damaged(Damage::new(DamageKind::Log, fault)),
+                Some(kvd_raft::Damage::Store) => {
+                    Ending::Damaged(Damage::new(DamageKind::Minority, fault))
+                }
+                None => Ending::Failed(format!("consensus failed: {fault}")),
+            });
         }
         if now.removed {
             removed(&member).await;

@@ -380,7 +380,7 @@ function store(member) {
   return [bar, ' ', text];
 }
 
-/** Lists the conditions that are not good with their causes and remedies, and names the others. */
+/** Lists the conditions that are not good with their causes and remedies, and the notes and names of the others. */
 function showConditions(panel, all) {
   const words = (name) => name.replaceAll('_', ' ');
   const open = all.filter(({ state }) => state !== 'good');
@@ -389,8 +389,10 @@ function showConditions(panel, all) {
       ? h('li', {}, state(false), ' ', h('span', { class: 'bad' }, cause), `. ${remedy}`)
       : h('li', { class: 'muted' }, `? ${words(name)} of ${[...members].join(', ')} is unknown: ${cause}`),
   );
-  const good = all.filter(({ name }) => open.every((other) => other.name !== name));
-  if (good.length) lines.push(h('li', {}, state(true), ` Good: ${good.map(({ name }) => words(name)).join(', ')}`));
+  const noted = all.filter(({ state, cause }) => state === 'good' && cause);
+  lines.push(...noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)));
+  const good = [...new Set(all.map(({ name }) => name))].filter((name) => open.every((other) => other.name !== name));
+  if (good.length) lines.push(h('li', {}, state(true), ` Good: ${good.map(words).join(', ')}`));
   panel.hidden = all.length === 0;
   renew(panel, 'Conditions', [], h('ul', { class: 'plain' }, lines));
 }

@@ -13,8 +13,6 @@ use kvd_api::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, LeaseGrantRequest,
     PutRequest, SnapshotRequest,
 };
-use kvd_mvcc::EngineKind;
-use kvd_mvcc::backend::{self, Batch, Page};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
@@ -215,26 +213,6 @@ async fn a_defragmentation_that_nobody_waits_for_is_counted_to_its_end() -> Resu
     .await
 }
 
-/// Changes a value in the store of a stopped member and adjusts its checksum. Only other members
-/// can find this corruption. The format is that of `crates/mvcc/src/backend/schema.rs`.
-fn corrupt(data_dir: &Path) -> Result<()> {
-    let store = data_dir.join("member").join("store");
-    let generation = fs::read_to_string(store.join("CURRENT"))?;
-    let dir = store.join("db").join(generation.trim());
-    let engine = backend::open(EngineKind::Redb, &dir, 1 << 20)?;
-    let records = engine.scan(b"k", b"l", Page::pairs(1_000))?;
-    let (key, sealed) = records.last().context("a record")?;
-    let mut value = sealed[4..].to_vec();
-    *value.last_mut().context("a value")? ^= 1;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &value);
-    let mut batch = Batch::default();
-    batch.put(key.clone(), [&crc.to_be_bytes()[..], &value].concat());
-    engine.write(&batch)?;
-    engine.flush()?;
-    engine.close()?;
-    Ok(())
-}
-
 async fn corrupt_alarms(member: &Member) -> Result<Vec<AlarmMember>> {
     let request = AlarmRequest {
         alarm: AlarmType::Corrupt as i32,
@@ -247,7 +225,8 @@ async fn corrupt_alarms(member: &Member) -> Result<Vec<AlarmMember>> {
 /// Starts a cluster of three. One member, which is not the leader, is stopped and its data changed.
 /// Returns the cluster, and the index and ID of that member.
 async fn with_a_corrupt_member(arguments: &[&str]) -> Result<(Cluster, usize, u64)> {
-    let mut cluster = Cluster::start(3, arguments).await?;
+    // Otherwise the member would repair itself.
+    let mut cluster = Cluster::start(3, &[arguments, &["--scrub-interval=0"]].concat()).await?;
     for number in 0..20 {
         put(&cluster.members[0], &format!("k{number}"), "value", 0).await?;
     }
@@ -256,7 +235,7 @@ async fn with_a_corrupt_member(arguments: &[&str]) -> Result<(Cluster, usize, u6
     let status = cluster.members[victim].status().await?;
     let id = status.header.context("a header")?.member_id;
     cluster.members[victim].terminate(DEADLINE).await?;
-    corrupt(&cluster.members[victim].data_dir())?;
+    kvd_tests::damage::falsify(&cluster.members[victim].data_dir())?;
     Ok((cluster, victim, id))
 }
 

@@ -2,9 +2,9 @@
 #![allow(missing_docs)]
 
 mod backup;
+mod damage;
 mod disks;
 mod logs;
-mod panics;
 mod paused;
 mod phases;
 mod snapshots;

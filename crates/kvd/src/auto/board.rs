@@ -10,6 +10,8 @@ use kvd_gateway::{AutopilotPeer, Waiting};
 use kvd_server::features::autopilot::Reading;
 use parking_lot::Mutex;
 
+use super::early::{BootstrapServer, Ports};
+
 /// The answers for the ports, written by the search for a cluster.
 #[derive(Debug, Default)]
 pub struct StatusBoard {
@@ -28,6 +30,14 @@ impl StatusBoard {
         Arc::new(StatusBoard {
             answers: Mutex::new(Answers { identity, status }),
         })
+    }
+
+    /// Serves the answers on all ports.
+    ///
+    /// Errors: those of [`BootstrapServer::start`].
+    pub fn serve(self: &Arc<Self>, ports: &Ports<'_>) -> anyhow::Result<BootstrapServer> {
+        let peers = kvd_gateway::waiting_peer_router(self.clone());
+        BootstrapServer::start(peers, kvd_gateway::waiting_router(self.clone()), ports)
     }
 
     /// Changes the identity.
@@ -85,10 +95,11 @@ impl Waiting for StatusBoard {
 
     fn reason(&self) -> String {
         let status = &self.answers.lock().status;
-        match status.auth_enabled {
-            true => "its log has the reason".to_owned(),
-            false => status.reason.clone(),
-        }
+        let reason = match status.auth_enabled {
+            true => "its log has the reason",
+            false => &status.reason,
+        };
+        format!("this process is not a member yet: {reason}")
     }
 }
 

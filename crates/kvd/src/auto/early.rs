@@ -1,11 +1,10 @@
 //! Serves the ports until the process is a member.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use axum::Router;
 
-use super::board::StatusBoard;
 use crate::ports::{Listeners, Security};
 use crate::serve::{
     self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
@@ -29,11 +28,15 @@ pub struct BootstrapServer {
 }
 
 impl BootstrapServer {
-    /// Serves the answers of `board` on all TCP sockets. These share their queues with the
+    /// Serves `peers` and `clients` on all TCP sockets. These share their queues with the
     /// listeners in `ports`, which the member serves after [`BootstrapServer::stop`].
     ///
     /// Errors: the process has no free file descriptors.
-    pub fn start(board: &Arc<StatusBoard>, ports: &Ports<'_>) -> anyhow::Result<BootstrapServer> {
+    pub fn start(
+        peers: Router,
+        clients: Router,
+        ports: &Ports<'_>,
+    ) -> anyhow::Result<BootstrapServer> {
         let Ports {
             listeners,
             security,
@@ -53,15 +56,13 @@ impl BootstrapServer {
         let of_peers = options(security.of_peers()).for_peers();
         let of_clients = options(security.of_clients());
         let of_metrics = options(security.of_metrics()).for_metrics();
-        let waiting = || kvd_gateway::waiting_router(board.clone());
-        let peers = kvd_gateway::waiting_peer_router(board.clone());
-        let mut clients = cloned.client;
-        clients.extend(cloned.client_http);
+        let mut client_listeners = cloned.client;
+        client_listeners.extend(cloned.client_http);
         Ok(BootstrapServer {
             serving: vec![
                 start(cloned.peer, peers, of_peers, &limits::peer_connections())?,
-                start(clients, waiting(), of_clients, connections)?,
-                start(cloned.metrics, waiting(), of_metrics, connections)?,
+                start(client_listeners, clients.clone(), of_clients, connections)?,
+                start(cloned.metrics, clients, of_metrics, connections)?,
             ],
         })
     }

@@ -14,7 +14,7 @@ use kvd_server::features::backup::Recovery;
 use super::begin::{self, Bootstrapped, Bootstrapper};
 use super::desired;
 use super::disk::Disk;
-use super::early::{BootstrapServer, Ports};
+use super::early::Ports;
 use crate::settings::{Autopilot, Settings};
 
 /// Least silence after which an unwanted member is removed. A new connection never takes longer.
@@ -50,7 +50,7 @@ pub async fn resolve_identity(
         &desired,
         identity_on_disk.as_ref(),
     );
-    let early = BootstrapServer::start(beginner.board(), ports)?;
+    let early = beginner.board().serve(ports)?;
     let mut promise = None;
     match &identity_on_disk {
         Some(identity) => {

@@ -276,6 +276,9 @@ pub(super) const FLAGS: &[Flag] = &[
          the process ends."),
     row(Own, "storage-cache-bytes", Uint, "0", Works,
         "Memory (in bytes) for the cache of values (0 means 16 MiB)."),
+    row(Own, "scrub-interval", Duration, "24h", Works,
+        "Time between two scrubs, which read all files back from the disk to find damage. 0 disables \
+         them, and the comparison of data between members."),
     row(Own, "storage-stall-timeout", Duration, "1s", Works,
         "Time after which a write or sync of the log counts as stalled. A leader then hands over \
          leadership, and other members do not campaign (0 to disable)."),

@@ -20,6 +20,7 @@
 //! At a stop, new connections are refused. Open ones finish their requests (`GOAWAY`,
 //! `connection: close`) and are closed at a deadline.
 
+pub mod announcement;
 mod body;
 mod client_socket;
 mod connection;

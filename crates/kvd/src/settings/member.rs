@@ -64,6 +64,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         compact_hash_check_interval: gates
             .is_enabled("CompactHashCheck")
             .then_some(compact_hash_check),
+        scrub_interval: read.positive_duration("scrub-interval")?,
         bootstrap_defrag_bytes: read
             .uint("bootstrap-defrag-threshold-megabytes")
             .saturating_mul(1 << 20),

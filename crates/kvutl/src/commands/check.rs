@@ -3,7 +3,7 @@
 //!
 //! It checks in this order: the identity; the vote files; each frame and record of the log;
 //! the checksums and the
-//! number of the store's records; whether log and store belong together; the hash of the history.
+//! digests of the store; whether log and store belong together; the hash of the history.
 //! It works on a copy of the store, because opening a store repairs it.
 
 use std::io::Write;
@@ -12,8 +12,10 @@ use std::path::{Path, PathBuf};
 use kvd_raft::wal::{self, Inspection};
 use kvd_server::datadir::identity::{self, Identity};
 use kvd_server::datadir::log_location;
+use kvd_server::datadir::spare;
 
 use super::scratch::Scratch;
+use super::store::store_dir;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Write) -> Outcome {
@@ -33,6 +35,12 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
             None
         }
     };
+    for (path, _) in spare::damaged_files(&data_dir.join("member")) {
+        report.wrong(
+            "files",
+            &format!("{} differs from its copy", path.display()),
+        )?;
+    }
     let mut log = None;
     if let Some(identity) = &identity {
         report.good(
@@ -132,6 +140,9 @@ fn check_log(
 }
 
 fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_>) -> Outcome {
+    if !store_dir(data_dir).exists() {
+        return report.wrong("store", &"its directory is missing");
+    }
     let scratch = Scratch::of(data_dir)?;
     let inspection = match kvd_mvcc::inspect(scratch.store()) {
         Ok(inspection) => inspection,

@@ -8,16 +8,19 @@
 //! tests (`tests/store/backend_conformance.rs`): [`redb`], the default; [`sled`]; and [`memory`], which
 //! keeps nothing.
 
+mod guarded;
 pub mod memory;
 pub mod redb;
 pub mod schema;
 pub mod sled;
+mod watched;
 
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::options::EngineKind;
 
 /// An ordered map of bytes that applies atomic batches.
@@ -81,6 +84,12 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
+    /// Flushes, closes the files and opens them again, so that later reads get nothing from the engine's
+    /// cache. Readers wait. No other thread may write meanwhile.
+    fn reopen(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns true if reads must wait for [`maintain`](Backend::maintain) at the moment.
     fn is_busy(&self) -> bool {
         false
@@ -100,6 +109,12 @@ pub struct Page {
 }
 
 impl Page {
+    /// The page of a long scan.
+    pub(crate) const USUAL: Page = Page {
+        pairs: 1000,
+        bytes: 4 << 20,
+    };
+
     /// A page of up to `pairs` pairs of any size.
     pub fn pairs(pairs: usize) -> Self {
         Page {
@@ -167,11 +182,60 @@ impl Batch {
 }
 
 /// Opens or creates the engine's files in `dir`, an existing directory that only this engine uses.
-/// `cache_bytes` limits the engine's page cache, as far as the engine allows it.
+/// `cache_bytes` limits the engine's page cache, as far as the engine allows it. The engine neither panics
+/// nor hangs on damaged files.
 pub fn open(kind: EngineKind, dir: &Path, cache_bytes: usize) -> Result<Box<dyn Backend>> {
-    Ok(match kind {
-        EngineKind::Sled => Box::new(sled::Sled::open(dir, cache_bytes)?),
-        EngineKind::Redb => Box::new(redb::Redb::open(dir, cache_bytes)?),
-        EngineKind::Memory => Box::new(memory::Memory::default()),
-    })
+    let engine = guarded::Guarded::open(|| {
+        Ok(match kind {
+            EngineKind::Sled => Box::new(watched::Watched::open(dir, move |dir| {
+                sled::Sled::open(dir, cache_bytes)
+            })?),
+            EngineKind::Redb => Box::new(redb::Redb::open(dir, cache_bytes)?),
+            EngineKind::Memory => Box::new(memory::Memory::default()),
+        })
+    })?;
+    Ok(Box::new(engine))
+}
+
+/// Passes all pairs with `from <= key < to` to `each`, page by page.
+pub(crate) fn each_page(
+    engine: &dyn Backend,
+    (from, to): (&[u8], &[u8]),
+    mut each: impl FnMut(Vec<(Bytes, Bytes)>) -> Result<()>,
+) -> Result<()> {
+    let mut from = from.to_vec();
+    loop {
+        let pairs = engine.scan(&from, to, Page::USUAL)?;
+        let Some((last, _)) = pairs.last() else {
+            return Ok(());
+        };
+        from = key_after(last);
+        each(pairs)?;
+    }
+}
+
+/// Returns the first key after `key`.
+pub(crate) fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Returns true if an engine's error means that its files are damaged. An input/output error does only for
+/// a read, because a failed write says nothing about the stored data.
+pub(crate) fn is_damage(error: &io::Error, is_read: bool) -> bool {
+    use io::ErrorKind::{InvalidData, InvalidInput, NotFound, UnexpectedEof};
+    // sled passes the system's error on as text.
+    let is_unreadable = is_read && error.to_string().contains("(os error 5)");
+    is_unreadable
+        || matches!(
+            error.kind(),
+            InvalidData | InvalidInput | NotFound | UnexpectedEof
+        )
+}
+
+/// Converts the error of reading an engine's file, which must exist.
+pub(crate) fn read_error(path: &Path, error: io::Error) -> Error {
+    match is_damage(&error, true) {
+        true => Error::corrupt(path.display().to_string(), error.to_string()),
+        false => Error::io(path, error),
+    }
 }

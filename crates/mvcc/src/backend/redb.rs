@@ -19,7 +19,7 @@ use ::redb::{
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{BLOCK, Backend, Batch, Page};
+use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
 use crate::error::{Error, Result};
 use pieces::{REST, Tables, may_continue, read_rest};
 
@@ -39,7 +39,8 @@ const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd"
 pub struct Redb {
     /// The file, or `None` if the caller supplied the storage.
     file: Option<PathBuf>,
-    /// `None` once closed. Only `close` locks it for writing.
+    cache_bytes: usize,
+    /// `None` once closed. Only `close` and `reopen` lock it for writing.
     database: RwLock<Option<Database>>,
 }
 
@@ -61,7 +62,7 @@ impl Redb {
             .set_cache_size(cache_bytes)
             .create(&file)
             .map_err(|error| failed("open", error.into()))?;
-        Self::with_table(Some(file), database)
+        Self::with_table(Some(file), cache_bytes, database)
     }
 
     /// Opens a database on `storage` instead of a file. Tests use it to simulate power cuts.
@@ -70,13 +71,14 @@ impl Redb {
             .set_cache_size(cache_bytes)
             .create_with_backend(storage)
             .map_err(|error| failed("open", error.into()))?;
-        Self::with_table(None, database)
+        Self::with_table(None, cache_bytes, database)
     }
 
     /// Creates the tables if they are missing, so that reads can rely on them.
-    fn with_table(file: Option<PathBuf>, database: Database) -> Result<Self> {
+    fn with_table(file: Option<PathBuf>, cache_bytes: usize, database: Database) -> Result<Self> {
         let engine = Redb {
             file,
+            cache_bytes,
             database: RwLock::new(Some(database)),
         };
         let exists = engine.with("open", |database| {
@@ -224,13 +226,31 @@ impl Backend for Redb {
         match &self.file {
             Some(file) => fs::metadata(file)
                 .map(|metadata| metadata.blocks() * BLOCK)
-                .map_err(|source| Error::io(file, source)),
+                .map_err(|source| read_error(file, source)),
             None => Ok(0),
         }
     }
 
     fn overhead(&self) -> u64 {
         OVERHEAD
+    }
+
+    fn reopen(&self) -> Result<()> {
+        let Some(file) = &self.file else {
+            return Ok(());
+        };
+        self.flush()?;
+        let mut database = self.database.write();
+        drop(database.take().ok_or(Error::Closed)?);
+        let opened = Database::builder()
+            .set_cache_size(self.cache_bytes)
+            .open(file);
+        *database = Some(opened.map_err(|error| failed("open", error.into()))?);
+        Ok(())
+    }
+
+    fn is_busy(&self) -> bool {
+        self.database.is_locked_exclusive()
     }
 
     fn close(&self) -> Result<()> {
@@ -264,9 +284,18 @@ fn join_pieces(
 }
 
 fn failed(action: &'static str, error: ::redb::Error) -> Error {
+    use ::redb::Error as Redb;
+    let is_read = matches!(action, "open" | "read" | "scan");
     match error {
-        ::redb::Error::Corrupted(problem) => Error::corrupt(FILE, problem),
-        ::redb::Error::Io(error) => Error::Engine {
+        Redb::Corrupted(problem) => Error::corrupt(FILE, problem),
+        Redb::Io(error) if is_damage(&error, is_read) => Error::corrupt(FILE, error.to_string()),
+        // No release has written such a file.
+        error @ (Redb::UpgradeRequired(_)
+        | Redb::TableDoesNotExist(_)
+        | Redb::TableIsMultimap(_)
+        | Redb::TableTypeMismatch(_)
+        | Redb::TypeDefinitionChanged(_)) => Error::corrupt(FILE, error.to_string()),
+        Redb::Io(error) => Error::Engine {
             action,
             message: format!("redb: {error}"),
         },

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! key                         value
+//! 'D'                         crc  tag sum tables bytes sum            the rest of the digest
 //! 'P'                         crc  index main sub records live bytes…  the durable position
 //! 'T' table(1) name           crc  bytes                              small tables
 //! 'k' revision key (17, 18)   crc  encoded mvccpb.KeyValue            the records
@@ -12,19 +13,26 @@
 //!
 //! The crc covers the key, so that a value under a wrong key is detected.
 //!
+//! `D` has the sum of the records' crcs, and the number, size and sum of the tables' entries, 8 bytes each.
+//! Older releases ignore it and leave it as it is. So it counts only if `tag`, 4 bytes, is the crc of `P`.
+//!
 //! The records are last, so that new ones are added at the end of the engine's tree. A B-tree fills
 //! its pages there, and leaves them half empty elsewhere. Format 1 had `p` and `t` instead of `P` and
 //! `T`; see [`current_name`].
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use super::Batch;
+use crate::digest::Digest;
 use crate::error::{Error, Result};
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 
 const CRC: usize = 4;
 const RECORD: u8 = b'k';
-const POSITION: &[u8] = b"P";
+pub(crate) const POSITION: &[u8] = b"P";
+pub(crate) const FORMER_POSITION: &[u8] = b"p";
+pub(crate) const DIGEST: &[u8] = b"D";
 const TABLE: u8 = b'T';
 /// Length of the fixed part of the durable position.
 const POSITION_LEN: usize = 40;
@@ -86,6 +94,11 @@ pub(crate) fn record_bounds(from: Revision, to: Revision) -> (Bytes, Bytes) {
     (record_key(&RevKey::new(from, false)), end.freeze())
 }
 
+/// Returns true if `key` lies among the records.
+pub(crate) fn is_record(key: &[u8]) -> bool {
+    key.first() == Some(&RECORD)
+}
+
 /// Decodes a record's key.
 pub(crate) fn decode_record_key(key: &[u8]) -> Result<RevKey> {
     match key.split_first() {
@@ -107,13 +120,16 @@ pub(crate) fn table_bounds() -> (&'static [u8], &'static [u8]) {
     (b"T", b"U")
 }
 
+/// The bounds of all keys.
+pub(crate) const ALL_BOUNDS: (&[u8], &[u8]) = (b"", &[0xff; 32]);
+
 /// The bounds of everything but the records in format 1.
 pub(crate) const FORMER_BOUNDS: (&[u8], &[u8]) = (b"p", b"u");
 
 /// Returns the name of a key in the current format, if it has changed since format 1.
 pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
     match key.split_first() {
-        Some((b'p', [])) => Some(position_key()),
+        Some((b'p', [])) => Some(Bytes::from_static(POSITION)),
         Some((b't', rest)) => Some(prefixed(&[TABLE], rest)),
         _ => None,
     }
@@ -133,36 +149,76 @@ pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
     Ok((table, key.slice(2..)))
 }
 
-/// Returns the engine's key of the durable position.
-pub(crate) fn position_key() -> Bytes {
-    Bytes::from_static(POSITION)
-}
-
 /// The position up to which the engine has everything, and the size of its content.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurablePosition {
     pub(crate) position: Position,
     /// The newest revision with a record. Newer records belong to an unfinished unit.
     pub(crate) revision: Revision,
-    /// Number of records.
-    pub(crate) records: u64,
-    /// Total size of their keys and values.
-    pub(crate) live_bytes: u64,
+    /// The digest of the records up to that revision.
+    pub(crate) records: Digest,
+    /// The digest of the tables' entries.
+    pub(crate) tables: Digest,
+}
+
+/// Adds the durable position and its digests to `batch`.
+pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
+    let position = seal(POSITION, &encode_position(durable));
+    let mut digests = position[..CRC].to_vec();
+    let Digest { count, bytes, sum } = durable.tables;
+    for number in [durable.records.sum, count, bytes, sum] {
+        digests.put_u64(number);
+    }
+    batch.put(DIGEST, seal(DIGEST, &digests));
+    batch.put(POSITION, position);
+}
+
+/// Completes the digests of `durable` from the value of [`DIGEST`]. Returns false if that belongs to another
+/// position.
+pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> bool {
+    let tag = checksum(POSITION, &encode_position(durable)).to_be_bytes();
+    let numbers = value.strip_prefix(&tag);
+    let Some(mut numbers) = numbers.filter(|numbers| numbers.len() >= 32) else {
+        return false;
+    };
+    durable.records.sum = numbers.get_u64();
+    durable.tables = Digest {
+        count: numbers.get_u64(),
+        bytes: numbers.get_u64(),
+        sum: numbers.get_u64(),
+    };
+    true
+}
+
+/// Returns the digest of one pair, by the crc that is stored with it. The size leaves out the crc and the
+/// key's first byte.
+pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
+    let crc = sealed.first_chunk().copied().map_or(0, u32::from_be_bytes);
+    Digest {
+        count: 1,
+        bytes: (key.len() + sealed.len()).saturating_sub(1 + CRC) as u64,
+        sum: u64::from(crc),
+    }
+}
+
+/// Returns the crc that is stored with a record.
+pub(crate) fn record_crc(key: &RevKey, value: &[u8]) -> u32 {
+    checksum(&record_key(key), value)
 }
 
 /// Encodes the durable position, without the crc.
-pub(crate) fn encode_position(durable: &DurablePosition) -> Bytes {
+fn encode_position(durable: &DurablePosition) -> Bytes {
     let mut value = BytesMut::with_capacity(POSITION_LEN + durable.position.bytes.len());
     value.put_u64(durable.position.index);
     value.put_i64(durable.revision.main);
     value.put_i64(durable.revision.sub);
-    value.put_u64(durable.records);
-    value.put_u64(durable.live_bytes);
+    value.put_u64(durable.records.count);
+    value.put_u64(durable.records.bytes);
     value.put_slice(&durable.position.bytes);
     value.freeze()
 }
 
-/// Decodes the durable position.
+/// Decodes the durable position. [`decode_digests`] adds the rest.
 pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
     let corrupt = || Error::corrupt("the durable position", format!("{} bytes", value.len()));
     let number = |at: usize| -> Result<u64> {
@@ -171,8 +227,12 @@ pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
     };
     Ok(DurablePosition {
         revision: Revision::new(number(8)? as i64, number(16)? as i64),
-        records: number(24)?,
-        live_bytes: number(32)?,
+        records: Digest {
+            count: number(24)?,
+            bytes: number(32)?,
+            sum: 0,
+        },
+        tables: Digest::default(),
         position: Position {
             index: number(0)?,
             bytes: value.slice(POSITION_LEN..),
@@ -226,13 +286,14 @@ pub(crate) fn open_record(key: &Bytes, sealed: &Bytes) -> Result<(RevKey, Bytes)
 }
 
 /// Describes an engine key for an error.
-fn describe(key: &[u8]) -> String {
+pub(crate) fn describe(key: &[u8]) -> String {
     match key {
         [RECORD, rest @ ..] => match RevKey::decode(rest) {
             Ok(key) => format!("the record of revision {key:?}"),
             Err(_) => format!("the record under key {rest:02x?}"),
         },
         POSITION => "the durable position".into(),
+        DIGEST => "the digest".into(),
         [TABLE, number, rest @ ..] => match Table::from_number(*number) {
             Some(table) => format!("table {table:?}, key {:?}", String::from_utf8_lossy(rest)),
             None => format!("unknown table {number}"),
@@ -288,8 +349,12 @@ mod tests {
                 bytes: Bytes::from_static(b"abc"),
             },
             revision: Revision::new(5, 1),
-            records: 9,
-            live_bytes: 1000,
+            records: Digest {
+                count: 9,
+                bytes: 1000,
+                sum: 0,
+            },
+            tables: Digest::default(),
         };
         assert_eq!(
             decode_position(&encode_position(&durable)).expect("valid"),

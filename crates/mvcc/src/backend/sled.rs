@@ -15,7 +15,6 @@
 //! - After a failed write or flush, sled's state is unknown, and dropping it would write again. So
 //!   the handle is leaked. The process is about to end anyway.
 
-use std::any::Any;
 use std::fs;
 use std::io;
 use std::mem;
@@ -29,7 +28,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::{BLOCK, Backend, Batch, Page};
+use super::guarded::{panic_text, panicked};
+use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
 use crate::error::{Error, Result};
 
 /// Number of pairs in a leaf. Files with another fan-out cannot be read.
@@ -164,14 +164,14 @@ impl Sled {
     /// Calls sled and converts its error or panic.
     fn guarded<T>(&self, action: &'static str, call: impl FnOnce() -> io::Result<T>) -> Result<T> {
         if self.failed.load(Ordering::Acquire) {
-            return Err(failed(action, "it failed before".into()));
+            return Err(failed(action, &io::Error::other("it failed before")));
         }
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(failed(action, error.to_string())),
+            Ok(Err(error)) => Err(failed(action, &error)),
             Err(panic) => {
                 self.failed.store(true, Ordering::Release);
-                Err(failed(action, panic_text(panic.as_ref())))
+                Err(panicked(panic_text(&*panic)))
             }
         }
     }
@@ -284,12 +284,17 @@ impl Backend for Sled {
     }
 
     fn size(&self) -> Result<u64> {
-        let size = size_of_dir(&self.dir).map_err(|source| Error::io(&self.dir, source))?;
+        let size = size_of_dir(&self.dir).map_err(|source| read_error(&self.dir, source))?;
         self.size.store(size, Ordering::Relaxed);
         Ok(size)
     }
 
     fn maintain(&self) -> Result<()> {
+        self.recycle()
+    }
+
+    fn reopen(&self) -> Result<()> {
+        self.used.store(RECYCLE_MAX, Ordering::Relaxed);
         self.recycle()
     }
 
@@ -337,9 +342,10 @@ fn numbered(name: &str, kind: &str) -> Option<u64> {
 
 /// Converts an error of sled. Its messages begin with a trail of source lines, which is removed.
 /// They contain "corrupt" if one of sled's own checksums does not match.
-fn failed(action: &'static str, message: String) -> Error {
+fn failed(action: &'static str, error: &io::Error) -> Error {
+    let message = error.to_string();
     let text = message.rsplit(" -> ").next().unwrap_or(&message);
-    if text.contains("corrupt") {
+    if text.contains("corrupt") || is_damage(error, matches!(action, "open" | "read" | "scan")) {
         return Error::corrupt("sled's files", format!("{text} (on {action})"));
     }
     Error::Engine {
@@ -348,16 +354,7 @@ fn failed(action: &'static str, message: String) -> Error {
     }
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> String {
-    let text = panic
-        .downcast_ref::<String>()
-        .map(String::as_str)
-        .or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no message");
-    format!("panicked, its files may be damaged: {text}")
-}
-
-fn size_of_dir(dir: &Path) -> io::Result<u64> {
+pub(super) fn size_of_dir(dir: &Path) -> io::Result<u64> {
     let mut size = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

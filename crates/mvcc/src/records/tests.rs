@@ -11,7 +11,7 @@ use crate::backend::Batch;
 use crate::backend::memory::Memory;
 use crate::options::EngineKind;
 
-const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
+const LAST: Revision = Revision::LAST;
 
 /// Returns a random seed and prints it. `KVD_SEED` replays it.
 pub(crate) fn seed() -> u64 {
@@ -142,7 +142,13 @@ impl Fixture {
     fn try_open(&self, options: &Options) -> Result<(Records, Recovered)> {
         let (directory, condition) = Directory::open(self.root.path(), options.engine)?;
         std::fs::write(directory.generation_dir().join("engine"), "x").expect("the engine's file");
-        Records::start(directory, condition, self.disk.clone(), options)
+        Records::start(
+            directory,
+            condition,
+            self.disk.clone(),
+            options,
+            &mut |_| Ok(()),
+        )
     }
 }
 
@@ -293,7 +299,7 @@ fn keys_of_format_1_get_their_current_names() {
     drop(records);
     let disk = &fixture.disk.memory;
     let (position_key, table_key) = (
-        schema::position_key(),
+        Bytes::from_static(schema::POSITION),
         schema::table_key(Table::Meta, b"key"),
     );
     let mut former = Batch::default();
@@ -303,6 +309,7 @@ fn keys_of_format_1_get_their_current_names() {
         former.put(name, schema::seal(name, &value));
         former.delete(key);
     }
+    former.delete(schema::DIGEST);
     disk.write(&former).expect("write");
     // The second open finds what the first has written.
     for _ in 0..2 {
@@ -537,23 +544,20 @@ fn damage_is_found_and_named_and_nothing_is_changed() {
         "{error}"
     );
     assert!(records.scan(Revision::default(), LAST, usize::MAX).is_err());
+    assert!(records.failure().expect("it has failed").contains("2.7"));
     drop(records);
-    std::fs::remove_file(fixture.root.path().join("db/1.clean")).expect("an orderly close");
     let writes = fixture.disk.writes.load(Ordering::SeqCst);
     let error = fixture
         .try_open(&options())
         .map(|_| ())
         .expect_err("damaged");
-    assert!(
-        error.to_string().contains("2.7") && error.to_string().contains("peers"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("2.7"), "{error}");
     put(None);
     let error = fixture
         .try_open(&options())
         .map(|_| ())
         .expect_err("one is missing");
-    assert!(error.to_string().contains("49 records"), "{error}");
+    assert!(error.to_string().contains("49 pairs"), "{error}");
     assert_eq!(fixture.disk.writes.load(Ordering::SeqCst), writes);
     put(Some(good));
     fixture.try_open(&options()).expect("whole again");

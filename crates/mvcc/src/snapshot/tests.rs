@@ -25,6 +25,7 @@ fn open(dir: &Path, engine: EngineKind) -> Records {
             engine,
             ..Options::default()
         },
+        &mut |_| Ok(()),
     )
     .expect("open")
     .0

@@ -503,6 +503,7 @@ pub(crate) mod tests {
             initial_corrupt_check: false,
             corrupt_check_interval: None,
             compact_hash_check_interval: None,
+            scrub_interval: None,
             bootstrap_defrag_bytes: 0,
             wal_stall: kvd_raft::wal::StallLimits::default(),
             wal_disk: std::sync::Arc::new(kvd_raft::disk::RealDisk::default()),

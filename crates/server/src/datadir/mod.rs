@@ -1,9 +1,12 @@
-//! The data directory: identity, location of the log, free space and snapshot files.
+//! The data directory: identity, location of the log, free space, damage and snapshot files.
 
+pub mod damage;
 pub mod directories;
 pub mod forced;
 pub mod identity;
 pub mod log_location;
 pub(crate) mod origin;
+mod sealed;
 pub mod snapshot;
 pub mod space;
+pub mod spare;

@@ -106,7 +106,7 @@ fn hash(store: &Store) -> Result<u64> {
 /// Returns the hash, or `None` if there is no file.
 ///
 /// Errors: [`Error::Io`]; [`Error::Identity`] if the file is damaged.
-fn read(member_dir: &Path) -> Result<Option<u64>> {
+pub(crate) fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

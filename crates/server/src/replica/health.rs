@@ -144,8 +144,7 @@ impl MemberContext {
                     counted(panics, "panic")
                 )
             }),
-            "Its store is damaged, or kvd has a bug: see the lines \"panic:\" in its log. Stop the member, check its \
-             data directory with `kvutl check`, and start or replace it.",
+            "This is a bug in kvd. Report it with the lines \"panic:\" of the member's log.",
         )
     }
 }

@@ -246,6 +246,23 @@ spec:
             summary: The copy of another cluster is wrong or does not go on.
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.
+        - alert: kvdDamageFound
+          expr: time() - kvd_damage_last_finding_timestamp_seconds{job=~".*etcd.*"} < 86400
+          labels:
+            severity: warning
+          annotations:
+            summary: A member has found damage to its data within a day.
+            description: >-
+              {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
+        - alert: kvdDataUnchecked
+          expr: kvd_health_condition{job=~".*etcd.*", condition=~"scrub|same_data", state="bad"} == 1
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: A scrub is overdue, or the data of members differs.
+            description: >-
+              The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor tells more.
         - alert: kvdTaskFailing
           expr: kvd_health_condition{job=~".*etcd.*", condition=~".*_task", state="bad"} == 1
           for: 1m

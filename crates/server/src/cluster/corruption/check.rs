@@ -155,7 +155,7 @@ async fn hash(member: &MemberContext, revision: i64) -> Result<HashKv> {
 }
 
 /// Raises CORRUPT for a member, unless it is raised.
-async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result<()> {
+pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result<()> {
     let is_raised = member
         .active_alarms()
         .iter()

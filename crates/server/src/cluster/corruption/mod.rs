@@ -16,6 +16,7 @@ mod check;
 mod peers;
 mod tally;
 
+pub(crate) use check::alarm;
 pub use check::{compaction, initial, periodic};
 pub use peers::IntegrityService;
 

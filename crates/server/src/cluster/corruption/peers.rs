@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::integrity_server::{Integrity, IntegrityServer};
-use kvd_api::pb::kvdpeerpb::{HashKvPeerReply, HashKvPeerRequest, HashOutcome};
+use kvd_api::pb::kvdpeerpb::{
+    DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
+};
 use kvd_mvcc::HashKv;
 use tonic::{Request, Response, Status};
 
 use super::tally::{PeerHash, Refusal};
+use crate::cluster::damage::{compare, supply};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::state::apply;
@@ -66,7 +69,7 @@ async fn ask(member: &MemberContext, to: u64, revision: i64) -> Result<HashKv, R
     }
 }
 
-/// Answers requests of other members for the hash of this one.
+/// Answers requests of other members for the hash, the digest and the store of this one.
 #[derive(Clone)]
 pub struct IntegrityService {
     member: Arc<MemberContext>,
@@ -81,6 +84,26 @@ impl IntegrityService {
 
 #[tonic::async_trait]
 impl Integrity for IntegrityService {
+    type FetchStoreStream = supply::Chunks;
+
+    async fn digest(
+        &self,
+        request: Request<DigestRequest>,
+    ) -> Result<Response<DigestReply>, Status> {
+        let DigestRequest { address, index } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        Ok(Response::new(compare::answer(&self.member, index).await?))
+    }
+
+    async fn fetch_store(
+        &self,
+        request: Request<FetchStoreRequest>,
+    ) -> Result<Response<supply::Chunks>, Status> {
+        Ok(Response::new(
+            supply::send(&self.member, request.into_inner()).await?,
+        ))
+    }
+
     async fn hash_kv(
         &self,
         request: Request<HashKvPeerRequest>,

@@ -179,6 +179,7 @@ impl StateMachine for Applier {
         let before = self.parts.store.current_revision();
         for entry in entries {
             self.entry(entry)?;
+            self.parts.writer.end_entry(entry.index);
         }
         let after = self.parts.store.current_revision();
         assert!(

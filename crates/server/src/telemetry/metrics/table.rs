@@ -305,6 +305,14 @@ metrics! {
     protocol_level: IntGauge = "kvd_protocol_level";
     /// Restarts of a feature's task after it panicked or ended.
     task_restarts: IntCounterVec = "kvd_task_restarts_total" ["task"];
+    /// The end of the last scrub that found no damage, in seconds since 1970. 0 if there was none.
+    last_scrub: IntGauge = "kvd_scrub_last_timestamp_seconds";
+    /// The number of times that this member has found damage to its data, also before its last start.
+    damage_findings: IntCounter = "kvd_damage_findings_total";
+    /// The time at which this member last found damage, in seconds since 1970. 0 if it never has.
+    last_finding: IntGauge = "kvd_damage_last_finding_timestamp_seconds";
+    /// The number of times that this member has replaced its damaged store, also before its last start.
+    repairs: IntCounter = "kvd_repairs_total";
     /// 1 if this member has a continuous backup, 0 otherwise.
     backup_enabled: IntGauge = "kvd_backup_enabled";
     /// The age in seconds of the oldest change that may be missing in the backup. 0 if it has everything.

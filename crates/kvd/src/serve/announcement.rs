@@ -1,0 +1,46 @@
+//! etcd's log lines about client listeners. Tools wait for these lines.
+
+use tracing::info;
+
+use super::{Listener, Protocols};
+
+/// The facts about a client listener that its log lines have.
+#[derive(Clone)]
+pub struct ClientListener {
+    protocols: Protocols,
+    address: String,
+    is_plain: bool,
+    is_tls: bool,
+}
+
+impl ClientListener {
+    /// Describes `listener`.
+    pub fn of(listener: &Listener, protocols: Protocols) -> ClientListener {
+        let address = listener.local_address();
+        ClientListener {
+            protocols,
+            address: address.map_or_else(|| listener.url().to_string(), |at| at.to_string()),
+            is_plain: listener.is_plain(),
+            is_tls: listener.is_tls(),
+        }
+    }
+
+    /// Logs the lines.
+    pub fn emit(&self) {
+        let ClientListener { address, .. } = self;
+        let traffic = match self.protocols {
+            Protocols::Both => "grpc+http",
+            Protocols::GrpcOnly => "grpc",
+            Protocols::HttpOnly => "http",
+        };
+        if self.is_plain {
+            info!(
+                traffic,
+                address, "serving client traffic insecurely; this is strongly discouraged!"
+            );
+        }
+        if self.is_tls {
+            info!(traffic, address, "serving client traffic securely");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Wraps an engine whose files may be damaged.
+//!
+//! Engines trust their pages. A damaged one makes them panic, or return keys in any order. Both become
+//! [`Error::Corrupt`] here. After a panic the engine's state is unknown, so later calls are refused and it is
+//! never closed, which would write.
+
+use std::any::Any;
+use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+
+use super::{Backend, Batch, Page};
+use crate::error::{Error, Result};
+
+const PLACE: &str = "the engine's files";
+
+/// A [`Backend`] that never panics, and whose scans ascend.
+pub(super) struct Guarded {
+    /// `None` only while this is dropped.
+    engine: Option<Box<dyn Backend>>,
+    /// The message of the first panic.
+    panic: OnceLock<String>,
+}
+
+impl Guarded {
+    /// Opens an engine.
+    pub(super) fn open(open: impl FnOnce() -> Result<Box<dyn Backend>>) -> Result<Guarded> {
+        let opened = catch_unwind(AssertUnwindSafe(open));
+        Ok(Guarded {
+            engine: Some(opened.map_err(|panic| panicked(panic_text(&*panic)))??),
+            panic: OnceLock::new(),
+        })
+    }
+
+    fn call<T>(&self, call: impl FnOnce(&dyn Backend) -> Result<T>) -> Result<T> {
+        if let Some(message) = self.panic.get() {
+            return Err(panicked(message));
+        }
+        let engine = self.engine.as_deref().ok_or(Error::Closed)?;
+        catch_unwind(AssertUnwindSafe(|| call(engine))).unwrap_or_else(|panic| {
+            let message = self.panic.get_or_init(|| panic_text(&*panic).to_owned());
+            Err(panicked(message))
+        })
+    }
+}
+
+impl Backend for Guarded {
+    fn write(&self, batch: &Batch) -> Result<()> {
+        self.call(|engine| engine.write(batch))
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.call(|engine| engine.flush())
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.call(|engine| engine.get(key))
+    }
+
+    fn get_each(&self, keys: &[Bytes], each: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
+        self.call(|engine| engine.get_each(keys, each))
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], page: Page) -> Result<Vec<(Bytes, Bytes)>> {
+        let pairs = self.call(|engine| engine.scan(from, to, page))?;
+        let is_in_order = pairs.is_sorted_by(|(left, _), (right, _)| left < right)
+            && pairs.first().is_none_or(|(key, _)| from <= &key[..])
+            && pairs.last().is_none_or(|(key, _)| &key[..] < to);
+        match is_in_order {
+            true => Ok(pairs),
+            false => Err(Error::corrupt(PLACE, "keys are out of order")),
+        }
+    }
+
+    fn size(&self) -> Result<u64> {
+        self.call(|engine| engine.size())
+    }
+
+    fn overhead(&self) -> u64 {
+        self.engine.as_ref().map_or(0, |engine| engine.overhead())
+    }
+
+    fn pairs_written_again(&self) -> u64 {
+        let engine = self.engine.as_ref();
+        engine.map_or(0, |engine| engine.pairs_written_again())
+    }
+
+    fn maintain(&self) -> Result<()> {
+        self.call(|engine| engine.maintain())
+    }
+
+    fn optimize_reads(&self) -> Result<()> {
+        self.call(|engine| engine.optimize_reads())
+    }
+
+    fn reopen(&self) -> Result<()> {
+        self.call(|engine| engine.reopen())
+    }
+
+    fn is_busy(&self) -> bool {
+        self.engine.as_ref().is_some_and(|engine| engine.is_busy())
+    }
+
+    fn close(&self) -> Result<()> {
+        self.call(|engine| engine.close())
+    }
+}
+
+impl Drop for Guarded {
+    fn drop(&mut self) {
+        let engine = self.engine.take();
+        if self.panic.get().is_some() {
+            mem::forget(engine);
+        } else if catch_unwind(AssertUnwindSafe(|| drop(engine))).is_err() {
+            tracing::error!("the engine panicked while it was closed");
+        }
+    }
+}
+
+/// Returns the error for a panic of an engine.
+pub(super) fn panicked(message: &str) -> Error {
+    Error::corrupt(PLACE, format!("the engine panicked: {message}"))
+}
+
+/// Returns the message of a panic.
+pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted
+        .or_else(|| panic.downcast_ref::<&str>().copied())
+        .unwrap_or("no message")
+}

@@ -1,0 +1,263 @@
+//! Compares the logical digest of this member with those of the others, every few seconds.
+//!
+//! Each member judges only itself. It asks all others for their digest at its own applied index. Members that
+//! are silent, too far ahead or behind, or of an older version abstain. Votes of learners only break a tie.
+//!
+//! | The member's digest has | It |
+//! |---|---|
+//! | fewer votes than another | stops and repairs itself |
+//! | more votes than any other | goes on |
+//! | as many votes as another | checks its files, and raises CORRUPT if all have passed that check |
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
+use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
+use kvd_mvcc::LogicalDigest;
+use tokio::time::{sleep, timeout};
+
+use super::Monitor;
+use super::scrub::{Speed, finding, scrub};
+use crate::cluster::corruption;
+use crate::datadir::damage::{Damage, DamageKind};
+use crate::error::Result;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::off_thread;
+use crate::state::apply;
+
+/// Time before the first comparison. It doubles up to [`INTERVAL`].
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// Time between two comparisons.
+const INTERVAL: Duration = Duration::from_secs(4);
+/// Time for which a member waits until it has applied the entry that it is asked about.
+const APPLY_WAIT: Duration = Duration::from_secs(1);
+/// Number of ties in a row that raise the alarm. The member that decides may have missed one comparison.
+const TIES_MAX: u32 = 3;
+
+/// The result of a comparison for this member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// All others have abstained.
+    Unknown,
+    /// No member differs. `is_complete` is true if none has abstained.
+    Same {
+        is_complete: bool,
+    },
+    Majority,
+    Minority,
+    /// `is_checked` is true if all others that answered have checked their files.
+    Tie {
+        is_checked: bool,
+    },
+}
+
+/// The answer of a member.
+#[derive(Clone, Copy, Debug)]
+struct Vote {
+    digest: StoreDigest,
+    is_learner: bool,
+    is_checked: bool,
+}
+
+/// Compares until this member is outvoted or fails its own check, and returns that finding.
+pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
+    let member = &monitor.member;
+    if member.config.scrub_interval.is_none() {
+        return std::future::pending().await;
+    }
+    let (mut pause, mut ties, mut agreed_index) = (FIRST_PAUSE, 0, 0);
+    loop {
+        sleep(pause).await;
+        pause = INTERVAL.min(2 * pause);
+        let index = member.applied_index();
+        if index == agreed_index {
+            continue;
+        }
+        let verdict = compare(member, index).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "the data was not compared");
+            Verdict::Unknown
+        });
+        *monitor.verdict.lock() = verdict;
+        ties = match verdict {
+            Verdict::Tie { is_checked: true } => ties + 1,
+            _ => 0,
+        };
+        match verdict {
+            Verdict::Unknown => {}
+            Verdict::Same { is_complete: true } => agreed_index = index,
+            Verdict::Same { .. } | Verdict::Majority => {}
+            Verdict::Minority => {
+                let detail = format!("the digests differ after log entry {index}");
+                return Damage::new(DamageKind::Minority, detail);
+            }
+            Verdict::Tie { .. } => {
+                if let Err(error) = handle_tie(&monitor, ties).await {
+                    match finding(&error) {
+                        Some(damage) => return damage,
+                        None => {
+                            tracing::warn!(%error, "members differ, and no data has a majority")
+                        }
+                    }
+                }
+            }
+        }
+        if matches!(verdict, Verdict::Same { .. } | Verdict::Majority) {
+            member.is_checked_in_tie.store(false, Ordering::Relaxed);
+        }
+    }
+}
+
+async fn handle_tie(monitor: &Monitor, ties: u32) -> Result<()> {
+    let member = &monitor.member;
+    if !member.is_checked_in_tie.load(Ordering::Relaxed) {
+        tracing::warn!(
+            "the data of members differs, and none has a majority: checking the own files"
+        );
+        scrub(monitor, Speed::Full).await?;
+        member.is_checked_in_tie.store(true, Ordering::Relaxed);
+    }
+    if ties >= TIES_MAX {
+        let what = "the digests of members differ, and none has a majority";
+        corruption::alarm(member, 0, what).await?;
+    }
+    Ok(())
+}
+
+async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
+    let members = apply::members(&member.store)?;
+    let (own, others): (Vec<Member>, Vec<Member>) = members
+        .into_iter()
+        .partition(|it| it.id == member.member_id);
+    let Some(own) = own.first().filter(|_| !others.is_empty()) else {
+        return Ok(Verdict::Unknown);
+    };
+    let asking = others.iter().map(|other| ask(member, other, index));
+    let (reply, votes) = tokio::join!(
+        answer(member, index),
+        futures_util::future::join_all(asking)
+    );
+    let Some(own) = vote(own, reply?) else {
+        return Ok(Verdict::Unknown);
+    };
+    let verdict = verdict(own, &votes);
+    if verdict == Verdict::Minority {
+        tracing::error!(index, ?own, others = ?votes, "this member's digest is in the minority");
+    }
+    Ok(verdict)
+}
+
+async fn ask(member: &MemberContext, other: &Member, index: u64) -> Option<Vote> {
+    let mut client = IntegrityClient::new(member.node.peer(other.id)?.channel());
+    let address = Some(member.address(other.id));
+    let asking = client.digest(DigestRequest { address, index });
+    let reply = timeout(APPLY_WAIT + member.config.election_timeout, asking).await;
+    vote(other, reply.ok()?.ok()?.into_inner())
+}
+
+fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
+    Some(Vote {
+        digest: reply.digest?,
+        is_learner: member.is_learner,
+        is_checked: reply.is_checked,
+    })
+}
+
+/// Returns this member's digest after the log entry `index`.
+///
+/// Errors: faults of this member.
+pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestReply> {
+    let digest = match timeout(APPLY_WAIT, member.wait_applied(index)).await {
+        Ok(Ok(())) => {
+            off_thread(&member.store, move |store| Ok(store.logical_digest(index)?)).await?
+        }
+        _ => None,
+    };
+    let encode = |LogicalDigest {
+                      revision,
+                      compacted,
+                      keys,
+                      tables,
+                      history,
+                  }| {
+        StoreDigest {
+            revision,
+            compacted,
+            keys,
+            tables,
+            history,
+        }
+    };
+    Ok(DigestReply {
+        digest: digest.map(encode),
+        is_checked: member.is_checked_in_tie.load(Ordering::Relaxed),
+    })
+}
+
+/// Judges `own` by the votes of the others. `None` abstains.
+fn verdict(own: Vote, others: &[Option<Vote>]) -> Verdict {
+    let votes = || others.iter().flatten();
+    let weight = |digest: StoreDigest| {
+        let same = votes().chain([&own]).filter(|vote| vote.digest == digest);
+        (
+            same.clone().filter(|vote| !vote.is_learner).count(),
+            same.count(),
+        )
+    };
+    let rivals = votes().filter(|vote| vote.digest != own.digest);
+    match rivals.map(|vote| weight(vote.digest)).max() {
+        None if votes().next().is_none() => Verdict::Unknown,
+        None => Verdict::Same {
+            is_complete: others.iter().all(Option::is_some),
+        },
+        Some(rival) if rival > weight(own.digest) => Verdict::Minority,
+        Some(rival) if rival < weight(own.digest) => Verdict::Majority,
+        Some(_) => Verdict::Tie {
+            is_checked: votes().all(|vote| vote.is_checked),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
+    fn judge(members: &str) -> Verdict {
+        let vote = |letter: char| {
+            (letter != '-').then(|| Vote {
+                digest: StoreDigest {
+                    keys: letter.to_ascii_lowercase().into(),
+                    ..StoreDigest::default()
+                },
+                is_learner: letter.is_lowercase(),
+                is_checked: true,
+            })
+        };
+        let votes: Vec<_> = members.chars().map(vote).collect();
+        verdict(votes[0].expect("the member itself"), &votes[1..])
+    }
+
+    #[test]
+    fn the_minority_is_wrong_and_silent_members_abstain() {
+        let tie = Verdict::Tie { is_checked: true };
+        for (members, expected) in [
+            ("AAA", Verdict::Same { is_complete: true }),
+            ("AA-", Verdict::Same { is_complete: false }),
+            ("A--", Verdict::Unknown),
+            ("ABB", Verdict::Minority),
+            ("AAB", Verdict::Majority),
+            ("AB-", tie),
+            ("ABC", tie),
+            ("AABB-", tie),
+            ("ABB--", Verdict::Minority),
+            ("aB", Verdict::Minority),
+            ("Abb", Verdict::Majority),
+            ("ABb", Verdict::Minority),
+        ] {
+            assert_eq!(judge(members), expected, "{members}");
+        }
+    }
+}

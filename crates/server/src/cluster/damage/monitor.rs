@@ -1,0 +1,168 @@
+//! The results of scrubs, comparisons and repairs, as health conditions and metrics.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use kvd_api::amounts::counted;
+use kvd_api::health::Condition;
+use parking_lot::Mutex;
+
+use super::compare::Verdict;
+use crate::datadir::damage::Checks;
+use crate::datadir::spare::{self, Peer};
+use crate::replica::clock::unix_seconds;
+use crate::replica::context::MemberContext;
+use crate::replica::health::Reporter;
+use crate::state::apply;
+
+/// Seconds for which a finding makes the condition `damage` bad.
+const RECENT: i64 = 3600;
+/// Time beyond two intervals after which a scrub is overdue.
+const SCRUB_GRACE: Duration = Duration::from_secs(12 * 3600);
+/// Least time between two looks at the members.
+const SPARE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Holds the results of a member's checks.
+pub(crate) struct Monitor {
+    pub(super) member: Arc<MemberContext>,
+    pub(super) checks: Mutex<Checks>,
+    pub(super) verdict: Mutex<Verdict>,
+    /// The start of the process, or the end of its last scrub.
+    pub(super) scrubbed: Mutex<Instant>,
+}
+
+impl Monitor {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Arc<Monitor> {
+        let checks = Checks::load(&member.config);
+        member.metrics.damage_findings.inc_by(checks.findings);
+        member.metrics.repairs.inc_by(checks.repairs);
+        Arc::new(Monitor {
+            checks: Mutex::new(checks),
+            verdict: Mutex::new(Verdict::Unknown),
+            scrubbed: Mutex::new(Instant::now()),
+            member,
+        })
+    }
+
+    fn scrub(&self, interval: Duration) -> Condition {
+        let name = &self.member.config.name;
+        if self.scrubbed.lock().elapsed() > interval.saturating_mul(2).saturating_add(SCRUB_GRACE) {
+            return Condition::bad(
+                "scrub",
+                format!("the scrub of {name} is overdue"),
+                "See the lines \"scrub\" in its log.",
+            );
+        }
+        match self.checks.lock().last_scrub {
+            Some(time) => Condition::noted(
+                "scrub",
+                format!("the last scrub of {name} ended at {}", date(time)),
+            ),
+            None => Condition::unknown("scrub", format!("{name} has not finished a scrub")),
+        }
+    }
+
+    fn comparison(&self) -> Condition {
+        const NAME: &str = "same_data";
+        let name = &self.member.config.name;
+        match *self.verdict.lock() {
+            Verdict::Same { .. } | Verdict::Majority => Condition::good(NAME),
+            Verdict::Unknown => {
+                Condition::unknown(NAME, format!("no member has compared its data with {name}"))
+            }
+            Verdict::Minority | Verdict::Tie { .. } => Condition::bad(
+                NAME,
+                format!("the data of {name} differs from that of other members"),
+                "Start all members, so that a majority decides. Otherwise replace the members that are wrong. \
+                 Then run `kvctl alarm disarm`.",
+            ),
+        }
+    }
+
+    /// The cause leaves out the failed check, which may name users.
+    fn damage(&self) -> Condition {
+        let (name, checks) = (&self.member.config.name, self.checks.lock());
+        let Some((found, kind)) = checks.last_finding else {
+            return Condition::good("damage");
+        };
+        let repair = checks.last_repair.filter(|repaired| *repaired >= found);
+        let text = format!(
+            "{name} found at {} that {kind}{}; it has had {} and {}",
+            date(found),
+            repair.map_or_else(String::new, |time| format!(
+                ", and repaired it at {}",
+                date(time)
+            )),
+            counted(checks.findings, "finding"),
+            counted(checks.repairs, "repair"),
+        );
+        match (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found))) {
+            true => Condition::bad(
+                "damage",
+                text,
+                "The member needs no command. Check its disk and memory, and replace them if this happens \
+                 again. The line \"found damage\" in its log has the details.",
+            ),
+            false => Condition::noted("damage", text),
+        }
+    }
+}
+
+impl Reporter for Monitor {
+    fn conditions(&self) -> Vec<Condition> {
+        let mut conditions = vec![self.damage()];
+        if let Some(interval) = self.member.config.scrub_interval {
+            conditions.push(self.scrub(interval));
+            conditions.extend((!peers(&self.member).is_empty()).then(|| self.comparison()));
+        }
+        conditions
+    }
+
+    fn collect_metrics(&self) {
+        let (metrics, checks) = (&self.member.metrics, self.checks.lock());
+        metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
+        metrics
+            .last_finding
+            .set(checks.last_finding.map_or(0, |(time, _)| time));
+    }
+}
+
+/// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
+pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
+    let (mut status, mut saved) = (member.subscribe_raft_status(), None);
+    loop {
+        let peers = peers(&member);
+        // A member that joins knows neither itself nor all others until it has caught up.
+        let has_joined =
+            apply::member(&member.store, member.member_id).is_ok_and(|it| it.is_some());
+        if has_joined && saved.as_ref() != Some(&peers) {
+            let (dir, urls) = (member.config.member_dir(), peers.clone());
+            match tokio::task::spawn_blocking(move || spare::update(&dir, urls)).await {
+                Ok(Ok(())) => saved = Some(peers),
+                failure => tracing::debug!(?failure, "cannot save the members' URLs; trying again"),
+            }
+        }
+        if saved.is_some() || has_joined {
+            tokio::time::sleep(SPARE_INTERVAL).await;
+        }
+        if status.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+fn peers(member: &MemberContext) -> Vec<Peer> {
+    let members = apply::members(&member.store).unwrap_or_default();
+    let others = members.into_iter().filter(|it| it.id != member.member_id);
+    others
+        .map(|it| Peer {
+            id: it.id,
+            urls: it.peer_ur_ls,
+        })
+        .collect()
+}
+
+fn date(seconds: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string()
+}

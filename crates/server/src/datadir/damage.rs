@@ -1,0 +1,198 @@
+//! Records damage in the data directory, so that it outlives the process.
+//!
+//! - `member/damaged` exists from a finding until the member has started with a new store. It has the
+//!   finding, and the number of repairs that have failed.
+//! - `member/checks` has the last scrub, the last finding, the last repair, and their numbers.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use kvd_mvcc::EngineKind;
+use serde::{Deserialize, Serialize};
+
+use super::{identity, sealed, spare};
+use crate::config::Config;
+use crate::error::{Error, Result};
+
+/// The way back if no member has a healthy store.
+pub(crate) const WAY_BACK: &str = "restore the cluster from a backup, with `kvutl restore` or `kvutl snapshot \
+                                   restore` (docs/damage.md)";
+
+/// The kind of a finding.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DamageKind {
+    /// A check of the store has failed.
+    #[default]
+    Store,
+    /// The store differs from that of the majority.
+    Minority,
+    /// A check of the write-ahead log has failed.
+    Log,
+}
+
+impl fmt::Display for DamageKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DamageKind::Store => "the store is damaged",
+            DamageKind::Minority => "the store differs from that of the majority",
+            DamageKind::Log => "the write-ahead log is damaged",
+        })
+    }
+}
+
+/// A finding.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    /// The damaged part.
+    pub kind: DamageKind,
+    /// The failed check. It may name users and roles.
+    pub detail: String,
+    /// The last entry that the log no longer has, if that is known. A new store must have it.
+    pub(crate) purged_index: u64,
+}
+
+impl Damage {
+    pub(crate) fn new(kind: DamageKind, detail: impl fmt::Display) -> Damage {
+        Damage {
+            kind,
+            detail: detail.to_string(),
+            purged_index: 0,
+        }
+    }
+
+    /// Returns the finding that `error` of the store shows, if it is one.
+    pub(crate) fn of_store(error: &kvd_mvcc::Error) -> Option<Damage> {
+        let is_damage = matches!(error, kvd_mvcc::Error::Corrupt { .. });
+        is_damage.then(|| Damage::new(DamageKind::Store, error))
+    }
+
+    /// Returns the finding that `error` shows, if it is one.
+    pub(crate) fn of(error: &Error) -> Option<Damage> {
+        match error {
+            Error::Store(error) => Damage::of_store(error),
+            Error::Raft(kvd_raft::Error::StoreBehindLog { purged, .. }) => Some(Damage {
+                purged_index: *purged,
+                ..Damage::new(DamageKind::Store, error)
+            }),
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.kind, self.detail)
+    }
+}
+
+/// The content of `member/damaged`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Marker {
+    pub(crate) damage: Damage,
+    /// Number of new stores that were written since the finding.
+    pub(crate) repairs: u32,
+    /// True if the last of them has replaced the damaged one, and has failed no check.
+    pub(crate) is_replaced: bool,
+}
+
+impl Marker {
+    pub(crate) fn path(config: &Config) -> PathBuf {
+        config.member_dir().join("damaged")
+    }
+
+    /// Returns the marker, or `None` if there is none.
+    pub(crate) fn load(config: &Config) -> Option<Marker> {
+        let path = Marker::path(config);
+        path.exists()
+            .then(|| sealed::load(&path).unwrap_or_default())
+    }
+
+    /// Errors: [`Error::Io`].
+    pub(crate) fn save(&self, config: &Config) -> Result<()> {
+        sealed::save(&Marker::path(config), self)
+    }
+}
+
+/// The content of `member/checks`. Times are seconds since 1970.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Checks {
+    pub(crate) last_scrub: Option<i64>,
+    pub(crate) findings: u64,
+    pub(crate) last_finding: Option<(i64, DamageKind)>,
+    pub(crate) repairs: u64,
+    pub(crate) last_repair: Option<i64>,
+}
+
+impl Checks {
+    fn path(config: &Config) -> PathBuf {
+        config.member_dir().join("checks")
+    }
+
+    pub(crate) fn load(config: &Config) -> Checks {
+        sealed::load(&Checks::path(config)).unwrap_or_default()
+    }
+
+    /// Changes the file, and returns its new content. `change` gets the time. A failure is logged, because
+    /// the file only informs.
+    pub(crate) fn update(config: &Config, change: impl FnOnce(&mut Checks, i64)) -> Checks {
+        let mut checks = Checks::load(config);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        change(&mut checks, now.as_secs().cast_signed());
+        if let Err(error) = sealed::save(&Checks::path(config), &checks) {
+            tracing::warn!(%error, "cannot record the result of a check");
+        }
+        checks
+    }
+}
+
+/// Logs and records a finding, so that the next start repairs the member.
+///
+/// Errors: [`Error::Unrepairable`] if no other member can help; [`Error::Io`].
+pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
+    tracing::error!(%damage, "found damage: this member stops serving");
+    Checks::update(config, |checks, now| {
+        checks.findings += 1;
+        checks.last_finding = Some((now, damage.kind));
+    });
+    if damage.kind == DamageKind::Log {
+        return Ok(());
+    }
+    if !can_be_repaired(config) {
+        return Err(Error::Unrepairable(format!(
+            "{damage}; no other member has a copy, and nothing was removed: {WAY_BACK}"
+        )));
+    }
+    let marker = Marker {
+        damage: damage.clone(),
+        repairs: Marker::load(config).map_or(0, |marker| marker.repairs),
+        is_replaced: false,
+    };
+    marker.save(config)
+}
+
+/// Returns true if the member knows others that may have a copy of its store.
+pub(crate) fn can_be_repaired(config: &Config) -> bool {
+    config.store.engine != EngineKind::Memory
+        && identity::path(config).exists()
+        && !spare::peers(config).is_empty()
+}
+
+/// Removes the marker of a member that has started, and counts its repair.
+///
+/// Errors: [`Error::Io`].
+pub(crate) fn record_start(config: &Config) -> Result<()> {
+    let Some(marker) = Marker::load(config) else {
+        return Ok(());
+    };
+    let path = Marker::path(config);
+    std::fs::remove_file(&path).map_err(|source| Error::Io { path, source })?;
+    if marker.is_replaced {
+        tracing::warn!(damage = %marker.damage, "this member has repaired itself");
+        Checks::update(config, |checks, now| {
+            checks.repairs += 1;
+            checks.last_repair = Some(now);
+        });
+    }
+    Ok(())
+}

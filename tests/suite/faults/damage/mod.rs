@@ -1,0 +1,112 @@
+//! Damaged stores: no client, member or backup gets the damage, and the member repairs itself.
+
+mod random;
+mod refusals;
+mod repairs;
+mod stores;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_api::wire::RangeResponse;
+use kvd_client::{Client, Op, PutOptions, Txn};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::wait;
+use prost::Message;
+
+const SOON: Duration = Duration::from_secs(90);
+/// With these flags the log soon lacks the first entries, and reads go to the engine.
+const FLAGS: [&str; 3] = [
+    "--snapshot-count=10",
+    "--snapshot-catchup-entries=5",
+    "--storage-cache-bytes=1",
+];
+const KEYS: usize = 1000;
+/// The beginning of a value in the middle.
+const NEEDLE: &[u8] = b"value-00500-";
+
+fn key(number: usize) -> String {
+    format!("key{number:05}")
+}
+
+fn value(number: usize) -> String {
+    format!("value-{number:05}-{}", "x".repeat(number % 300))
+}
+
+async fn fill(cluster: &Cluster) -> Result<()> {
+    let client = Client::builder(cluster.client_urls()).build()?;
+    for first in (0..KEYS).step_by(50) {
+        let puts = (first..first + 50).map(|it| Op::put(key(it), value(it), PutOptions::new()));
+        let txn = Txn::new().and_then(puts);
+        wait::until("a write", SOON, || async {
+            Ok(client.txn(txn.clone()).await?)
+        })
+        .await?;
+    }
+    cluster.equal_hashes(SOON).await.map(drop)
+}
+
+/// Starts a cluster and writes all keys.
+async fn filled(size: usize, flags: &[&str]) -> Result<Cluster> {
+    let cluster = Cluster::start(size, &[&FLAGS, flags].concat()).await?;
+    fill(&cluster).await?;
+    Ok(cluster)
+}
+
+fn store_dir(member: &Member) -> PathBuf {
+    member.data_dir().join("member").join("store")
+}
+
+fn decode(answer: RangeResponse) -> Result<Vec<KeyValue>> {
+    Ok(answer
+        .kvs
+        .into_iter()
+        .map(KeyValue::decode)
+        .collect::<Result<_, _>>()?)
+}
+
+/// Reads all keys at a member, linearizably. Returns the member's refusal, or `Ok` for a right answer.
+///
+/// Panics at a wrong answer.
+async fn read_all(member: &Member) -> Result<()> {
+    let request = RangeRequest {
+        key: "key".into(),
+        range_end: "kez".into(),
+        ..RangeRequest::default()
+    };
+    let reading = async { anyhow::Ok(member.kv().await?.range(request).await?) };
+    let answer = tokio::time::timeout(Duration::from_secs(5), reading).await??;
+    let pairs = decode(answer.into_inner())?;
+    let right = pairs.iter().enumerate();
+    let right =
+        right.filter(|(number, pair)| pair.key == key(*number) && pair.value == value(*number));
+    assert_eq!((pairs.len(), right.count()), (KEYS, KEYS), "a wrong answer");
+    Ok(())
+}
+
+/// Waits until a member has repaired itself `count` times, and has all keys.
+async fn until_repaired(member: &Member, count: u32) -> Result<()> {
+    let repaired = wait::until("the repair", SOON, || async {
+        ensure!(member.metric("kvd_repairs_total")? == f64::from(count));
+        read_all(member).await
+    });
+    repaired.await.map_err(|error| error.context(member.log()))
+}
+
+async fn until_logged(member: &Member, text: &str) -> Result<()> {
+    wait::until(text, SOON, || async {
+        ensure!(member.log().contains(text), "{}", member.log());
+        Ok(())
+    })
+    .await
+}
+
+/// Starts a member without waiting for it.
+fn start(cluster: &mut Cluster, index: usize) -> Result<()> {
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[index].start(&initial_cluster)
+}

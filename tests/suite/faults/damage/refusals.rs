@@ -1,0 +1,145 @@
+//! Damage that no repair ends: members refuse, destroy nothing, and name the way back.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use kvd_client::{Client, Compare, Op, PutOptions, Txn};
+use kvd_tests::member::binary;
+use kvd_tests::{damage, shim, wait};
+
+use super::{NEEDLE, SOON, filled, start, store_dir, until_repaired};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
+    let mut cluster = filled(1, &[]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    let store = store_dir(&cluster.members[0]);
+    let check = || {
+        let data_dir = store.join("../..");
+        anyhow::Ok(
+            std::process::Command::new(binary("kvutl")?)
+                .arg("check")
+                .arg(data_dir)
+                .output()?,
+        )
+    };
+    damage::flip(&store, NEEDLE)?;
+    let output = check()?;
+    let report = String::from_utf8_lossy(&output.stdout);
+    ensure!(
+        !output.status.success() && report.contains("store: DAMAGED"),
+        "{output:?}"
+    );
+    start(&mut cluster, 0)?;
+    let status = cluster.members[0].wait_exit(SOON).await?;
+    let log = cluster.members[0].log();
+    ensure!(status.code() == Some(1), "{status}");
+    ensure!(
+        log.contains("the record of revision") && log.contains("kvutl restore"),
+        "{log}"
+    );
+    // With its bit back, the store is whole.
+    damage::flip(&store, &[&[NEEDLE[0] ^ 0x10], &NEEDLE[1..]].concat())?;
+    ensure!(check()?.status.success());
+    start(&mut cluster, 0)?;
+    until_repaired(&cluster.members[0], 0).await
+}
+
+/// The engine panics on a page of zeros. No further write follows, which would have shown openraft the fault.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_panic_of_the_engine_while_an_entry_is_applied_stops_the_member() -> Result<()> {
+    let mut cluster = filled(1, &[]).await?;
+    let client = Client::builder(cluster.client_urls()).build()?;
+    // These push the page out of the engine's cache.
+    for batch in 0..120 {
+        let put = |number| {
+            Op::put(
+                format!("more{batch}-{number}"),
+                "x".repeat(900),
+                PutOptions::new(),
+            )
+        };
+        client.txn(Txn::new().and_then((0..100).map(put))).await?;
+    }
+    cluster.members[0].terminate(SOON).await?;
+    cluster.restart(0).await?;
+    damage::zero_pages(&store_dir(&cluster.members[0]), NEEDLE)?;
+    let txn = Txn::new()
+        .when([Compare::value("key00500").equal("v")])
+        .or_else([Op::put("k", "v", PutOptions::new())]);
+    ensure!(client.txn(txn).await.is_err());
+    let status = cluster.members[0].wait_exit(SOON).await?;
+    let log = cluster.members[0].log();
+    ensure!(
+        !status.success() && log.contains("the engine panicked"),
+        "{log}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Result<()> {
+    let mut cluster = filled(2, &[]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    damage::falsify(&cluster.members[0].data_dir())?;
+    cluster.restart(0).await?;
+    wait::until("the alarm", SOON, || async {
+        let mut maintenance = cluster.members[1].maintenance().await?;
+        let alarms = maintenance
+            .alarm(AlarmRequest::default())
+            .await?
+            .into_inner()
+            .alarms;
+        ensure!(
+            alarms
+                .iter()
+                .any(|it| it.alarm == AlarmType::Corrupt as i32)
+        );
+        Ok(())
+    })
+    .await?;
+    for member in &cluster.members {
+        ensure!(member.log().contains("the scrub found no damage"));
+        ensure!(member.metric("kvd_damage_findings_total")? == 0.0);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    let library = shim::compile(cluster.folder(), "bad-disk", include_str!("bad_disk.c"))?;
+    cluster.members[0].terminate(SOON).await?;
+    let store = store_dir(&cluster.members[0]);
+    damage::flip(&store, NEEDLE)?;
+    let files = damage::files(&store)?;
+    cluster.members[0].set_variable("LD_PRELOAD", library.display());
+    // The second start does not try again.
+    for tries in [3, 0] {
+        let transfers = |cluster: &kvd_tests::cluster::Cluster| {
+            let logs = cluster.members.iter().map(|member| member.log());
+            logs.map(|log| log.matches("sending the store").count())
+                .sum::<usize>()
+        };
+        let before = transfers(&cluster);
+        start(&mut cluster, 0)?;
+        let status = cluster.members[0].wait_exit(SOON).await?;
+        let log = cluster.members[0].log();
+        ensure!(
+            !status.success() && log.contains("the disk of this member is bad"),
+            "{log}"
+        );
+        wait::until("the senders' log lines", SOON, || async {
+            ensure!(transfers(&cluster) >= before + tries);
+            Ok(())
+        })
+        .await?;
+        ensure!(tries > 0 || transfers(&cluster) == before);
+        ensure!(damage::files(&store)? == files);
+    }
+    fs::remove_file(store.with_file_name("damaged"))?;
+    cluster.members[0].set_variable("LD_PRELOAD", "");
+    start(&mut cluster, 0)?;
+    until_repaired(&cluster.members[0], 1).await
+}

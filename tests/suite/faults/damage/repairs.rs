@@ -1,0 +1,142 @@
+//! Members that repair themselves.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::{damage, http, programs, wait};
+
+use super::{
+    FLAGS, NEEDLE, SOON, fill, filled, read_all, start, store_dir, until_logged, until_repaired,
+};
+
+async fn member_ids(member: &Member) -> Result<Vec<u64>> {
+    let list = member
+        .cluster()
+        .await?
+        .member_list(MemberListRequest::default())
+        .await?;
+    Ok(list.into_inner().members.iter().map(|it| it.id).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    let victim = cluster.leader().await?;
+    cluster.members[victim].cut_log(SOON).await?;
+    let ids = member_ids(&cluster.members[victim]).await?;
+    let store = store_dir(&cluster.members[victim]);
+    let identity = store.with_file_name("identity");
+    let damages: [&dyn Fn() -> Result<()>; 3] = [
+        &|| damage::flip(&store, NEEDLE),
+        &|| Ok(fs::remove_dir_all(&store)?),
+        &|| {
+            fs::write(&identity, "")?;
+            damage::flip(&store, b"clusterVersion")
+        },
+    ];
+    // The first stop changes the leader, so the new store is of a term that the member's log lacks.
+    for (count, damage) in (1..).zip(damages) {
+        cluster.members[victim].terminate(SOON).await?;
+        damage()?;
+        start(&mut cluster, victim)?;
+        until_repaired(&cluster.members[victim], count).await?;
+    }
+    cluster.equal_hashes(SOON).await?;
+    let member = &cluster.members[victim];
+    ensure!(member_ids(member).await? == ids);
+    let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
+    ensure!(
+        conditions.contains("3 findings and 3 repairs"),
+        "{conditions}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scrub_finds_what_no_client_reads_and_the_leader_hands_over() -> Result<()> {
+    let mut cluster = filled(3, &["--scrub-interval=1s"]).await?;
+    let victim = cluster.leader().await?;
+    let member = &cluster.members[victim];
+    until_logged(member, "the scrub found no damage").await?;
+    ensure!(member.metric("kvd_scrub_last_timestamp_seconds")? > 0.0);
+    wait::until("the value is on the disk", SOON, || async {
+        damage::flip(&store_dir(member), NEEDLE)
+    })
+    .await?;
+    until_logged(member, "this member has repaired itself").await?;
+    until_repaired(member, 1).await?;
+    for member in &cluster.members {
+        let alarms = member
+            .maintenance()
+            .await?
+            .alarm(AlarmRequest::default())
+            .await?;
+        ensure!(alarms.into_inner().alarms.is_empty());
+    }
+    // The repair is durable.
+    cluster.members[victim].kill()?;
+    cluster.restart(victim).await?;
+    until_repaired(&cluster.members[victim], 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_data_differs_is_outvoted_and_repairs_itself() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    damage::falsify(&cluster.members[0].data_dir())?;
+    start(&mut cluster, 0)?;
+    until_logged(&cluster.members[0], "differs from that of the majority").await?;
+    until_logged(&cluster.members[0], "this member has repaired itself").await?;
+    until_repaired(&cluster.members[0], 1).await?;
+    for other in &cluster.members[1..] {
+        ensure!(other.metric("kvd_damage_findings_total")? == 0.0);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    for member in &mut cluster.members {
+        member.terminate(SOON).await?;
+    }
+    for index in [0, 1] {
+        damage::flip(&store_dir(&cluster.members[index]), NEEDLE)?;
+        start(&mut cluster, index)?;
+    }
+    for member in &cluster.members[..2] {
+        until_logged(member, "the store is not repaired, and nothing was removed").await?;
+        let probe = |path| http::get(&member.client_address(), path);
+        ensure!(probe("/livez")?.status == 200);
+        let ready = probe("/readyz")?;
+        ensure!(
+            ready.status == 503 && ready.body.contains("repairs"),
+            "{ready:?}"
+        );
+        ensure!(read_all(member).await.is_err());
+    }
+    cluster.members[0].kill()?;
+    ensure!(cluster.members[1].terminate(SOON).await?.success());
+    for index in 0..3 {
+        start(&mut cluster, index)?;
+    }
+    until_repaired(&cluster.members[0], 1).await?;
+    until_repaired(&cluster.members[1], 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_released_member_abstains_and_another_one_sends_its_store() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &FLAGS)?;
+    cluster.members[1].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.start_all().await?;
+    fill(&cluster).await?;
+    cluster.members[0].terminate(SOON).await?;
+    damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
+    start(&mut cluster, 0)?;
+    until_repaired(&cluster.members[0], 1).await?;
+    cluster.equal_hashes(SOON).await.map(drop)
+}
