@@ -4,9 +4,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
 
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/..");
 
@@ -83,16 +87,47 @@ const FORGIVEN: [&str; 5] = [
     "Sends PRIORITY frame that depend on itself",
     "Sends a RST_STREAM frame on a idle stream",
 ];
-/// Runs of h2spec. A request may be answered before its faulty frame comes, and then nothing is wrong with
-/// it any more. So only what fails in each run counts.
+/// Silence after which the frames of h2spec are passed on together. Otherwise a request may be answered
+/// before its faulty frame comes, and then nothing is wrong with that frame.
+const GATHER: Duration = Duration::from_millis(20);
+/// Runs of h2spec. A busy machine may delay a frame for longer, so only what fails in each run counts.
 const RUNS: usize = 3;
+
+/// Passes a connection on to `server`, with the client's bytes gathered.
+async fn gather(mut client: TcpStream, server: String) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(server).await?;
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    let requests = async {
+        let mut bytes = Vec::with_capacity(1 << 20);
+        while from_client.read_buf(&mut bytes).await? > 0 {
+            while let Ok(Ok(1..)) = timeout(GATHER, from_client.read_buf(&mut bytes)).await {}
+            // The answer to the last bytes may still be on its way if the server has closed.
+            if to_server.write_all(&bytes).await.is_err() {
+                return std::future::pending().await;
+            }
+            bytes.clear();
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = requests => ended,
+        ended = tokio::io::copy(&mut from_server, &mut to_client) => ended.map(drop),
+    }
+}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs beside Rust: make foreign"]
 async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let address = cluster.members[0].client_address();
-    let (host, port) = address.rsplit_once(':').context("a port")?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (host, port) = ("127.0.0.1", &listener.local_addr()?.port().to_string());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(gather(client, address.clone()));
+        }
+    });
     let h2spec = "github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible";
     let mut always: Option<BTreeSet<String>> = None;
     for _ in 0..RUNS {
