@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  seeds    starts a process for each seed
-//!   └ run, take_over   one cluster, or one that follows another; clients and faults
+//!   └ run, take_over, guards   one cluster, or one that follows another; clients and faults
 //!      ├ cluster    the machines; `checks` that they serve and agree; the `operator` of a take-over
 //!      ├ member     log on a SimDisk, store, apply, leases, watches; threads that can be killed
 //!      ├ net        streams with latency, loss and cuts
@@ -45,6 +45,7 @@ mod cluster;
 mod control;
 mod damage;
 mod faults;
+mod guards;
 mod leases;
 mod logs;
 mod member;
@@ -69,6 +70,11 @@ fn clusters_survive_their_faults() -> Result<()> {
 #[test]
 fn a_take_over_loses_nothing() -> Result<()> {
     seeds::all("two_clusters", 4)
+}
+
+#[test]
+fn a_migration_notices_clients_that_stay_and_a_source_that_changes() -> Result<()> {
+    seeds::all("changing_source", 1)
 }
 
 #[test]
@@ -114,4 +120,10 @@ fn one_cluster() -> Result<()> {
 #[ignore = "runs under the simulated clock: see a_take_over_loses_nothing"]
 fn two_clusters() -> Result<()> {
     seeds::play(take_over::play)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_migration_notices_clients_that_stay_and_a_source_that_changes"]
+fn changing_source() -> Result<()> {
+    seeds::play(guards::play)
 }

@@ -95,6 +95,12 @@ pub struct Machine {
     process: Option<Process>,
 }
 
+/// The log and the store of a machine at an earlier time.
+pub struct Backup {
+    disk: SimDisk,
+    data_dir: PathBuf,
+}
+
 struct Process {
     member: u32,
     report: Arc<Report>,
@@ -297,6 +303,28 @@ impl Machine {
         self.end(&world.net, true)?;
         self.disk = self.disk.crash_image(self.disk.event_count(), seed);
         self.read_log(world)
+    }
+
+    /// Kills the process, and returns a copy of its log and store.
+    ///
+    /// Errors: as [`Machine::kill`].
+    pub fn back_up(&mut self, world: &World) -> Result<Backup> {
+        self.kill(world)?;
+        let data_dir = self.folder.join(format!("m{}.backup", self.number));
+        copy_dir(&self.data_dir(), &data_dir)?;
+        let disk = self.disk.kill_image(self.disk.event_count());
+        Ok(Backup { disk, data_dir })
+    }
+
+    /// Kills the process, and replaces its log and store. Its log contradicts the ledger from then on.
+    ///
+    /// Errors: as [`Machine::kill`].
+    pub fn restore(&mut self, world: &World, backup: Backup) -> Result<()> {
+        self.kill(world)?;
+        std::fs::remove_dir_all(self.data_dir())?;
+        std::fs::rename(backup.data_dir, self.data_dir())?;
+        self.disk = backup.disk;
+        Ok(())
     }
 
     fn end(&mut self, net: &Net, is_off: bool) -> Result<()> {

@@ -2,13 +2,18 @@
 //! in, the outcome as JSON out.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use kvd_api::follow::millis;
 use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_server::features::{Features, migration};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::net::{Listener, Socket};
+
+/// Time for which no client may have used the old cluster before a take-over.
+pub const QUIET_FOR: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy, Debug)]
 pub enum Command {
@@ -63,6 +68,7 @@ async fn carry_out(features: &Features, command: Command) -> Result<Standing> {
             let request = TakeOverRequest {
                 force,
                 is_old_lost: false,
+                quiet_for_ms: Some(millis(QUIET_FOR)),
             };
             migration::take_over(Arc::clone(&features.migration), request).await?;
         }

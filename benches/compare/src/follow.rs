@@ -84,7 +84,9 @@ pub async fn measure(
     let rate = direct_puts.len() as f64 / started.elapsed().as_secs_f64();
     let (command, passed_puts) = while_writing(&new, async {
         let asked_at = Instant::now();
-        let (status, answer) = client(&new)?.user_post("/v1/follow/take-over").await?;
+        let (status, answer) = client(&new)?
+            .user_post("/v1/follow/take-over?quiet-for=0s")
+            .await?;
         ensure!(status.is_success(), "{}", String::from_utf8_lossy(&answer));
         Ok(asked_at.elapsed())
     })

@@ -7,7 +7,7 @@
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
 //! [`directory`] syncs directories. [`health`] judges a member by its figures.
 //! [`escape`] makes text safe for terminals, logs and shells.
-//! [`go`] parses texts as Go does.
+//! [`go`] parses texts as Go does. [`follow`] has the status of a migration.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
 //!
@@ -20,6 +20,7 @@ pub mod directory;
 pub mod error;
 pub mod escape;
 pub mod folders;
+pub mod follow;
 pub mod go;
 pub mod health;
 pub mod pb;
@@ -39,7 +40,8 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | Level | Adds |
 /// |---|---|
 /// | 1 | the commands `SetProtocolLevel`, `SetBackupState` and `AmendFollowState` |
-pub const PROTOCOL_LEVEL: u32 = 1;
+/// | 2 | the command `CopyLeases`, and the ID of a migration |
+pub const PROTOCOL_LEVEL: u32 = 2;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));

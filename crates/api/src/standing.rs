@@ -1,5 +1,7 @@
 //! The members of a cluster, each with its answer about itself.
 
+use std::collections::HashMap;
+
 use crate::pb::etcdserverpb::{Member, StatusResponse};
 use crate::pb::kvdcommandpb::BackupState;
 use crate::pb::kvdpb::Condition;
@@ -40,4 +42,10 @@ pub struct MemberStatus {
     pub conditions: Vec<Condition>,
     /// The revisions of the writes that it has forwarded in the last seconds.
     pub forwarded_revisions: Vec<i64>,
+    /// The age of the oldest forwarded write that has no answer, in milliseconds.
+    pub unanswered_ms: u64,
+    /// The age of its last forwarded renewal of each lease, in milliseconds, if it was asked for them.
+    pub forwarded_renewals: HashMap<i64, u64>,
+    /// The largest write at the source cluster, in words, if it would refuse that. Otherwise empty.
+    pub oversized_write: String,
 }

@@ -21,7 +21,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::dial::{Connector, Route};
+use crate::dial::{Connector, Route, Verifier};
 use crate::duplex::H2;
 use crate::endpoint::{Endpoint, Security};
 use crate::error::{Attempt, Error, Result, root_cause};
@@ -49,6 +49,8 @@ pub(crate) struct DialOptions {
     pub(crate) tls: Option<TlsOptions>,
     /// Replaces TCP and socket files.
     pub(crate) connector: Option<Connector>,
+    /// Checks each connection before its first request.
+    pub(crate) verifier: Option<Verifier>,
 }
 
 impl DialOptions {
@@ -75,6 +77,7 @@ struct Slot {
     route: Route,
     dialer: tonic::transport::Endpoint,
     dial_timeout: Duration,
+    verifier: Option<Verifier>,
     /// Changed by dials and failed requests. Never held across an await.
     state: Mutex<SlotState>,
     /// Held while dialling, so that an endpoint is dialled once at a time.
@@ -90,6 +93,8 @@ struct SlotState {
     redial_at: Option<Instant>,
     /// True if the last attempt was refused.
     refused: bool,
+    /// True if the verifier has rejected the last connection.
+    rejected: bool,
 }
 
 /// A connection that a request may use.
@@ -136,6 +141,7 @@ impl Balancer {
                     },
                     dialer,
                     dial_timeout: options.dial_timeout,
+                    verifier: options.verifier.clone(),
                     state: Mutex::default(),
                     dialling: tokio::sync::Mutex::default(),
                 }))
@@ -166,9 +172,11 @@ impl Balancer {
     /// Returns true if the refusals since `started` are final. A server that was there before is
     /// probably starting again.
     fn gives_up(&self, started: Instant) -> bool {
-        self.refused_max
-            .is_some_and(|most| started.elapsed() >= most)
-            && self.slots.iter().all(|slot| slot.only_refused())
+        let is_overdue = self
+            .refused_max
+            .is_some_and(|most| started.elapsed() >= most);
+        is_overdue && self.slots.iter().all(|slot| slot.only_refused())
+            || self.slots.iter().all(|slot| slot.state().rejected)
     }
 
     /// Returns a connection, dialling until `deadline` if there is none.
@@ -333,6 +341,7 @@ impl Slot {
                 let mut state = self.state();
                 state.generation += 1;
                 state.failures = 0;
+                state.rejected = false;
                 state.redial_at = None;
                 state.channel = Some(channel.clone());
                 tracing::debug!(endpoint = self.route.endpoint.as_str(), "connected");
@@ -344,14 +353,18 @@ impl Slot {
                     generation,
                 })
             }
-            Err(Unreachable { reason, refused }) => {
+            Err(Unreachable {
+                reason,
+                refused,
+                rejected,
+            }) => {
                 tracing::debug!(
                     endpoint = self.route.endpoint.as_str(),
                     reason,
                     "no connection"
                 );
                 let mut state = self.state();
-                state.refused = refused;
+                (state.refused, state.rejected) = (refused, rejected);
                 state.count_failure();
                 drop(state);
                 Err(Attempt {
@@ -363,13 +376,21 @@ impl Slot {
     }
 
     async fn connect(&self) -> std::result::Result<Channel, tonic::transport::Error> {
-        if self.route.tls.is_none() && self.route.connector.is_none() {
+        let is_verified = self.verifier.is_some();
+        if self.route.tls.is_none() && self.route.connector.is_none() && !is_verified {
             return self.dialer.connect().await;
         }
-        let route = self.route.clone();
+        let (route, mut is_first) = (self.route.clone(), true);
         let connector = tower::service_fn(move |_: Uri| {
+            // tonic replaces a broken connection by itself, and the new one would not be verified.
+            let may_connect = std::mem::take(&mut is_first) || !is_verified;
             let route = route.clone();
-            async move { route.open(H2).await.map(TokioIo::new) }
+            async move {
+                match may_connect {
+                    true => route.open(H2).await.map(TokioIo::new),
+                    false => Err(io::Error::other("the connection was closed")),
+                }
+            }
         });
         self.dialer.connect_with_connector(connector).await
     }
@@ -382,9 +403,10 @@ impl Slot {
         let channel = self.connect().await.map_err(|err| Unreachable {
             reason: root_cause(&err),
             refused: is_refusal(&err),
+            rejected: false,
         })?;
         let reason = match timeout(self.dial_timeout, greet(channel.clone())).await {
-            Ok(Ok(())) => return Ok(channel),
+            Ok(Ok(())) => return self.verify(channel).await,
             Ok(Err(status)) if self.route.tls.is_none() => {
                 let cause = root_cause(&status);
                 format!("{cause}; if it speaks TLS, write https://")
@@ -395,7 +417,25 @@ impl Slot {
         Err(Unreachable {
             reason,
             refused: false,
+            rejected: false,
         })
+    }
+
+    /// Passes a new connection to the verifier, if there is one.
+    async fn verify(&self, channel: Channel) -> std::result::Result<Channel, Unreachable> {
+        let Some(Verifier(verify)) = &self.verifier else {
+            return Ok(channel);
+        };
+        let verifying = verify(&self.route.endpoint, channel.clone());
+        let verdict = timeout(self.dial_timeout, verifying).await;
+        match verdict.unwrap_or_else(|_| Err(io::Error::other(SILENCE))) {
+            Ok(()) => Ok(channel),
+            Err(error) => Err(Unreachable {
+                reason: error.to_string(),
+                refused: false,
+                rejected: error.kind() == io::ErrorKind::PermissionDenied,
+            }),
+        }
     }
 }
 
@@ -404,6 +444,8 @@ struct Unreachable {
     reason: String,
     /// True if the machine answered that nothing listens there.
     refused: bool,
+    /// True if the verifier has rejected the server.
+    rejected: bool,
 }
 
 fn is_refusal(error: &(dyn StdError + 'static)) -> bool {

@@ -1,8 +1,8 @@
 //! The [`Client`], its options, and the one path that every request takes.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
 use kvd_api::ETCD_VERSION;
@@ -18,13 +18,13 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::call::{Call, Repeat};
 use crate::channel::{Balancer, Connection, DialOptions};
-use crate::dial::Connector;
+use crate::dial::{Connector, Verifier};
 use crate::endpoint::Endpoint;
 use crate::error::{Error, Result, root_cause};
 use crate::login::{Authenticator, Credentials, Token};
@@ -55,6 +55,17 @@ pub struct Builder {
     receive_bytes_max: Option<usize>,
     namespace: Namespace,
     observer: Option<Observer>,
+    annotator: Option<Annotator>,
+}
+
+/// A program's addition to the metadata of each request.
+#[derive(Clone)]
+struct Annotator(Arc<dyn Fn(&mut MetadataMap) + Send + Sync>);
+
+impl fmt::Debug for Annotator {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("Annotator")
+    }
 }
 
 impl Builder {
@@ -109,6 +120,28 @@ impl Builder {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         self.dial.connector = Some(Connector::new(connect));
+        self
+    }
+
+    /// Has `verify` check each new connection before a request uses it, within the dial timeout. After an
+    /// error the endpoint counts as unreachable. If the errors of all endpoints are of the kind
+    /// [`io::ErrorKind::PermissionDenied`], a request fails at once.
+    pub fn verify_connections<F>(
+        mut self,
+        verify: impl Fn(&Endpoint, Channel) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = io::Result<()>> + Send + 'static,
+    {
+        self.dial.verifier = Some(Verifier(Arc::new(move |endpoint, channel| {
+            Box::pin(verify(endpoint, channel))
+        })));
+        self
+    }
+
+    /// Lets `annotate` add gRPC metadata to each request. It must not block.
+    pub fn metadata(mut self, annotate: impl Fn(&mut MetadataMap) + Send + Sync + 'static) -> Self {
+        self.annotator = Some(Annotator(Arc::new(annotate)));
         self
     }
 
@@ -208,6 +241,7 @@ impl Client {
                 refused_max: None,
                 tls: None,
                 connector: None,
+                verifier: None,
             },
             credentials: None,
             request_timeout: Duration::from_secs(5),
@@ -216,6 +250,7 @@ impl Client {
             receive_bytes_max: None,
             namespace: Namespace::default(),
             observer: None,
+            annotator: None,
         }
     }
 
@@ -510,6 +545,9 @@ impl Client {
         }
         if self.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
+        }
+        if let Some(Annotator(annotate)) = &self.options.annotator {
+            annotate(metadata);
         }
         request
     }

@@ -6,6 +6,7 @@ use std::{fmt, io};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
+use tonic::transport::Channel;
 
 use crate::duplex::Duplex;
 #[cfg(feature = "tls")]
@@ -37,6 +38,20 @@ impl Connector {
 impl fmt::Debug for Connector {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         to.write_str("Connector")
+    }
+}
+
+type Verifying = BoxFuture<'static, io::Result<()>>;
+
+/// A program's check of each new connection.
+#[derive(Clone)]
+pub(crate) struct Verifier(pub(crate) Arc<Verify>);
+
+type Verify = dyn Fn(&Endpoint, Channel) -> Verifying + Send + Sync;
+
+impl fmt::Debug for Verifier {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str("Verifier")
     }
 }
 

@@ -20,9 +20,13 @@ impl Client {
     /// Returns the state of the member behind `endpoint`, which need not be an endpoint of this
     /// client.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse> {
-        let one = self.only(endpoint)?;
-        one.unary(Rule::Repeatable, StatusRequest {}, |channel, request| {
-            let mut stub = one.maintenance_stub(channel);
+        self.only(endpoint)?.any_status().await
+    }
+
+    /// Returns the state of any member that answers. Unlike [`Client::status`], it makes no new connection.
+    pub async fn any_status(&self) -> Result<StatusResponse> {
+        self.unary(Rule::Repeatable, StatusRequest {}, |channel, request| {
+            let mut stub = self.maintenance_stub(channel);
             async move { stub.status(request).await }
         })
         .await

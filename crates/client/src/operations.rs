@@ -1,9 +1,13 @@
 //! kvd's own calls: reports for operators, and the take-over from another cluster.
 
+use std::time::Duration;
+
+use kvd_api::follow::{QUIET_FOR, millis};
 use kvd_api::pb::kvdpb::operations_client::OperationsClient;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
-    InspectRequest, Inspection, RelayRequest, ReportRequest, TakeOverRequest,
+    CheckFollowRequest, Condition, InspectRequest, Inspection, RelayRequest, ReportRequest,
+    TakeOverRequest,
 };
 use tonic::Code;
 
@@ -153,10 +157,47 @@ impl Client {
         Ok(reply.await?.text)
     }
 
+    /// Checks every precondition of [`Client::take_over_after`], and changes nothing. It takes as long.
+    pub async fn check_follow(&self, quiet_for: Duration) -> Result<Vec<Condition>> {
+        let request = CheckFollowRequest {
+            quiet_for_ms: Some(millis(quiet_for)),
+        };
+        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
+            OperationsClient::new(channel).check_follow(request).await
+        });
+        Ok(reply.await?.conditions)
+    }
+
     /// Makes a cluster that follows another one take over from it. `force` leaves out the checks, and
     /// `is_old_lost` does without the other cluster. Returns its last revision.
+    ///
+    /// Without either, it waits until no client has used the other cluster directly for 30 s. That time is
+    /// added to the time limit.
     pub async fn take_over(&self, force: bool, is_old_lost: bool) -> Result<i64> {
-        let request = TakeOverRequest { force, is_old_lost };
+        let request = TakeOverRequest {
+            force,
+            is_old_lost,
+            quiet_for_ms: None,
+        };
+        let wait = match force || is_old_lost {
+            true => Duration::ZERO,
+            false => QUIET_FOR,
+        };
+        let patient = self.with_timeout(self.request_timeout().saturating_add(wait));
+        patient.send_take_over(request).await
+    }
+
+    /// Takes over with all checks, once no client has used the other cluster directly for `quiet_for`. The
+    /// client's time limit must allow for that. Returns the other cluster's last revision.
+    pub async fn take_over_after(&self, quiet_for: Duration) -> Result<i64> {
+        let request = TakeOverRequest {
+            quiet_for_ms: Some(millis(quiet_for)),
+            ..TakeOverRequest::default()
+        };
+        self.send_take_over(request).await
+    }
+
+    async fn send_take_over(&self, request: TakeOverRequest) -> Result<i64> {
         let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
             OperationsClient::new(channel).take_over(request).await
         });

@@ -54,6 +54,7 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/folders", any(keys::folders))
             .route("/v1/busiest", any(operations::busiest))
             .route("/v1/follow", any(operations::follow))
+            .route("/v1/follow/check", any(operations::check_follow))
             .route("/v1/follow/take-over", any(operations::take_over))
             .route("/v1/follow/give-back", any(operations::give_back))
             .route("/v1/follow/finish", any(operations::finish))

@@ -58,6 +58,8 @@ impl Writer {
         content.set_compacted(compacted);
         parts.index.unlock(content);
         parts.hub.reset(compacted);
+        // The revisions of the gap are incomplete, so a backup must not continue over them.
+        parts.edits.begin_removal(compacted);
         self.schedule(compacted, previous);
         Ok(())
     }
@@ -98,13 +100,16 @@ impl Writer {
             let mut content = index.lock();
             content.raise_current(revision);
             index.unlock(content);
+            self.parts().edits.begin_removal(revision);
         }
         self.compact(revision)
     }
 
-    /// Lets watchers continue after a partial copy. A watcher that has missed compacted events ends.
+    /// Lets watchers continue after a partial copy. A watcher that has missed compacted events ends, and a
+    /// backup that has missed them begins again.
     pub fn end_copy(&mut self) {
         let parts = self.parts();
+        parts.edits.begin_removal(parts.index.compacted());
         parts.hub.reset(parts.index.current());
     }
 }

@@ -226,9 +226,10 @@ impl Edits {
     pub(crate) fn needs(&self, revision: i64) -> bool {
         // A backup that has nothing begins with a full copy, which does not need them.
         let is_behind = |backed_up| (1..revision).contains(&backed_up);
-        self.is_on
-            && !self.is_paused.load(Ordering::Relaxed)
-            && self.state.lock().backed_up.is_none_or(is_behind)
+        self.is_on && !self.is_paused.load(Ordering::Relaxed) && {
+            let state = self.state.lock();
+            state.removed < revision && state.backed_up.is_none_or(is_behind)
+        }
     }
 
     /// Sets whether the backup pauses.

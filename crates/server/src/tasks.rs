@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::apply::{self, Owner, STORAGE_VERSION};
+use crate::state::apply::{self, STORAGE_VERSION};
 use crate::supervisor::{Ending, Supervisor};
 
 /// Time between two tries.
@@ -73,21 +73,21 @@ pub(crate) fn start(
     });
     let features = Arc::clone(features);
     supervisor.start_feature("backup", move || {
-        back_up_while_owner(Arc::clone(&features)).boxed()
+        back_up_while_complete(Arc::clone(&features)).boxed()
     });
 }
 
-/// Runs the backup whenever this cluster owns the data, and aborts it whenever a source cluster does. A
-/// copy has no leases, and may lack revisions. Returns if the backup does.
-async fn back_up_while_owner(features: Arc<Features>) {
+/// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster. Returns if
+/// the backup does.
+async fn back_up_while_complete(features: Arc<Features>) {
     let (following, store) = (&features.migration.following, &features.member.store);
     loop {
-        store.set_backup_paused(following.owner().is_source());
-        following.wait_for_owner(|owner| !owner.is_source()).await;
+        store.set_backup_paused(!following.is_complete());
+        following.wait_for_complete(true).await;
         store.set_backup_paused(false);
         tokio::select! {
             () = Arc::clone(&features.backup).run() => return,
-            () = following.wait_for_owner(Owner::is_source) => {}
+            () = following.wait_for_complete(false) => {}
         }
     }
 }

@@ -212,7 +212,7 @@ async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Res
     })?;
     drop(unmoved);
     let ((), while_taking_over) = under_load(&[&first, &second], "take-over", async {
-        let taken_over = new.members[0].kvctl(&["follow", "take-over"])?;
+        let taken_over = new.members[0].kvctl(&["follow", "take-over", "--quiet-for=2s"])?;
         ensure!(taken_over.status.success(), "{taken_over:?}");
         drop(old);
         // The API servers compact in this time.

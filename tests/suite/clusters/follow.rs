@@ -21,6 +21,8 @@ use serde_json::Value;
 use super::real_etcd::Server;
 
 pub(super) const SOON: Duration = Duration::from_secs(60);
+/// A cutover with all checks, which does not wait for the writes of a test to grow old.
+pub(super) const TAKE_OVER: &[&str] = &["follow", "take-over", "--quiet-for=0s"];
 
 /// Writes a history with transactions, deletions, a compaction, and leases from the ID `lease` on.
 pub(super) async fn fill(client: &Client, lease: i64) -> Result<()> {
@@ -185,7 +187,7 @@ async fn take_over(server: Server) -> Result<()> {
     new.put("alive", "1", leased).await?;
     let running = Workload::start(&cluster.client_urls(), &options(2))?;
     running.progress(300).await?;
-    println!("{}", said(kvctl(&cluster, &["follow", "take-over"])?)?);
+    println!("{}", said(kvctl(&cluster, TAKE_OVER)?)?);
     running.progress(300).await?;
     let second = check_answers(running, &first, &cluster.client_urls()[2]).await?;
     drop(second);
@@ -235,7 +237,7 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
     let cluster = follow(&server.url(), &[]).await?;
     let new = client(&cluster)?;
     for round in 0..2 {
-        said(kvctl(&cluster, &["follow", "take-over"])?)?;
+        said(kvctl(&cluster, TAKE_OVER)?)?;
         let status = wait_phase(&cluster, "open").await?;
         ensure!(status["can_give_back"] == true, "{status}");
         said(kvctl(&cluster, &["follow", "give-back"])?)?;
@@ -248,7 +250,7 @@ async fn a_cluster_can_be_given_back_until_it_has_changed_something() -> Result<
             .await?;
         ensure!(new.value("through the old").await?.as_deref() == Some(value.as_bytes()));
     }
-    said(kvctl(&cluster, &["follow", "take-over"])?)?;
+    said(kvctl(&cluster, TAKE_OVER)?)?;
     new.put("own", "1", PutOptions::new()).await?;
     let refused = kvctl(&cluster, &["follow", "give-back"])?;
     let reason = String::from_utf8(refused.stderr)?;
@@ -358,6 +360,8 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     let lost = ["follow", "take-over", "--old-cluster-lost"];
     let refused = String::from_utf8(kvctl(&cluster, &lost)?.stderr)?;
     ensure!(refused.contains("the old cluster answers"), "{refused}");
+    old.lease_grant(3600, 9).await?;
+    old.put("leased", "1", PutOptions::new().lease(9)).await?;
     let last = revision(&new).await?;
     server.stop().await?;
     let opened = said(kvctl(&cluster, &lost)?)?;
@@ -372,6 +376,10 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
     cluster.start_all().await?;
     let new = client(&cluster)?;
     ensure!(revision(&new).await? > last + 1_000_000);
+    for (id, ttl) in [(7, 600), (8, 900), (9, 3600)] {
+        let kept = new.lease_time_to_live(id, true).await?;
+        ensure!(kept.granted_ttl == ttl, "{kept:?}");
+    }
     let resumed = async {
         let mut watch = new
             .watch("a", WatchOptions::new().revision(last + 1))
@@ -449,7 +457,7 @@ async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     old.restart(0).await?;
     write(&old, ["a", "other", "c"]).await?;
     cluster.start_all().await?;
-    let reason = String::from_utf8(kvctl(&cluster, &["follow", "take-over"])?.stderr)?;
+    let reason = String::from_utf8(kvctl(&cluster, TAKE_OVER)?.stderr)?;
     ensure!(reason.contains("between the revisions 2 and 3"), "{reason}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
     let forced = kvctl(&cluster, &["follow", "take-over", "--force"])?;
@@ -485,5 +493,5 @@ async fn deletions_that_were_compacted_before_they_were_copied_keep_their_place(
         let keys: Vec<_> = events.filter_map(|event| Some(event.kv?.key)).collect();
         ensure!(keys == [put.unwrap_or(deleted)], "{keys:?}");
     }
-    said(kvctl(&cluster, &["follow", "take-over"])?).map(drop)
+    said(kvctl(&cluster, TAKE_OVER)?).map(drop)
 }

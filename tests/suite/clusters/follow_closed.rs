@@ -215,6 +215,24 @@ async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right
     wait_for_alice(&cluster, true).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_password_of_the_account_changes_through_the_copy_once_the_file_has_it() -> Result<()> {
+    let (source, cluster) = with_users(any_etcd()?.as_deref()).await?;
+    let admin = root(&cluster)?.with_timeout(SOON);
+    let refused = admin.user_change_password("root", "rotated").await;
+    ensure!(refused.is_err_and(|error| error.to_string().contains("--follow-password-file")));
+    std::fs::write(source.folder().join("password"), "rotated")?;
+    admin.user_change_password("root", "rotated").await?;
+    let rotated = Client::builder(cluster.client_urls())
+        .user("root", "rotated")
+        .build()?;
+    wait::until("a write", SOON, || async {
+        Ok(rotated.set("secret", "2").await?)
+    })
+    .await?;
+    wait_for_alice(&cluster, true).await
+}
+
 /// etcd 3.4 has no revision of users and roles.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_right_that_is_revoked_at_etcd_ends_in_the_copy() -> Result<()> {

@@ -23,8 +23,8 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::follow::{
-    SOON, check_watch, client, compare, fill, follow, kvctl, options, revision, said, wait_phase,
-    watch_all,
+    SOON, TAKE_OVER, check_watch, client, compare, fill, follow, kvctl, options, revision, said,
+    wait_phase, watch_all,
 };
 
 /// The way to the members of a cluster. While it is closed, connections break and new ones are refused.
@@ -233,7 +233,7 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<
     let mut others = locks.clone();
     let waiting = tokio::spawn(async move { others.lock(lock(waiter.id)).await });
     running.progress(200).await?;
-    println!("{}", said(kvctl(&cluster, &["follow", "take-over"])?)?);
+    println!("{}", said(kvctl(&cluster, TAKE_OVER)?)?);
     ensure!(!waiting.is_finished(), "two clients have the lock");
     drop(old_cluster);
     locks.unlock(UnlockRequest { key: held.key }).await?;

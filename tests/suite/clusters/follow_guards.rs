@@ -9,7 +9,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
 use kvd_tests::{http, wait};
 
-use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
+use super::follow::{SOON, TAKE_OVER, client, follow, kvctl, said, wait_phase};
 
 /// Returns a source cluster and a cluster that follows it.
 async fn pair() -> Result<(Cluster, Cluster)> {
@@ -71,7 +71,7 @@ async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
 async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Result<()> {
     let (source, cluster) = pair().await?;
     let old = client(&source)?;
-    said(kvctl(&cluster, &["follow", "take-over"])?)?;
+    said(kvctl(&cluster, TAKE_OVER)?)?;
     wait::until("a write that slips through", SOON, || async {
         disarm(&old).await?;
         Ok(old.set("lost", "1").await?)
@@ -203,7 +203,7 @@ async fn forwarded_writes_do_not_hide_a_slow_direct_writer() -> Result<()> {
         (1..=8).contains(&count("direct_writes")) && count("writes") > count("direct_writes"),
         "{status}"
     );
-    let refused = kvctl(&cluster, &["follow", "take-over"])?;
+    let refused = kvctl(&cluster, TAKE_OVER)?;
     ensure!(String::from_utf8(refused.stderr)?.contains("did not come through"));
     moved.abort();
     direct.abort();

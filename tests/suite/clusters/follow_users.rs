@@ -78,7 +78,12 @@ impl Pair {
     fn take_over(&mut self) -> Result<()> {
         said(kvctl(
             &self.new,
-            &["follow", "take-over", "--user=root:secret"],
+            &[
+                "follow",
+                "take-over",
+                "--quiet-for=0s",
+                "--user=root:secret",
+            ],
         )?)?;
         self.old.members[0].kill()
     }

@@ -1,11 +1,12 @@
-//! The backup runs only while the cluster owns its data. Its command waits for the protocol level.
+//! The backup also runs while the cluster follows another one. Its command waits for the protocol level.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::Member;
+use kvd_tests::member::{Member, binary};
 use kvd_tests::{http, programs, wait};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -33,34 +34,92 @@ async fn put(client: &Client) -> Result<i64> {
     Ok(put.header.context("a header")?.revision)
 }
 
-/// A copy has no leases, so a backup of it would restore locks that never expire.
+/// Restores with kvutl into a new member, and returns the TTL of the lease 7 there.
+async fn restored_ttl(command: &[&str]) -> Result<i64> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let member = &cluster.members[0];
+    let output = Command::new(binary("kvutl")?)
+        .args(command)
+        .args([
+            "--name",
+            member.name(),
+            "--initial-cluster",
+            cluster.initial_cluster(),
+        ])
+        .args([
+            "--initial-advertise-peer-urls",
+            &member.peer_url(),
+            "--data-dir",
+        ])
+        .arg(member.data_dir())
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    cluster.start_all().await?;
+    let client = Client::builder(cluster.client_urls())
+        .build()?
+        .with_timeout(SOON);
+    let lease = client.lease_time_to_live(7, true).await?;
+    ensure!(lease.keys == ["lock"], "{lease:?}");
+    Ok(lease.granted_ttl)
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn the_backup_pauses_from_a_give_back_to_the_next_cutover() -> Result<()> {
+async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let follow = format!("--follow={}", source.members[0].client_url());
     let destination = tempfile::tempdir()?;
-    let to = format!("--backup-to=file://{}", destination.path().display());
-    let cluster = Cluster::start(1, &[&follow, &to, "--backup-interval=100ms"]).await?;
-    let (member, client) = (
-        &cluster.members[0],
-        Client::builder(cluster.client_urls()).build()?,
+    let url = format!("file://{}", destination.path().display());
+    let to = format!("--backup-to={url}");
+    let mut cluster = Cluster::start(1, &[&follow, &to, "--backup-interval=100ms"]).await?;
+    let client = Client::builder(cluster.client_urls())
+        .build()?
+        .with_timeout(SOON);
+    wait::until("a backup", SOON, || write_to_backup(&cluster.members[0])).await?;
+    client.lease_grant(3600, 7).await?;
+    client.put("lock", "", PutOptions::new().lease(7)).await?;
+    write_to_backup(&cluster.members[0]).await?;
+    ensure!(
+        !client.revision_times().await?.is_empty(),
+        "a restore by time needs them"
     );
-    let client = client.with_timeout(SOON);
-    let cut_over = || async { Ok(client.take_over(true, false).await?) };
-    wait::until("the cutover", SOON, cut_over).await?;
-    let before = wait::until("a backup", SOON, || async { backed_up_revision(member) }).await?;
 
+    // The copy misses revisions that are compacted, and so does its backup.
+    cluster.members[0].kill()?;
+    let old = Client::builder(source.client_urls()).build()?;
+    let missed = put(&old).await?;
+    put(&old).await?;
+    old.compact(put(&old).await?, true).await?;
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    wait::until("a backup", SOON, || write_to_backup(member)).await?;
+    client.backup_now().await?;
+    let file = cluster.folder().join("snapshot.db").display().to_string();
+    let gap = Command::new(binary("kvutl")?)
+        .args([
+            "restore",
+            &url,
+            "--to-file",
+            &file,
+            "--revision",
+            &missed.to_string(),
+        ])
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&gap.stderr).contains(&missed.to_string()) && !gap.status.success(),
+        "{gap:?}"
+    );
+
+    wait::until("the cutover", SOON, || async {
+        Ok(client.take_over(true, false).await?)
+    })
+    .await?;
     client.give_back().await?;
-    put(&client).await?;
-    // A compaction would wait 30 s for a backup that lacks these revisions.
-    let impatient = client.with_timeout(Duration::from_secs(20));
-    impatient.compact(put(&client).await?, true).await?;
-    // The status counts writes for two seconds, which are twenty intervals of the backup.
-    ensure!(member.kvctl(&["follow", "status"])?.status.success());
-    ensure!(backed_up_revision(member)? == before);
-
-    wait::until("the second cutover", SOON, cut_over).await?;
-    write_to_backup(member).await.map(drop)
+    write_to_backup(member).await?;
+    client.verify_backup().await?;
+    ensure!(member.kvctl(&["snapshot", "save", &file])?.status.success());
+    ensure!(restored_ttl(&["restore", &url]).await? == 3600);
+    ensure!(restored_ttl(&["snapshot", "restore", &file]).await? == 3600);
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,7 +3,9 @@
 //! ```text
 //! GET  /v1/follow
 //! {"phase":"following","revision":1204331,"old_revision":1204340,"behind_ms":12,"trouble":"","writes":410,
-//!  "direct_writes":12,"taken_over_at":null,"can_give_back":false,"failure":""}
+//!  "direct_writes":12,"taken_over_at":null,"can_give_back":false,"failure":"",…}
+//! POST /v1/follow/check?quiet-for=30s                            {"conditions":[{"name":"phase",…},…]}
+//! POST /v1/follow/take-over?quiet-for=30s                        {"revision":1204340}
 //! POST /v1/follow/take-over?force=true&old-cluster-lost=true     {"revision":1204340}
 //! POST /v1/follow/finish                                         {}
 //! POST /v1/follow/give-back                                      {}
@@ -14,10 +16,16 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method};
-use kvd_api::error::internal;
-use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest, TakeOverResponse};
+use kvd_api::error::{internal, passed_on};
+use kvd_api::go::parse_duration;
+use kvd_api::pb::kvdpb::{
+    CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
+    TakeOverResponse,
+};
 use prost::Message;
+use serde_json::{Value, json};
 use tokio::time::Instant;
+use tonic::Code;
 
 use super::{V1, uncached};
 use crate::error::{self, Error, JSON, Result};
@@ -45,17 +53,54 @@ pub(super) async fn follow(State(v1): State<Arc<V1>>, request: Request) -> Respo
     get(&v1, request, "Follow", JSON).await
 }
 
+pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    let quiet_for_ms = match cutover_options(&request) {
+        Ok(options) => options.quiet_for_ms,
+        Err(error) => return error.into_response(),
+    };
+    let body = |CheckFollowResponse { conditions }| {
+        let conditions = conditions.iter().map(|it| Value::from_iter(it.fields()));
+        format!(
+            "{}\n",
+            json!({ "conditions": Value::from_iter(conditions) })
+        )
+    };
+    let message = CheckFollowRequest { quiet_for_ms };
+    post(&v1, request, "CheckFollow", &message, body).await
+}
+
 pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    let mut form = Form::default();
-    // A query that cannot be read has no options.
-    let is_read = form.parse(request.uri().query().unwrap_or_default().as_bytes());
-    let is_set = |name| is_read.is_ok() && form.get(name).is_some_and(|value| value == "true");
-    let message = TakeOverRequest {
-        force: is_set("force"),
-        is_old_lost: is_set("old-cluster-lost"),
+    let message = match cutover_options(&request) {
+        Ok(options) => options,
+        Err(error) => return error.into_response(),
     };
     let body = |TakeOverResponse { revision }| format!("{{\"revision\":{revision}}}\n");
     post(&v1, request, "TakeOver", &message, body).await
+}
+
+/// Reads the options in the query.
+///
+/// Errors: `quiet-for` is no duration.
+fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
+    let mut form = Form::default();
+    // A query that cannot be read has no options.
+    let is_read = form.parse(request.uri().query().unwrap_or_default().as_bytes());
+    let option = |name| form.get(name).filter(|_| is_read.is_ok());
+    let is_set = |name| option(name).is_some_and(|value| value == "true");
+    let quiet_for_ms = option("quiet-for").map(|value| {
+        let text = String::from_utf8_lossy(value);
+        let nanos = parse_duration(&text).ok();
+        let millis = nanos.and_then(|nanos| Some(u64::try_from(nanos).ok()? / 1_000_000));
+        millis.ok_or_else(|| {
+            let reason = format!("quiet-for is {text:?}: give a duration such as 30s");
+            Error::from(passed_on(Code::InvalidArgument, reason))
+        })
+    });
+    Ok(TakeOverRequest {
+        force: is_set("force"),
+        is_old_lost: is_set("old-cluster-lost"),
+        quiet_for_ms: quiet_for_ms.transpose()?,
+    })
 }
 
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {

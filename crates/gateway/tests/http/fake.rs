@@ -214,6 +214,9 @@ impl Member for FakeMember {
             protocol_level: 0,
             conditions: Vec::new(),
             forwarded_revisions: Vec::new(),
+            unanswered_ms: 0,
+            forwarded_renewals: Default::default(),
+            oversized_write: String::new(),
             status: StatusResponse {
                 version: "3.7.1".into(),
                 leader: 7,

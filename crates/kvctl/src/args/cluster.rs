@@ -1,10 +1,12 @@
 //! Arguments of the commands about members, endpoints and their storage. Texts are etcdctl's.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 
 use super::common::{Ignored, revision};
+use crate::go_text::duration;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AlarmCommand {
@@ -34,6 +36,9 @@ pub(crate) enum BackupCommand {
 pub(crate) enum FollowCommand {
     /// Prints how far this cluster has copied the other one, and if it can take over
     Status(Ignored),
+    /// Checks every precondition of the take-over, and changes nothing
+    #[command(override_usage = "check [options]")]
+    Check(QuietArgs),
     /// Makes this cluster take the writes, and fences the old one
     #[command(override_usage = "take-over [options]")]
     TakeOver(TakeOverArgs),
@@ -44,9 +49,18 @@ pub(crate) enum FollowCommand {
 }
 
 #[derive(Args, Clone, Debug)]
-pub(crate) struct TakeOverArgs {
+pub(crate) struct QuietArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
+    /// Wait until no client has used the old cluster directly for this long
+    #[arg(long, value_name = "duration", default_value = "30s", value_parser = duration::parse)]
+    pub(crate) quiet_for: Duration,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TakeOverArgs {
+    #[command(flatten)]
+    pub(crate) quiet: QuietArgs,
     /// Leave out the comparison of the data, and the search for other clients
     #[arg(long)]
     pub(crate) force: bool,

@@ -50,7 +50,8 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         | Command::Version(args)
         | Command::Options(args) => after(0, &args.words, NOTHING),
         Command::Doctor(args) => after(0, &args.words, NOTHING),
-        Command::Follow(FollowCommand::TakeOver(args)) => after(0, &args.words, NOTHING),
+        Command::Follow(FollowCommand::Check(args)) => after(0, &args.words, NOTHING),
+        Command::Follow(FollowCommand::TakeOver(args)) => after(0, &args.quiet.words, NOTHING),
         Command::Check(CheckCommand::Perf(args)) => after(0, &args.words, NOTHING),
         Command::Check(CheckCommand::Datascale(args)) => after(0, &args.words, NOTHING),
         Command::Top(args) => after(0, &args.words, NOTHING),

@@ -237,7 +237,7 @@ const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
     The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.";
 
 const FOLLOW_LONG: &str = "Takes over from the running cluster that this one follows (kvd --follow).\n\n\
-    $ kvctl follow status\n$ kvctl follow take-over\n";
+    $ kvctl follow status\n$ kvctl follow check\n$ kvctl follow take-over\n";
 
 const HISTORY_LONG: &str = "Shows every change of a key that is not compacted, newest first.\n\n\
     $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";

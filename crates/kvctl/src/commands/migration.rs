@@ -1,28 +1,20 @@
-//! follow status, follow take-over, follow give-back, follow finish.
+//! follow status, follow check, follow take-over, follow give-back, follow finish.
 
+use std::fmt;
+use std::pin::pin;
+use std::time::Duration;
+
+use kvd_api::escape;
+use kvd_api::follow::{Status, millis};
+use kvd_api::health::{Condition, State};
 use kvd_client::{Client, Code, Error, Subject};
-use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::session::read_report;
 use super::{Session, progress};
 use crate::args::{FollowCommand, Globals, TakeOverArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
-
-/// The report about following.
-#[derive(Deserialize)]
-struct Status {
-    phase: String,
-    revision: i64,
-    old_revision: Option<i64>,
-    behind_ms: Option<u64>,
-    trouble: String,
-    writes: i64,
-    direct_writes: i64,
-    taken_over_at: Option<i64>,
-    can_give_back: bool,
-    failure: String,
-}
 
 pub(super) async fn run(
     globals: &Globals,
@@ -37,10 +29,11 @@ pub(super) async fn run(
             let report = status(&client).await.map_err(refusal)?;
             drop(sign);
             match globals.write_out == "json" {
-                true => write!(to.out, "{report}")?,
-                false => writeln!(to.out, "{}", read_report::<Status>(&report)?)?,
+                true => write!(to.out, "{}", escape::json(&report))?,
+                false => writeln!(to.out, "{}", Described(read_report(&report)?))?,
             }
         }
+        FollowCommand::Check(args) => check(&client, globals, args.quiet_for, to).await?,
         FollowCommand::TakeOver(args) => take_over(&client, args, to).await?,
         FollowCommand::Finish(_) => {
             client.finish_follow().await.map_err(refusal)?;
@@ -68,16 +61,106 @@ async fn status(client: &Client) -> Result<String, Error> {
     }
 }
 
+async fn check(
+    client: &Client,
+    globals: &Globals,
+    quiet_for: Duration,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let checking = client.check_follow(quiet_for);
+    let mut conditions =
+        show_wait(client, quiet_for, "checking both clusters", checking, to).await?;
+    // The slow checks end in any order.
+    conditions.sort_by(|a, b| a.name.cmp(&b.name));
+    if globals.write_out == "json" {
+        let fields = conditions.iter().map(|it| Value::from_iter(it.fields()));
+        let report = json!({ "conditions": Value::from_iter(fields) }).to_string();
+        writeln!(to.out, "{}", escape::json(&report))?;
+    } else {
+        for condition in &conditions {
+            writeln!(to.out, "{}", escape::line(&check_line(condition)))?;
+        }
+    }
+    match conditions.iter().all(|it| it.state() == State::Good) {
+        true => Ok(()),
+        false => Err(Failure::error("a take-over would be refused")),
+    }
+}
+
+fn check_line(condition: &Condition) -> String {
+    let Condition {
+        name,
+        cause,
+        remedy,
+        ..
+    } = condition;
+    match condition.state() {
+        State::Good => format!("ok      {name}"),
+        State::Bad => format!("FAILED  {name}: {cause}: {remedy}"),
+        State::Unknown => format!("UNKNOWN {name}: {cause}"),
+    }
+}
+
+/// Runs a request that waits for `quiet_for`, and says for how long.
+async fn show_wait<T>(
+    client: &Client,
+    quiet_for: Duration,
+    what: &str,
+    request: impl Future<Output = Result<T, Error>>,
+    to: &mut Streams<'_>,
+) -> Result<T, Failure> {
+    let sign = progress::busy(what.to_owned());
+    let mut request = pin!(request);
+    let report = tokio::select! {
+        answer = &mut request => return answer.map_err(refusal),
+        report = status(client) => report,
+    };
+    // The request itself reports a cluster that does not answer.
+    let status = report.ok().and_then(|report| read_report(&report).ok());
+    if let Some(notice) = status.and_then(|status| wait_notice(&status, quiet_for)) {
+        sign.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
+    }
+    request.await.map_err(refusal)
+}
+
+/// Returns the reason for which a request still waits, or `None` if the status does not tell one.
+fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
+    let (wanted, quiet) = (millis(quiet_for), status.quiet_ms.unwrap_or(u64::MAX));
+    let wanted_text = kvd_api::go::format_duration(quiet_for);
+    let left = wanted.saturating_sub(quiet).div_ceil(1000);
+    match &status.last_direct_write {
+        _ if wanted == 0 || status.phase != "following" => None,
+        _ if left == 0 => Some(format!(
+            "Comparing the histories, and waiting up to {wanted_text} for leases that were not renewed through \
+             this cluster."
+        )),
+        Some(last) if last.ago_ms < wanted => Some(format!(
+            "Waiting {left} s, until the last direct write (to {}) is {wanted_text} old (--quiet-for).",
+            escape::line(&last.prefix)
+        )),
+        _ => Some(format!(
+            "Waiting {left} s, until this member has seen no direct write for {wanted_text} (--quiet-for)."
+        )),
+    }
+}
+
 async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -> Outcome {
     let TakeOverArgs {
         force,
         old_cluster_lost,
-        ..
+        quiet,
     } = args;
-    let sign = progress::busy("checking both clusters, then taking over".to_owned());
-    let taking = client.take_over(*force, *old_cluster_lost);
-    let revision = taking.await.map_err(refusal)?;
-    drop(sign);
+    let what = "checking both clusters, then taking over";
+    let revision = if *force || *old_cluster_lost {
+        let _sign = progress::busy(what.to_owned());
+        client
+            .take_over(*force, *old_cluster_lost)
+            .await
+            .map_err(refusal)?
+    } else {
+        let taking = client.take_over_after(quiet.quiet_for);
+        show_wait(client, quiet.quiet_for, what, taking, to).await?
+    };
     writeln!(
         to.out,
         "This cluster has taken over at revision {revision}."
@@ -99,17 +182,25 @@ fn refusal(error: Error) -> Failure {
     }
 }
 
-impl std::fmt::Display for Status {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let revision = self.revision;
-        match (self.phase.as_str(), self.taken_over_at, self.old_revision) {
-            ("none", ..) if self.trouble.is_empty() => {
+/// A status in words.
+struct Described(Status);
+
+impl fmt::Display for Described {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Described(status) = self;
+        let revision = status.revision;
+        match (
+            status.phase.as_str(),
+            status.taken_over_at,
+            status.old_revision,
+        ) {
+            ("none", ..) if status.trouble.is_empty() => {
                 write!(f, "This cluster follows no other one.")?;
             }
             ("none", ..) => write!(f, "This cluster has copied nothing of the other one.")?,
             (_, Some(at), old) => {
                 write!(f, "This cluster has taken over at revision {at}.")?;
-                if self.can_give_back {
+                if status.can_give_back {
                     write!(f, " It has changed nothing since, so it can be given back.")?;
                 }
                 if let Some(old) = old.filter(|old| *old > at) {
@@ -121,7 +212,7 @@ impl std::fmt::Display for Status {
             }
             (phase, _, Some(old)) => {
                 write!(f, "{phase}: revision {revision} of {old}")?;
-                match self.behind_ms {
+                match status.behind_ms {
                     Some(behind) => write!(f, ", {behind} ms behind")?,
                     None => write!(f, ", too far behind to take over")?,
                 }
@@ -131,18 +222,33 @@ impl std::fmt::Display for Status {
                 "{phase}: revision {revision}; the old cluster does not answer"
             )?,
         }
-        if !self.trouble.is_empty() {
-            write!(f, "\nIt cannot be copied: {}", self.trouble)?;
+        if !status.trouble.is_empty() {
+            write!(f, "\nIt cannot be copied: {}", status.trouble)?;
         }
-        if self.direct_writes > 0 {
-            let (direct, writes) = (self.direct_writes, self.writes);
+        for skipped in &status.skipped_endpoints {
+            write!(
+                f,
+                "\nAn endpoint of --follow is skipped: {}",
+                escape::line(skipped)
+            )?;
+        }
+        if status.direct_writes > 0 {
+            let (direct, writes) = (status.direct_writes, status.writes);
             write!(
                 f,
                 "\n{direct} of {writes} changes in 2 s did not come through this cluster."
             )?;
         }
-        if !self.failure.is_empty() {
-            write!(f, "\nThe last take-over was given up: {}", self.failure)?;
+        if let Some(last) = &status.last_direct_write {
+            let (ago, prefix) = (last.ago_ms / 1000, escape::line(&last.prefix));
+            write!(
+                f,
+                "\nThe last direct write was {ago} s ago, to {prefix} (revision {}).",
+                last.revision
+            )?;
+        }
+        if !status.failure.is_empty() {
+            write!(f, "\nThe last take-over was given up: {}", status.failure)?;
         }
         Ok(())
     }
@@ -153,7 +259,7 @@ mod tests {
     use super::*;
 
     fn answer(body: &str) -> Result<String, Failure> {
-        read_report(body).map(|status: Status| status.to_string())
+        read_report(body).map(|status| Described(status).to_string())
     }
 
     #[test]

@@ -279,7 +279,8 @@ impl MemberContext {
         request: command::Request,
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
-        let time = match row.is_timed {
+        // The revisions in the snapshot of an upstream are older than their copy.
+        let time = match row.is_timed && self.has_complete_data() {
             true => (self.requests.clock).stamp(unix_seconds(), self.store.current_revision()),
             false => 0,
         };

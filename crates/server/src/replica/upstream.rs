@@ -3,6 +3,7 @@
 //! Nearly always this cluster does, and [`MemberContext::upstream`] returns `None` after reading one flag.
 //! Otherwise each request asks the [`Upstream`], which answers it or leaves it to this cluster.
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -49,6 +50,12 @@ pub(crate) enum Freshness {
 pub(crate) trait Upstream: Send + Sync {
     /// Returns true while it takes the writes.
     fn owns_data(&self) -> bool;
+
+    /// Returns true if the copy has all of its keys and leases.
+    fn is_copied(&self) -> bool;
+
+    /// Returns the age of the last renewal of each lease that this member has forwarded, in milliseconds.
+    fn forwarded_renewals(&self) -> HashMap<i64, u64>;
 
     /// Returns an error while its users are unknown here, so that no caller can be checked.
     fn check_users_known(&self) -> Result<()>;
@@ -146,6 +153,11 @@ impl MemberContext {
     /// Returns true if this cluster takes the writes.
     pub(crate) fn owns_data(&self) -> bool {
         self.upstream().is_none_or(|upstream| !upstream.owns_data())
+    }
+
+    /// Returns false while the store is an incomplete copy of another cluster.
+    pub(crate) fn has_complete_data(&self) -> bool {
+        self.upstream().is_none_or(|upstream| upstream.is_copied())
     }
 
     /// Refuses a call while the member cannot tell what its caller may do.

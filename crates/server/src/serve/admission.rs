@@ -2,6 +2,7 @@
 //!
 //! Admission refuses a call
 //! - on a learner, unless learners answer that RPC;
+//! - that this cluster has sent to its upstream cluster;
 //! - without a leader for as long as an election may take, if the client wants one (`hasleader`);
 //! - while the users of an upstream cluster are unknown, except for health checks and `follow status`;
 //! - without the permission for the RPC, if auth is enabled.
@@ -38,6 +39,9 @@ impl Head {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
+        if let Some(id) = self.migration_id {
+            host.features.migration.refuse_loop(id)?;
+        }
         if self.wants_leader && member.leader() == 0 {
             Box::pin(leader_check::led(member)).await?;
         }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use crate::features::Features;
+use crate::features::{Features, migration};
 use crate::replica::context::MemberContext;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
@@ -51,6 +51,8 @@ pub(super) struct Head {
     /// Time for the answer. `None` also if it cannot be read, because most clients give up by themselves.
     timeout: Option<Duration>,
     pub(super) wants_leader: bool,
+    /// The ID of the migration whose cluster makes the call.
+    pub(super) migration_id: Option<u64>,
     /// The compression of the messages in both directions, as in gRPC for Go.
     pub(super) encoding: Option<CompressionEncoding>,
     /// The answer to a compression that kvd does not know.
@@ -78,6 +80,7 @@ impl Head {
             token: Credentials::token(headers),
             timeout: timeout.and_then(|timeout| parse_timeout(timeout.as_bytes())),
             wants_leader: leader_check::is_wanted(headers),
+            migration_id: migration::id_in(headers),
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),

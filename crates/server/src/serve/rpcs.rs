@@ -126,6 +126,7 @@ rpcs! {
         unary::handler "Follow" AdminIfKnown Voters operations::follow;
         unary::handler "BackupNow" Admin Voters operations::backup_now;
         unary::handler "VerifyBackup" Admin Voters operations::verify_backup;
+        unary::handler "CheckFollow" Admin Voters operations::check_follow;
         unary::handler "TakeOver" Admin Voters operations::take_over;
         unary::handler "GiveBack" Admin Voters operations::give_back;
         unary::handler "FinishFollow" Admin Voters operations::finish_follow;

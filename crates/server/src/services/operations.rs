@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::pb::kvdpb::{Report, ReportRequest, TakeOverRequest, TakeOverResponse};
+use kvd_api::pb::kvdpb::{
+    CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
+    TakeOverResponse,
+};
 use serde_json::{Value, json};
 
 use super::call::Call;
@@ -76,6 +79,15 @@ pub(crate) async fn follow(call: Call, _: ReportRequest) -> Result<Report> {
     Ok(report(&json!(
         migration::status(&call.features.migration).await?
     )))
+}
+
+/// Answers CheckFollow.
+pub(crate) async fn check_follow(
+    call: Call,
+    request: CheckFollowRequest,
+) -> Result<CheckFollowResponse> {
+    let conditions = migration::check(&call.features.migration, request.quiet_for_ms).await?;
+    Ok(CheckFollowResponse { conditions })
 }
 
 /// Answers TakeOver with the last revision of the old cluster.

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::state::apply::v2;
+use crate::state::apply::{is_copy, v2};
 use crate::state::auth::LeaseKeys;
 use clock::LeaseClock;
 use memory::{Memory, Recalled, Reigns};
@@ -144,10 +144,13 @@ impl Leases {
     /// Errors: [`Error::Internal`] if a stored lease cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
         let mut lessor = Lessor::default();
+        let is_managed_here = !is_copy(store)?;
         for (_, record) in store.table_scan(Table::Lease) {
             let record = LeaseRecord::decode(record)
                 .map_err(|error| Error::Internal(format!("a stored lease is damaged: {error}")))?;
-            lessor.grant(record.id, record.ttl, record.remaining_ttl);
+            if is_managed_here {
+                lessor.grant(record.id, record.ttl, record.remaining_ttl);
+            }
         }
         if !lessor.is_empty() {
             for (key, to) in store.leased_keys() {

@@ -9,7 +9,7 @@ use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserListRequest,
 };
 use kvd_api::pb::kvdpb::operations_client::OperationsClient;
-use kvd_api::pb::kvdpb::{ReportRequest, TakeOverRequest};
+use kvd_api::pb::kvdpb::{CheckFollowRequest, ReportRequest, TakeOverRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::pki::{Authority, Leaf};
@@ -217,6 +217,10 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
         alice.busiest(report).await.map(drop),
         alice.follow(report).await.map(drop),
         alice.take_over(take_over).await.map(drop),
+        alice
+            .check_follow(CheckFollowRequest::default())
+            .await
+            .map(drop),
         alice.give_back(report).await.map(drop),
     ] {
         ensure!(refused.is_err_and(|status| status.message() == DENIED));

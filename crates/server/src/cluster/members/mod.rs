@@ -24,4 +24,4 @@ pub(crate) use change::change;
 pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
 pub use status::{StandingService, standings};
-pub(crate) use status::{ask_until, inspect};
+pub(crate) use status::{ask_all, ask_until, inspect};

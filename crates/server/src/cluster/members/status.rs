@@ -24,13 +24,18 @@ use crate::state::apply;
 ///
 /// Errors: those of reading this member's own records.
 pub async fn standings(member: &MemberContext) -> Result<Arc<[Standing]>> {
-    member.standings.get(ask_all(member)).await
+    let request = StandingRequest::default();
+    member.standings.get(ask_all(member, request)).await
 }
 
-async fn ask_all(member: &MemberContext) -> Result<Arc<[Standing]>> {
+/// As [`standings`], but never returns an earlier answer.
+pub(crate) async fn ask_all(
+    member: &MemberContext,
+    request: StandingRequest,
+) -> Result<Arc<[Standing]>> {
     let members = apply::members(&member.store)?;
     let standings = members.into_iter().map(|record| async move {
-        let answer = ask(member, record.id).await;
+        let answer = ask(member, record.id, request).await;
         Standing {
             member: record,
             answer,
@@ -45,7 +50,7 @@ pub(crate) async fn ask_until(
     id: u64,
     is_reached: impl Fn(Option<MemberStatus>) -> bool,
 ) {
-    while !is_reached(ask(member, id).await.ok()) {
+    while !is_reached(ask(member, id, StandingRequest::default()).await.ok()) {
         tokio::time::sleep(limits::CHANGE_PAUSE).await;
     }
 }
@@ -53,8 +58,12 @@ pub(crate) async fn ask_until(
 /// Asks one member for its status.
 ///
 /// Errors: the reason why it did not answer.
-async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatus, String> {
-    let reply = reply_of(member, id, StandingRequest::default()).await?;
+async fn ask(
+    member: &MemberContext,
+    id: u64,
+    request: StandingRequest,
+) -> std::result::Result<MemberStatus, String> {
+    let reply = reply_of(member, id, request).await?;
     Ok(MemberStatus {
         status: reply.status.ok_or("it answered without a status")?,
         kvd_version: reply.kvd_version,
@@ -68,12 +77,19 @@ async fn ask(member: &MemberContext, id: u64) -> std::result::Result<MemberStatu
         protocol_level: reply.protocol_level,
         conditions: reply.conditions,
         forwarded_revisions: reply.forwarded_revisions,
+        unanswered_ms: reply.unanswered_ms,
+        forwarded_renewals: reply.forwarded_renewals,
+        oversized_write: reply.oversized_write,
     })
 }
 
 /// Asks one member for its status, conditions and metrics.
 pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
-    match reply_of(member, id, StandingRequest { with_metrics: true }).await {
+    let request = StandingRequest {
+        with_metrics: true,
+        with_renewals: false,
+    };
+    match reply_of(member, id, request).await {
         Ok(reply) => Inspection {
             failure: String::new(),
             status: reply.status,
@@ -120,6 +136,9 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
     }
     for reporter in member.reporters.all() {
         reporter.add_standing(&mut reply);
+    }
+    if let Some(upstream) = member.upstream().filter(|_| request.with_renewals) {
+        reply.forwarded_renewals = upstream.forwarded_renewals();
     }
     Ok(reply)
 }

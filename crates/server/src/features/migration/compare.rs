@@ -3,21 +3,26 @@
 //! `HashKV` would need no download. But a member of etcd applies no write while it hashes, which takes
 //! seconds for a million keys, so requests would fail. A snapshot holds up nothing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::Reader;
 use kvd_client::Client;
 use kvd_mvcc::{RevKey, Store};
+use prost::Message;
 use tokio::time::sleep;
 
 use super::Migration;
 use super::histories::{self, History, Verdict};
+use super::notes::Notes;
 use super::source::{SourceCluster, header_of, revision_of};
 use super::steps::failed;
 use super::{divergence, download, snapshot};
 use crate::error::Result;
+use crate::state::apply::key_prefix;
 
 /// Most tries, if a compaction comes in between.
 const TRIES: usize = 3;
@@ -51,8 +56,9 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     // A snapshot of another cluster would differ, but prove nothing.
     divergence::check_answer(migration, &header_of(client).await?, 0).await?;
     for _ in 0..TRIES {
-        let store = migration.member.store.clone();
-        match download::read(migration, client, move |file| compare_with(file, &store)).await? {
+        let (store, notes) = (migration.member.store.clone(), Arc::clone(&migration.notes));
+        let comparing = move |file: &Reader| compare_with(file, &store, &notes);
+        match download::read(migration, client, comparing).await? {
             Verdict::Incomparable => {}
             Verdict::Equal => return Ok(()),
             Verdict::Differ { after, until } => {
@@ -68,12 +74,18 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     ))
 }
 
-fn compare_with(file: &Reader, store: &Store) -> Result<Verdict> {
+/// Compares, and notes the largest record.
+fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<Verdict> {
     let mut pairs = snapshot::records(file)?;
     let original = History {
         compacted: snapshot::compacted(file)?,
         next_record: &mut || match pairs.next_pair()? {
-            Some((key, pair)) => Ok(Some((RevKey::decode(&key)?, pair))),
+            Some((key, pair)) => {
+                // A damaged record differs from the copy.
+                let put = KeyValue::decode(pair.clone()).unwrap_or_default();
+                notes.add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
+                Ok(Some((RevKey::decode(&key)?, pair)))
+            }
             None => Ok(None),
         },
     };
@@ -94,9 +106,8 @@ fn compare_with(file: &Reader, store: &Store) -> Result<Verdict> {
 /// Returns a member of the source cluster that answers, if possible not the leader.
 async fn follower(source: &SourceCluster) -> Result<&Client> {
     let questions = source.members.iter().map(|client| async move {
-        let endpoint = client.endpoints().next()?;
         revision_of(client).await.ok()?;
-        let status = client.status(endpoint).await.ok()?;
+        let status = client.any_status().await.ok()?;
         Some((status.header?.member_id == status.leader, client))
     });
     let answers = join_all(questions).await.into_iter().flatten();

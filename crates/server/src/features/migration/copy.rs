@@ -22,9 +22,13 @@ use super::batches::Batches;
 use super::compaction::{follow_compaction, is_compacted};
 use super::source::{SourceCluster, header_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy};
-use super::{compare, divergence, download, fence, guard, snapshot, users};
+use super::{
+    account, compare, direct_writes, divergence, download, fence, guard, identity, lease_copy,
+    snapshot, users,
+};
 use crate::cluster::members;
-use crate::error::Result;
+use crate::datadir;
+use crate::error::{Error, Result};
 
 /// Pause after a failure.
 const RETRY: Duration = Duration::from_millis(500);
@@ -51,16 +55,31 @@ pub(crate) async fn run(migration: Arc<Migration>) {
     }
     tokio::select! {
         () = lead_in_each_term(&migration, source) => {}
-        () = reload_password(source) => {}
+        () = check_source(&migration, source) => {}
+        () = direct_writes::run(&migration) => {}
     }
 }
 
-/// Follows changes of the password file on every member, because each forwards requests. Never returns.
-async fn reload_password(source: &SourceCluster) {
+/// Checks the password file, the endpoints and the fence on every member, because each forwards requests.
+/// Never returns.
+async fn check_source(migration: &Migration, source: &SourceCluster) {
     loop {
         sleep(USERS_INTERVAL).await;
-        if let Err(error) = kvd_raft::let_others_run(|| source.reload_password()) {
-            tracing::debug!(%error, "cannot read --follow-password-file; keeping the password");
+        let state = migration.following.state();
+        if state.phase() == Phase::None {
+            for client in &source.unverified {
+                account::reload_password(source, client).await;
+            }
+        } else if !state.is_finished {
+            account::reload_password(source, &source.client).await;
+        }
+        if state.phase() == Phase::Following {
+            let looking = async {
+                fence::look_for_foreign(migration, source.nearest_member().await?.0).await
+            };
+            if let Err(error) = looking.await {
+                tracing::debug!(%error, "cannot check the alarms of the old cluster; trying again");
+            }
         }
     }
 }
@@ -109,6 +128,7 @@ async fn lead(migration: &Migration, source: &SourceCluster) {
         copying,
         ending,
         sync_users(migration, source),
+        lease_copy::run(migration, source),
         compare::run(migration, source)
     );
 }
@@ -154,23 +174,16 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
         return Ok(());
     }
     divergence::check(migration)?;
-    let (client, header) = source.nearest_member().await?;
     if state.phase() == Phase::None {
-        let cluster_id = header.cluster_id;
-        return begin(
-            migration,
-            FollowState {
-                cluster_id,
-                ..state
-            },
-        )
-        .await;
+        return begin(migration, source, state).await;
     }
+    let (client, header) = source.nearest_member().await?;
     divergence::check_answer(migration, &header, floor).await?;
     if state.phase() == Phase::Copying {
         snapshot::copy(migration, client, false).await?;
         // The users in the snapshot are as old as the copy took.
         users::sync(migration, source).await?;
+        lease_copy::sync(migration, client).await?;
         let revision = migration.member.store.current_revision();
         tracing::info!(
             revision,
@@ -188,11 +201,17 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
 }
 
 /// Begins to follow, once every member can apply the steps.
-async fn begin(migration: &Migration, state: FollowState) -> Result<()> {
+async fn begin(
+    migration: &Migration,
+    source: &SourceCluster,
+    mut state: FollowState,
+) -> Result<()> {
+    state.cluster_id = identity::choose_cluster(&source.unverified).await?;
+    let mut level = lease_copy::LEVEL;
     for standing in members::standings(&migration.member).await?.iter() {
         let name = &standing.member.name;
         match &standing.answer {
-            Ok(answer) if answer.can_follow => {}
+            Ok(answer) if answer.can_follow => level = level.min(answer.protocol_level),
             Ok(answer) => {
                 let version = &answer.kvd_version;
                 return Err(failed(format!(
@@ -201,6 +220,13 @@ async fn begin(migration: &Migration, state: FollowState) -> Result<()> {
             }
             Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
         }
+    }
+    // An older member would raise a fence without the ID, which the others would not lift.
+    if level == lease_copy::LEVEL {
+        migration.member.require_level("a migration", level).await?;
+        let random =
+            datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
+        state.id = u64::from_be_bytes(std::array::from_fn(|index| random[index]));
     }
     match advance_phase(migration, state, Phase::Copying).await? {
         true => Ok(()),
@@ -232,9 +258,10 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
         if proposing.is_none()
             && let Some(copy) = waiting.take()
         {
-            proposing = Some(Box::pin(
-                async move { propose_copy(migration, &copy).await },
-            ));
+            proposing = Some(Box::pin(async move {
+                lease_copy::copy_attached(migration, client, &copy).await?;
+                propose_copy(migration, &copy).await
+            }));
         }
         tokio::select! {
             silent = &mut monitoring => return silent,

@@ -23,24 +23,18 @@ use kvd_client::Client;
 use tokio::time::timeout;
 
 use super::Migration;
-use super::compare::compare;
+use super::lease_copy::{self, LEASES_AT_ONCE};
 use super::reads::wait_for_revision;
 use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
-use super::status::{count_writes, reaches_soon};
-use super::steps::{advance_phase, failed, give_up, last_copied, propose_copy, propose_whole};
-use super::{divergence, fence, users};
+use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole};
+use super::{checks, fence, users};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::state::apply;
 
-/// Part of the source cluster's quota that may be used, in percent. An alarm for a full store would lift the
-/// fence in some releases of etcd.
-const QUOTA_PERCENT: i64 = 95;
-/// Questions about leases at once.
-const LEASES_AT_ONCE: usize = 64;
 /// Time for which writes wait until a change of users or roles is copied.
 const USERS_WAIT: Duration = Duration::from_millis(500);
-/// TTL of leases that only their keys tell about, in seconds.
+/// TTL of leases that only their keys tell about, in seconds. Only a copy below protocol level 2 has such.
 const UNKNOWN_TTL: i64 = 60;
 /// Number of revisions by which a lost source cluster may have been ahead of the copy.
 const LOST_REVISIONS_MAX: i64 = 1_000_000_000;
@@ -49,32 +43,32 @@ const LOST_REVISIONS_MAX: i64 = 1_000_000_000;
 ///
 /// Errors: the reason why the source cluster continues.
 pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> Result<i64> {
-    // A task of its own, because the caller may go away in between.
-    let taking = tokio::spawn(async move {
-        migration.member.read_barrier().await?;
-        let (source, state) = (migration.source(), migration.following.state());
-        match state.phase() {
-            Phase::Following | Phase::Lifting if request.is_old_lost => {
-                open_alone(&migration, source?, state).await
-            }
-            Phase::Following => {
-                let revision = fence_and_open(&migration, source?, state, request.force).await?;
-                wait_for_members(&migration).await?;
-                Ok(revision)
-            }
-            Phase::None if source.is_ok() => Err(WireError::StillCopying.into()),
-            Phase::None => Err(failed("this cluster follows no other one")),
-            Phase::Copying => Err(WireError::StillCopying.into()),
-            Phase::Fencing | Phase::Lifting => Err(failed("another take-over is under way")),
-            Phase::Open => {
-                let revision = last_copied(&state);
-                Err(failed(format!(
-                    "this cluster has taken over at revision {revision} already"
-                )))
-            }
+    migration.member.read_barrier().await?;
+    let state = migration.following.state();
+    match state.phase() {
+        Phase::Following | Phase::Lifting if request.is_old_lost => {
+            return uninterrupted(async move { open_alone(&migration, state).await }).await;
         }
-    });
-    taking
+        Phase::None | Phase::Copying => migration.check_has_copy()?,
+        _ => {}
+    }
+    let cause = checks::phase(&migration).cause;
+    if !cause.is_empty() {
+        return Err(failed(cause));
+    }
+    // A caller that goes away during the checks has changed its mind.
+    let ttls = prepare(&migration, request).await?;
+    uninterrupted(async move {
+        let revision = fence_and_open(&migration, state, &ttls).await?;
+        wait_for_members(&migration).await?;
+        Ok(revision)
+    })
+    .await
+}
+
+/// Runs `work` to its end, also if the caller goes away.
+async fn uninterrupted(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
+    tokio::spawn(work)
         .await
         .map_err(|error| Error::Internal(error.to_string()))?
 }
@@ -99,42 +93,28 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
 }
 
 /// Checks both clusters, and does what it can before writes must wait. Returns the TTLs of the leases.
-async fn prepare(
-    migration: &Migration,
-    source: &SourceCluster,
-    force: bool,
-) -> Result<HashMap<i64, i64>> {
-    divergence::check(migration)?;
-    check_room(migration)?;
-    let floor = divergence::floor(migration);
-    let (client, header) = source.nearest_member().await?;
-    divergence::check_answer(migration, &header, floor).await?;
+async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<HashMap<i64, i64>> {
+    let source = migration.source()?;
+    let first = checks::require(migration, source, request.force, request.quiet_for_ms).await?;
+    // The checks may have taken minutes.
+    let (client, _) = source.nearest_member().await?;
     fence::lift_stale(migration, client).await?;
-    check_health(source, client).await?;
-    if !force {
-        check_close(migration, client).await?;
-        compare(migration, source).await?;
-        check_clients(migration, client).await?;
-    }
     if users::are_current(migration, client).await? != Some(true) {
         users::copy(migration, client).await?;
     }
     let leases = leases(client, &HashMap::new()).await?;
+    if !request.force {
+        checks::require_again(migration, source, first).await?;
+    }
     Ok(leases.iter().map(|lease| (lease.id, lease.ttl)).collect())
 }
 
 async fn fence_and_open(
     migration: &Migration,
-    source: &SourceCluster,
     state: FollowState,
-    force: bool,
+    ttls: &HashMap<i64, i64>,
 ) -> Result<i64> {
-    let ttls = prepare(migration, source, force).await?;
-    // The checks may have taken minutes.
-    let (client, _) = source.nearest_member().await?;
-    if !force {
-        check_close(migration, client).await?;
-    }
+    let (client, _) = migration.source()?.nearest_member().await?;
     let state = FollowState {
         failure: String::new(),
         ..state
@@ -147,7 +127,7 @@ async fn fence_and_open(
         keeps_fence: true,
         ..state
     };
-    let opening = open(migration, client, &fencing, &ttls);
+    let opening = open(migration, client, &fencing, ttls);
     let opened = timeout(fence::FENCED_MAX, opening).await;
     let Err(error) = opened.unwrap_or_else(|_| Err(WireError::Timeout.into())) else {
         return Ok(migration.following.state().revision);
@@ -226,12 +206,8 @@ async fn open_at(
 
 /// Opens this cluster without the source cluster, which must not answer any more. Returns
 /// the last copied revision.
-async fn open_alone(
-    migration: &Migration,
-    source: &SourceCluster,
-    state: FollowState,
-) -> Result<i64> {
-    if source.nearest_member().await.is_ok() {
+async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
+    if migration.source()?.nearest_member().await.is_ok() {
         return Err(failed(
             "the old cluster answers: take over without --old-cluster-lost",
         ));
@@ -258,90 +234,15 @@ async fn open_alone(
 
 /// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
 async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
-    let ids = client.leases().await?.leases;
-    stream::iter(ids)
-        .map(|lease| async move {
-            let ttl = match ttls.get(&lease.id) {
-                Some(ttl) => *ttl,
-                None => {
-                    client
-                        .lease_time_to_live(lease.id, false)
-                        .await?
-                        .granted_ttl
-                }
-            };
-            Ok(LeaseRecord {
-                id: lease.id,
-                // One that has run out has none.
-                ttl: ttl.max(1),
-                remaining_ttl: 0,
-            })
-        })
-        .buffer_unordered(LEASES_AT_ONCE)
-        .try_collect()
-        .await
-}
-
-/// Refuses if this cluster would take no writes afterwards.
-fn check_room(migration: &Migration) -> Result<()> {
-    if let Some(alarm) = migration.member.active_alarms().first() {
-        return Err(failed(format!("this cluster has an alarm: {alarm:?}")));
-    }
-    let (size, quota) = (
-        migration.member.store.size(),
-        migration.member.config.quota(),
-    );
-    match u64::try_from(quota) {
-        Ok(quota) if size / QUOTA_PERCENT.unsigned_abs() >= quota / 100 => Err(failed(format!(
-            "the copy has {size} bytes, and the quota of this cluster is {quota}: raise \
-             --quota-backend-bytes"
-        ))),
-        _ => Ok(()),
-    }
-}
-
-/// Refuses a source cluster that could lose its fence.
-async fn check_health(source: &SourceCluster, client: &Client) -> Result<()> {
-    let alarms = client.alarm_list().await?.alarms;
-    if let Some(alarm) = alarms.first() {
-        return Err(failed(format!("the old cluster has an alarm: {alarm:?}")));
-    }
-    let client = source.client.with_timeout(ANSWER_WAIT);
-    let statuses = join_all(client.endpoints().map(|endpoint| client.status(endpoint))).await;
-    for (endpoint, status) in client.endpoints().zip(statuses) {
-        if let Ok(status) = status
-            && status.db_size_quota > 0
-            && status.db_size / QUOTA_PERCENT > status.db_size_quota / 100
-        {
-            return Err(failed(format!(
-                "the store of {endpoint} has nearly reached its quota: compact and defragment it first"
-            )));
+    let (mut records, mut unknown) = (Vec::new(), Vec::new());
+    for lease in client.leases().await?.leases {
+        match ttls.get(&lease.id) {
+            Some(ttl) => records.push(lease_copy::record(lease.id, *ttl)),
+            None => unknown.push(lease.id),
         }
     }
-    Ok(())
-}
-
-/// Refuses a cutover that would take long.
-async fn check_close(migration: &Migration, client: &Client) -> Result<()> {
-    let revision = revision_of(client).await?;
-    if !reaches_soon(migration, revision).await {
-        let behind = revision - migration.member.store.current_revision();
-        return Err(failed(format!(
-            "the copy is {behind} revisions behind: try again later"
-        )));
-    }
-    Ok(())
-}
-
-/// Refuses a cutover that would shut clients out.
-async fn check_clients(migration: &Migration, client: &Client) -> Result<()> {
-    let (writes, direct) = count_writes(migration, client).await?;
-    if direct > 0 {
-        return Err(failed(format!(
-            "{direct} of {writes} changes did not come through this cluster: move the other clients first"
-        )));
-    }
-    Ok(())
+    records.extend(lease_copy::records(client, unknown).await?);
+    Ok(records)
 }
 
 /// Lets the source cluster continue, while this one has changed nothing.

@@ -15,6 +15,9 @@ use super::Migration;
 use super::steps::failed;
 use crate::error::{Error, Result};
 
+/// The end of the text of each divergence.
+pub(super) const REMEDY: &str = "begin again with empty data directories";
+
 /// Returns the divergence that the log or this member knows, while the source cluster owns the data.
 pub(super) fn known(migration: &Migration) -> Option<String> {
     if !migration.following.owner().is_source() {
@@ -63,7 +66,7 @@ pub(super) async fn check_answer(
 
 /// Records a divergence. Returns the error for the request that has found it.
 pub(super) async fn record(migration: &Migration, proof: &str) -> Error {
-    let divergence = format!("{proof}; begin again with empty data directories");
+    let divergence = format!("{proof}; {REMEDY}");
     if known(migration).is_none() && migration.following.owner().is_source() {
         tracing::error!("{divergence}");
         divergence.clone_into(&mut migration.notes.divergence.lock());

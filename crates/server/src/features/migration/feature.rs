@@ -1,11 +1,14 @@
 //! The migration as the core sees it: an [`Upstream`] for requests, and a [`Reporter`].
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
+use kvd_api::escape;
+use kvd_api::follow::millis;
 use kvd_api::health::Condition;
 use kvd_api::pb::etcdserverpb::TxnRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -16,7 +19,7 @@ use tokio::time::timeout;
 
 use super::notes::Notes;
 use super::source::SourceCluster;
-use super::{divergence, guard, leases, reads, tokens, user_changes, users, writes};
+use super::{checks, divergence, fence, guard, leases, reads, tokens, user_changes, users, writes};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
@@ -37,7 +40,7 @@ pub struct Migration {
     pub following: Arc<Following>,
     /// `None` without `--follow`.
     pub(super) source: Option<SourceCluster>,
-    pub(super) notes: Notes,
+    pub(super) notes: Arc<Notes>,
 }
 
 impl Migration {
@@ -46,11 +49,14 @@ impl Migration {
         following: Arc<Following>,
         source: Option<SourceCluster>,
     ) -> Migration {
+        if let Some(source) = &source {
+            source.identity.bind(following.subscribe());
+        }
         Migration {
             member,
             following,
             source,
-            notes: Notes::default(),
+            notes: Arc::default(),
         }
     }
 
@@ -78,10 +84,35 @@ impl Migration {
         let mut reasons = divergence::known(self)
             .into_iter()
             .chain(locked)
+            .chain(
+                fence::check_no_foreign(self)
+                    .err()
+                    .map(|error| error.to_string()),
+            )
             .chain([lost_writes, obstacle]);
         reasons
             .find(|reason| !reason.is_empty())
             .unwrap_or_default()
+    }
+
+    /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
+    pub(super) fn skipped_endpoints(&self) -> Vec<String> {
+        let source = self.source.as_ref().filter(|_| self.owns_data());
+        source.map_or_else(Vec::new, |source| source.identity.skipped_endpoints())
+    }
+
+    /// Describes the largest write at the source cluster if this member would refuse it, or is empty.
+    fn oversized_write(&self) -> String {
+        let config = &self.member.config;
+        let (bytes, prefix) = &*self.notes.largest_write.lock();
+        let (name, limit, prefix) = (&config.name, config.request_bytes_max, escape::line(prefix));
+        match *bytes > limit {
+            true => format!(
+                "the old cluster has accepted a write of {bytes} bytes to {prefix}, which would be too large \
+                 for the limit of {limit} on member {name}"
+            ),
+            false => String::new(),
+        }
     }
 
     /// Refuses a request that needs the store while the copy is incomplete.
@@ -100,6 +131,14 @@ impl Upstream for Migration {
         self.following.owner().is_source()
     }
 
+    fn is_copied(&self) -> bool {
+        self.following.is_complete()
+    }
+
+    fn forwarded_renewals(&self) -> HashMap<i64, u64> {
+        self.notes.forwarded_renewals()
+    }
+
     fn check_users_known(&self) -> Result<()> {
         users::check_known(self)
     }
@@ -111,7 +150,10 @@ impl Upstream for Migration {
             .as_ref()
             .is_none_or(|source| source.is_read_only)
         {
-            return self.wait_readable(Freshness::Complete);
+            return Box::pin(async {
+                self.wait_readable(Freshness::Complete).await?;
+                fence::check_no_foreign(self)
+            });
         }
         Box::pin(async {
             // The probe's own time limit would hide the cause.
@@ -199,6 +241,13 @@ impl Reporter for Migration {
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {
             return Vec::new();
+        } else if let Some(skipped) = self.skipped_endpoints().first() {
+            let cause = format!("{name} skips an endpoint: {skipped}");
+            Condition::bad(
+                CONDITION,
+                cause,
+                format!("At the next restart, {}.", checks::CORRECT_FOLLOW),
+            )
         } else if self.source.is_none() {
             let cause =
                 format!("{name} runs without --follow, but its cluster follows another one");
@@ -218,16 +267,20 @@ impl Reporter for Migration {
     }
 
     fn collect_metrics(&self) {
-        let has_trouble = !self.trouble().is_empty();
+        let has_trouble = !self.trouble().is_empty() || !self.skipped_endpoints().is_empty();
         self.member.metrics.follow_trouble.set(has_trouble.into());
     }
 
     fn add_standing(&self, reply: &mut StandingReply) {
         reply.can_follow = true;
+        // Read first, so that a write is unanswered or has its revision noted.
+        let unanswered = self.notes.oldest_in_flight();
+        reply.unanswered_ms = unanswered.map_or(0, millis);
+        reply.oversized_write = self.oversized_write();
         reply.passed_on = self.notes.writes.load(Ordering::Relaxed);
         reply.forwarded_revisions = self.notes.forwarded_revisions();
         reply.follow_trouble = self.trouble();
-        reply.needs_old_cluster = self.owns_data() || self.notes.has_writes_in_flight();
+        reply.needs_old_cluster = self.owns_data() || unanswered.is_some();
     }
 }
 

@@ -3,10 +3,11 @@
 //! It is the alarm CORRUPT, which goes through the source cluster's log. So every write before it is final,
 //! and it survives a restart. Reads, watches and renewals go on. Lifting the alarm undoes all of it.
 //!
-//! The alarm is that of a member that does not exist: the first half of its ID is that of this cluster's ID,
+//! The alarm is that of a member that does not exist: the first half of its ID is that of the migration's ID,
 //! and the second half the number of the cutover. An alarm that arrives late can therefore be told from
-//! the one that is needed.
+//! the one that is needed, and from that of another cluster that follows the same one.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvd_api::error::WireError;
@@ -15,6 +16,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 
 use super::Migration;
+use super::source::ANSWER_WAIT;
 use super::steps::failed;
 use crate::error::Result;
 
@@ -23,17 +25,64 @@ pub(super) const FENCED_MAX: Duration = Duration::from_secs(3);
 /// Bits of the number in the ID of the alarm.
 const NUMBER: u64 = 0xffff_ffff;
 
+/// Returns the first half of the IDs of this migration's alarms.
+fn mark(migration: &Migration) -> u64 {
+    match migration.following.state().id {
+        0 => migration.member.cluster_id & !NUMBER,
+        id => id & !NUMBER,
+    }
+}
+
 fn alarm(migration: &Migration, number: u64) -> AlarmMember {
     AlarmMember {
-        member_id: (migration.member.cluster_id & !NUMBER) | (number & NUMBER),
+        member_id: mark(migration) | (number & NUMBER),
         alarm: AlarmType::Corrupt.into(),
     }
 }
 
 /// Returns true if this cluster has raised the alarm.
-fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
-    alarm.alarm == AlarmType::Corrupt as i32
-        && (alarm.member_id ^ migration.member.cluster_id) & !NUMBER == 0
+pub(super) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
+    alarm.alarm() == AlarmType::Corrupt && alarm.member_id & !NUMBER == mark(migration)
+}
+
+/// Returns true if the source cluster has an alarm CORRUPT that this cluster has not raised.
+async fn has_foreign(migration: &Migration, client: &Client) -> kvd_client::Result<bool> {
+    let is_foreign =
+        |alarm: &AlarmMember| alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm);
+    Ok(client.alarm_list().await?.alarms.iter().any(is_foreign))
+}
+
+/// Notes if the member behind `client` has a foreign fence.
+pub(super) async fn look_for_foreign(
+    migration: &Migration,
+    client: &Client,
+) -> kvd_client::Result<()> {
+    // The status comes first, because listing the alarms adds an entry to the log of etcd.
+    let client = client.with_timeout(ANSWER_WAIT);
+    let errors = client.any_status().await?.errors;
+    let is_fenced = errors
+        .iter()
+        .any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
+        && has_foreign(migration, &client).await?;
+    migration
+        .notes
+        .has_foreign_fence
+        .store(is_fenced, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Refuses a request while the source cluster has a foreign fence, because its data may be the past.
+///
+/// Errors: [`crate::error::Error::Refused`], which clients show instead of trying again.
+pub(super) fn check_no_foreign(migration: &Migration) -> Result<()> {
+    let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
+    match is_fenced && migration.following.owner().is_source() {
+        true => Err(failed(
+            "kvd: the old cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
+             has taken over from it, follow that one with empty data directories",
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Fences the source cluster for cutover `number`. Afterwards the member behind `client` has applied every
@@ -81,10 +130,7 @@ pub(super) async fn lift_stale(migration: &Migration, client: &Client) -> Result
     if state.phase() != Phase::Following {
         return Ok(());
     }
-    let active = client.alarm_list().await?;
-    let is_corrupt =
-        |alarm: &AlarmMember| alarm.alarm == AlarmType::Corrupt as i32 && !is_own(migration, alarm);
-    if active.alarms.iter().any(is_corrupt) {
+    if has_foreign(migration, client).await? {
         return Err(WireError::CorruptCluster.into());
     }
     lift(migration, client, state.number).await

@@ -26,7 +26,10 @@ pub(super) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
     }
     divergence::check(migration)?;
     let client = &migration.source()?.client;
+    // Noted twice, because the renewal takes effect at some time in between.
+    migration.notes.add_renewal(id);
     let answer = client.lease_renew(id).await;
+    migration.notes.add_renewal(id);
     unless_cut_over(
         migration,
         answer.map(|answer| Some(answer.ttl).filter(|ttl| *ttl > 0)),

@@ -1,16 +1,24 @@
 //! This member's notes about the requests that it has forwarded, and about the copy.
 
-use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvd_api::follow::millis;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::direct_writes::Ledger;
+
 /// Time for which the revision of a forwarded write is remembered, and the most that are.
-const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
+pub(super) const FORWARDED_AGE_MAX: Duration = Duration::from_secs(15);
 const FORWARDED_MAX: usize = 1 << 18;
+/// Time for which a forwarded renewal is remembered while there is room, and the most that are.
+const RENEWAL_AGE_MAX: Duration = Duration::from_secs(600);
+const RENEWALS_MAX: usize = 1 << 17;
 
 /// The part of a migration's state that is not replicated.
 #[derive(Debug, Default)]
@@ -21,8 +29,14 @@ pub(super) struct Notes {
     pub(super) writes: AtomicU64,
     /// The revisions of the last such writes, with the times of their answers.
     forwarded: Mutex<VecDeque<(Instant, i64)>>,
-    /// Number of forwarded writes without an answer.
-    in_flight: AtomicUsize,
+    /// The beginnings of the forwarded writes without an answer, by ascending numbers.
+    in_flight: Mutex<BTreeMap<u64, Instant>>,
+    /// The time of the last forwarded renewal of each lease.
+    renewals: Mutex<HashMap<i64, Instant>>,
+    /// The revisions that did not come through this cluster.
+    pub(super) ledger: watch::Sender<Ledger>,
+    /// The bytes and the key prefix of the largest write that the source cluster has accepted.
+    pub(super) largest_write: Mutex<(usize, String)>,
     /// Number of reads that have asked for the source cluster's revision.
     pub(super) reads: AtomicU64,
     /// The number of reads that the last answer is good for, and the answer.
@@ -35,27 +49,37 @@ pub(super) struct Notes {
     pub(super) lost_writes: Mutex<String>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
     pub(super) is_source_silent: AtomicBool,
+    /// True if the source cluster had the fence of another migration at its last answer.
+    pub(super) has_foreign_fence: AtomicBool,
 }
 
 /// Counts a forwarded write until it is dropped.
-pub(super) struct InFlight<'a>(&'a AtomicUsize);
+pub(super) struct InFlight {
+    notes: Arc<Notes>,
+    number: u64,
+}
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+        self.notes.in_flight.lock().remove(&self.number);
     }
 }
 
 impl Notes {
     /// Counts a write as forwarded and unanswered.
-    pub(super) fn begin_write(&self) -> InFlight<'_> {
-        self.in_flight.fetch_add(1, Ordering::AcqRel);
-        InFlight(&self.in_flight)
+    pub(super) fn begin_write(self: &Arc<Self>) -> InFlight {
+        let mut in_flight = self.in_flight.lock();
+        let number = in_flight.last_key_value().map_or(0, |(last, _)| last + 1);
+        in_flight.insert(number, Instant::now());
+        InFlight {
+            notes: Arc::clone(self),
+            number,
+        }
     }
 
-    /// Returns true if a write would fail if the source cluster stopped now.
-    pub(super) fn has_writes_in_flight(&self) -> bool {
-        self.in_flight.load(Ordering::Acquire) > 0
+    /// Returns the age of the oldest write that would fail if the source cluster stopped, if there is one.
+    pub(super) fn oldest_in_flight(&self) -> Option<Duration> {
+        self.in_flight.lock().values().next().map(Instant::elapsed)
     }
 
     /// Records a forwarded write that has made `revision`.
@@ -81,5 +105,40 @@ impl Notes {
             forwarded.pop_front();
         }
         forwarded
+    }
+
+    /// Records that this member renews a lease. Without room, the renewal looks like a direct one.
+    pub(super) fn add_renewal(&self, id: i64) {
+        let mut renewals = self.renewals.lock();
+        if renewals.len() < RENEWALS_MAX || renewals.contains_key(&id) {
+            renewals.insert(id, Instant::now());
+        }
+    }
+
+    /// Returns the age of the last forwarded renewal of each lease, in milliseconds.
+    pub(super) fn forwarded_renewals(&self) -> HashMap<i64, u64> {
+        let renewals = self.renewals.lock();
+        let ages = renewals
+            .iter()
+            .map(|(id, time)| (*id, millis(time.elapsed())));
+        ages.collect()
+    }
+
+    /// Forgets old renewals, and more of them if room is short.
+    pub(super) fn sweep_renewals(&self) {
+        let (mut renewals, now) = (self.renewals.lock(), Instant::now());
+        let age_max = match renewals.len() > RENEWALS_MAX / 2 {
+            true => FORWARDED_AGE_MAX,
+            false => RENEWAL_AGE_MAX,
+        };
+        renewals.retain(|_, time| now - *time < age_max);
+    }
+
+    /// Records the size of a write that the source cluster has accepted.
+    pub(super) fn add_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
+        let mut largest = self.largest_write.lock();
+        if bytes > largest.0 {
+            *largest = (bytes, prefix());
+        }
     }
 }

@@ -4,11 +4,10 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
-use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::source::{header_of, refusal};
-use super::{Migration, divergence};
+use super::source::{SourceCluster, header_of, refusal};
+use super::{Migration, divergence, fence};
 use crate::error::Result;
 use crate::state::apply::Owner;
 
@@ -26,18 +25,19 @@ pub(super) async fn catch_up(migration: &Migration) -> Result<()> {
                     return Ok(());
                 }
             }
-            let client = &migration.source()?.client;
+            let source = migration.source()?;
             let floor = divergence::floor(migration);
-            let header = current_header(migration, client).await;
+            let header = current_header(migration, source).await;
             migration.member.read_barrier().await?;
             match header {
                 // This cluster has taken over since, so the answer is from the past.
                 _ if !migration.following.owner().is_source() => {}
                 Ok(header) => {
                     divergence::check_answer(migration, &header, floor).await?;
+                    fence::check_no_foreign(migration)?;
                     return wait_for_revision(migration, header.revision).await;
                 }
-                Err(error) if error.is_temporary() => {}
+                Err(error) if error.is_temporary() => source.check_endpoints()?,
                 Err(error) => return Err(refusal(error)),
             }
         }
@@ -81,7 +81,7 @@ pub(super) async fn wait_for_revision(migration: &Migration, revision: i64) -> R
 /// wait.
 async fn current_header(
     migration: &Migration,
-    client: &Client,
+    source: &SourceCluster,
 ) -> kvd_client::Result<ResponseHeader> {
     let notes = &migration.notes;
     let number = notes.reads.fetch_add(1, Ordering::AcqRel) + 1;
@@ -91,7 +91,15 @@ async fn current_header(
         return Ok(header);
     }
     let until = notes.reads.load(Ordering::Acquire);
-    let header = header_of(client).await?;
+    // A standby outlives a cutover to another cluster, and no write would tell its clients.
+    let header = match source.is_read_only || fence::check_no_foreign(migration).is_err() {
+        true => {
+            let (client, header) = source.nearest_member().await?;
+            fence::look_for_foreign(migration, client).await?;
+            header
+        }
+        false => header_of(&source.client).await?,
+    };
     *last_answer = (until, header);
     Ok(header)
 }

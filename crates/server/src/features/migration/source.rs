@@ -1,18 +1,17 @@
 //! The connections to the source cluster.
 
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
 use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::etcdserverpb::ResponseHeader;
-use kvd_api::secret::Secret;
 use kvd_client::{Builder, Client, GetOptions};
-use parking_lot::Mutex;
 
 use super::Migration;
+use super::account::Account;
+use super::identity::Identity;
+use super::steps::failed;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::upstream::Routed;
@@ -27,38 +26,13 @@ pub struct SourceCluster {
     pub(super) client: Client,
     /// A client of each member, with connections of its own. A large copy would delay the requests.
     pub(super) members: Vec<Client>,
+    /// A client of each endpoint that does not verify its connections. They choose the cluster to follow.
+    pub(super) unverified: Vec<Client>,
     /// Refuses the writes of clients instead of forwarding them.
     pub(super) is_read_only: bool,
     /// The account with a password, if there is one.
-    account: Option<Arc<Account>>,
-}
-
-/// A user of the source cluster, whose password is in a file.
-#[derive(Debug)]
-pub struct Account {
-    user: Secret,
-    password_file: PathBuf,
-    /// The password that the clients have.
-    password: Mutex<Secret>,
-}
-
-impl Account {
-    /// Reads the password.
-    ///
-    /// Errors: the file cannot be read.
-    pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
-        let password = Mutex::new(read_password(&password_file)?);
-        Ok(Account {
-            user,
-            password_file,
-            password,
-        })
-    }
-}
-
-fn read_password(file: &Path) -> io::Result<Secret> {
-    let text = kvd_api::text_file::read(file)?;
-    Ok(Secret::new(text.trim_end_matches(['\r', '\n'])))
+    pub(super) account: Option<Arc<Account>>,
+    pub(super) identity: Arc<Identity>,
 }
 
 impl SourceCluster {
@@ -71,47 +45,45 @@ impl SourceCluster {
         is_read_only: bool,
     ) -> kvd_client::Result<SourceCluster> {
         if let Some(account) = &account {
-            builder = builder.user(account.user.expose(), account.password.lock().expose());
+            builder = account.log_in(builder);
         }
         // A member without a leader then refuses at once and without effect, so another one can be asked.
-        let client = builder
+        let builder = builder
             .require_leader(true)
             .request_timeout(limits::REQUEST_TIMEOUT_BASE)
-            .send_bytes_max(usize::MAX)
-            .build()?;
-        let members = client.endpoints().map(|endpoint| client.only(endpoint));
+            .send_bytes_max(usize::MAX);
+        let identity = Arc::<Identity>::default();
+        let client = identity.guard(builder.clone()).build()?;
         Ok(SourceCluster {
-            members: members.collect::<kvd_client::Result<_>>()?,
+            members: one_by_one(&client)?,
+            unverified: one_by_one(&builder.build()?)?,
             client,
             is_read_only,
             account: account.map(Arc::new),
+            identity,
         })
     }
 
-    /// Gives the clients the password in the account's file, if that has changed.
-    pub(super) fn reload_password(&self) -> io::Result<()> {
-        let Some(account) = &self.account else {
-            return Ok(());
-        };
-        let new = read_password(&account.password_file)?;
-        let mut password = account.password.lock();
-        if new.expose() != password.expose() {
-            tracing::info!("--follow-password-file has changed: using the new password");
-            for client in self.members.iter().chain([&self.client]) {
-                client.set_user(account.user.expose(), new.expose());
-            }
-            *password = new;
-        }
-        Ok(())
+    /// Returns all clients.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
+        self.members
+            .iter()
+            .chain(&self.unverified)
+            .chain([&self.client])
     }
 
-    /// Returns true if the source cluster says that this cluster is not root there.
-    pub(super) async fn refuses_account(&self) -> bool {
-        let refusal = self.client.user_list().await.err();
-        matches!(
-            refusal.and_then(|error| error.wire()),
-            Some(WireError::AuthFailed | WireError::PermissionDenied | WireError::UserNameIsEmpty)
-        )
+    /// Refuses a request if no endpoint leads to the source cluster, because trying again would not help.
+    ///
+    /// Errors: [`Error::Refused`] with the endpoints.
+    pub(super) fn check_endpoints(&self) -> Result<()> {
+        let skipped = self.identity.skipped_endpoints();
+        match skipped.len() < self.members.len() {
+            true => Ok(()),
+            false => Err(failed(format!(
+                "kvd: no endpoint of --follow leads to the old cluster: {}",
+                skipped.join("; ")
+            ))),
+        }
     }
 
     /// Returns the first member that answers with the consent of a majority, and the header of its answer.
@@ -121,6 +93,14 @@ impl SourceCluster {
         });
         Ok(select_ok(questions).await?.0)
     }
+}
+
+/// Returns a client for each endpoint of `client`.
+fn one_by_one(client: &Client) -> kvd_client::Result<Vec<Client>> {
+    client
+        .endpoints()
+        .map(|endpoint| client.only(endpoint))
+        .collect()
 }
 
 /// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::Migration;
 use super::source::{ANSWER_WAIT, SourceCluster, refusal};
-use super::{tokens, users};
+use super::{account, tokens, users};
 use crate::error::Result;
 use crate::replica::upstream::ChangedBy;
 use crate::state::auth::Caller;
@@ -37,12 +37,14 @@ pub(super) fn change_users<'a>(
         }
         let _in_flight = migration.notes.begin_write();
         users::check(migration, &source.client, caller, request).await?;
+        account::check_change(source, request)?;
         let sending = tokens::as_caller(migration, &source.client, caller, |client| {
             send(client, request)
         });
         let Some(header) = sending.await.map_err(refusal)? else {
             return Err(WireError::NotWhileFollowing.into());
         };
+        account::reload_password(source, &source.client).await;
         match copy_change(migration, source).await {
             Ok(true) => Ok(ChangedBy::Upstream(header.revision)),
             Ok(false) => Ok(ChangedBy::Both),

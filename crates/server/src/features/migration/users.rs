@@ -27,9 +27,9 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Migration;
-use super::download;
 use super::source::{ANSWER_WAIT, SourceCluster, refusal};
 use super::steps::{failed, propose_step};
+use super::{account, download};
 use crate::error::{Error, Result};
 use crate::state::apply::commands;
 use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
@@ -73,7 +73,7 @@ pub(super) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
     let mut is_current = are_current(migration, &source.client).await;
     if !is_locked(migration) && !matches!(is_current, Ok(Some(true))) {
         let must_lock = match auth.is_enabled() {
-            true => source.refuses_account().await,
+            true => account::is_locked_out(source).await,
             false => has_authentication(source).await?,
         };
         if must_lock {

@@ -3,10 +3,13 @@
 //! A write goes to the source cluster and is never sent twice. The fence of a cutover refuses it without
 //! effect, so it then waits for the outcome, and is applied here or sent again.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse};
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -15,13 +18,14 @@ use kvd_client::{Client, Txn};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Migration;
+use super::notes::Notes;
 use super::reads::{catch_up, wait_for_own_writes};
 use super::source::refusal;
 use super::steps::compact;
 use super::{divergence, fence, tokens, users};
 use crate::error::{Error, Result};
 use crate::state::apply::commands::{self, Scope};
-use crate::state::apply::{Applied, Reply};
+use crate::state::apply::{Applied, Reply, key_prefix};
 use crate::state::auth::Caller;
 
 /// Pause before a write is sent again that no member of the source cluster has accepted.
@@ -75,7 +79,10 @@ pub(super) async fn write(
                 let _in_flight = migration.notes.begin_write();
                 users::check(migration, &source.client, caller.as_ref(), &request).await?;
                 match forward(migration, &source.client, caller.as_ref(), &request).await {
-                    Err(Error::Wire(WireError::NoLeader)) => sleep(REFUSED_PAUSE).await,
+                    Err(Error::Wire(WireError::NoLeader)) => {
+                        source.check_endpoints()?;
+                        sleep(REFUSED_PAUSE).await;
+                    }
                     Err(Error::Wire(WireError::CorruptCluster)) => {
                         migration.member.read_barrier().await?;
                         if !state.has_changed().unwrap_or(true) {
@@ -108,19 +115,17 @@ async fn forward(
     divergence::check(migration)?;
     let floor = divergence::floor(migration);
     let sending = tokens::as_caller(migration, client, caller, |client| {
-        send(client, request.clone())
+        send_and_note(Arc::clone(&migration.notes), client, request.clone())
     });
     let (header, applied) = sending.await.map_err(refusal)?;
     let revision = header.revision;
     // Only a change proves that the answer has the newest revision.
-    let has_changed = has_changed(&applied);
-    let floor = if has_changed { floor } else { 0 };
+    let floor = if has_changed(&applied) { floor } else { 0 };
     divergence::check_answer(migration, &header, floor).await?;
-    let notes = &migration.notes;
-    notes.revision.fetch_max(revision, Ordering::AcqRel);
-    if has_changed {
-        notes.add_forwarded(revision);
-    }
+    migration
+        .notes
+        .revision
+        .fetch_max(revision, Ordering::AcqRel);
     if compacted > 0 {
         // The caller may wait until the history is gone here, too. The leader compacts later if this fails.
         let here = async {
@@ -132,6 +137,46 @@ async fn forward(
         }
     }
     Ok(Reply { revision, applied })
+}
+
+/// Sends a write, and notes its revision and size. Goes on if the caller goes away, because the revision
+/// would otherwise count as a direct write.
+async fn send_and_note(
+    notes: Arc<Notes>,
+    client: Client,
+    request: Request,
+) -> kvd_client::Result<(ResponseHeader, Applied)> {
+    let in_flight = notes.begin_write();
+    let sending = tokio::spawn(async move {
+        let (bytes, key) = (request.encoded_len(), first_put_key(&request));
+        let (header, applied) = send(client, request).await?;
+        if has_changed(&applied) {
+            notes.add_forwarded(header.revision);
+        }
+        notes.add_write_size(bytes, || key_prefix(&key));
+        drop(in_flight);
+        Ok((header, applied))
+    });
+    // It has panicked or the member stops. The write may have taken effect.
+    sending
+        .await
+        .unwrap_or(Err(kvd_client::Error::DeadlineExceeded))
+}
+
+/// Returns the first key that a request puts. It is empty if there is none at the top level.
+fn first_put_key(request: &Request) -> Bytes {
+    match request {
+        Request::Put(put) => put.key.clone(),
+        Request::Txn(txn) => {
+            let mut ops = txn.success.iter().chain(&txn.failure);
+            let key = ops.find_map(|op| match &op.request {
+                Some(Op::RequestPut(put)) => Some(put.key.clone()),
+                _ => None,
+            });
+            key.unwrap_or_default()
+        }
+        _ => Bytes::new(),
+    }
 }
 
 async fn send(client: Client, request: Request) -> kvd_client::Result<(ResponseHeader, Applied)> {

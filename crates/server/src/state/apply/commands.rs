@@ -280,7 +280,7 @@ commands! {
         apply: v2::apply_counted(writer, leases, &state.metrics, message),
     }
     Follow {
-        name: "Follow", level: 0, scope: Cluster, timed: false,
+        name: "Follow", level: 0, scope: Cluster, timed: true,
         cost: 0, small: follow::is_small(message), permit: Ok(()),
         apply: state.following.apply(writer, store, leases, &state.auth, message),
     }
@@ -288,6 +288,11 @@ commands! {
         name: "FollowStateAmend", level: 1, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
         apply: Ok(state.following.amend(writer, message)),
+    }
+    CopyLeases {
+        name: "LeasesCopy", level: 2, scope: Cluster, timed: false,
+        cost: 0, small: true, permit: Ok(()),
+        apply: Ok(state.following.copy_leases(writer, &message)),
     }
     SetBackupState {
         name: "BackupStateSet", level: 1, scope: Cluster, timed: false,

@@ -14,6 +14,10 @@
 //! | Table | Key | Value |
 //! |---|---|---|
 //! | [`Table::Cluster`] | `follow` | encoded `FollowState`, if the cluster has ever followed another |
+//! | [`Table::Lease`] | lease ID | until the cutover, a copy of the source cluster's lease |
+//!
+//! The copied leases are there for snapshots, backups, and a cutover from a lost cluster. [`Leases`] learns
+//! of them only at the cutover, so they do not expire before.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +29,10 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    AmendFollowState, CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+    AmendFollowState, CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers,
+    LeaseRecord,
 };
+use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
 use parking_lot::Mutex;
 use prost::Message;
@@ -41,8 +47,51 @@ use crate::state::auth::Auth;
 use crate::state::leases::Leases;
 
 const KEY: &[u8] = b"follow";
-/// Number of revisions of expired leases that are remembered.
-const EXPIRED_MAX: usize = 1 << 14;
+/// Number of arrivals that wait to be taken. Above it, the oldest ones are dropped.
+const ARRIVALS_MAX: usize = 1 << 16;
+/// Most bytes of a prefix.
+const PREFIX_BYTES_MAX: usize = 128;
+
+/// A revision that was just copied.
+pub(crate) struct Arrival {
+    pub(crate) revision: i64,
+    /// The [prefix](key_prefix) of its first key.
+    pub(crate) prefix: String,
+    /// True if it only deleted keys of one lease, as an expiry does.
+    pub(crate) ends_lease: bool,
+}
+
+/// Returns the folder of a key, or the key if it is in none. It helps an operator to find the writer.
+pub(crate) fn key_prefix(key: &[u8]) -> String {
+    let slash = key.iter().rposition(|byte| *byte == b'/');
+    let end = slash.filter(|at| *at > 0).map_or(key.len(), |at| at + 1);
+    String::from_utf8_lossy(&key[..end.min(PREFIX_BYTES_MAX)]).into_owned()
+}
+
+/// Returns the stored state.
+///
+/// Errors: [`Error::Internal`] if it cannot be decoded.
+fn stored_state(store: &Store) -> Result<FollowState> {
+    let record = store.table_get(Table::Cluster, KEY).unwrap_or_default();
+    FollowState::decode(record)
+        .map_err(|error| Error::Internal(format!("the stored state of following: {error}")))
+}
+
+/// Returns true if `store` is a copy, whose leases another cluster manages.
+///
+/// Errors: [`Error::Internal`] if the state cannot be decoded.
+pub(crate) fn is_copy(store: &Store) -> Result<bool> {
+    let phase = stored_state(store)?.phase();
+    Ok(!matches!(phase, Phase::None | Phase::Open))
+}
+
+/// Returns the stored leases in order of ID. A store with a damaged one does not open.
+pub(crate) fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
+    let records = store.table_scan(Table::Lease).into_iter();
+    records
+        .filter_map(|(_, record)| LeaseRecord::decode(record).ok())
+        .collect()
+}
 
 /// The cluster that takes the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +121,8 @@ pub struct Following {
     is_checked: Arc<AtomicBool>,
     /// True if this member was started to follow another cluster. No command depends on it.
     is_wanted: bool,
-    /// The last copied revisions that look like leases that have run out.
-    expired: Mutex<VecDeque<i64>>,
+    /// The last copied revisions. No command depends on them.
+    arrivals: Mutex<VecDeque<Arrival>>,
 }
 
 impl Following {
@@ -85,7 +134,7 @@ impl Following {
             state: watch::Sender::new(FollowState::default()),
             is_checked: Arc::default(),
             is_wanted,
-            expired: Mutex::default(),
+            arrivals: Mutex::default(),
         };
         following.reload(store)?;
         Ok(following)
@@ -95,10 +144,7 @@ impl Following {
     ///
     /// Errors: [`Error::Internal`] if it cannot be decoded.
     pub(super) fn reload(&self, store: &Store) -> Result<()> {
-        let record = store.table_get(Table::Cluster, KEY).unwrap_or_default();
-        let state = FollowState::decode(record)
-            .map_err(|error| Error::Internal(format!("the stored state of following: {error}")))?;
-        self.replace(state);
+        self.replace(stored_state(store)?);
         Ok(())
     }
 
@@ -160,14 +206,36 @@ impl Following {
         );
     }
 
+    /// Returns true if the store has all keys and leases, as a backup needs.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete_in(&self.state.borrow())
+    }
+
+    fn is_complete_in(&self, state: &FollowState) -> bool {
+        match self.owner_in(state) {
+            Owner::Source { has_copy } => has_copy && state.has_leases,
+            Owner::HereUnchanged | Owner::Here => true,
+        }
+    }
+
+    /// Waits until [`Following::is_complete`] returns `is_complete`.
+    pub(crate) async fn wait_for_complete(&self, is_complete: bool) {
+        let mut states = self.state.subscribe();
+        let reached = states.wait_for(|state| self.is_complete_in(state) == is_complete);
+        // `self` has the sender, so this cannot fail.
+        drop(reached.await);
+    }
+
     /// Returns true while the log accepts steps of the copy. Unlike the owner, it depends on no flag.
     fn takes_copy(&self) -> bool {
         !matches!(self.phase(), Phase::None | Phase::Open)
     }
 
-    /// Returns the last copied revisions that only deleted keys of one lease.
-    pub(crate) fn expired(&self) -> Vec<i64> {
-        self.expired.lock().iter().copied().collect()
+    /// Takes the revisions that were copied since the last call. Returns them with the revision of `store` at
+    /// that moment.
+    pub(crate) fn take_arrivals(&self, store: &Store) -> (VecDeque<Arrival>, i64) {
+        let mut arrivals = self.arrivals.lock();
+        (std::mem::take(&mut arrivals), store.current_revision())
     }
 
     /// Refuses a client's change while another cluster takes the writes. Notes the first one afterwards.
@@ -217,16 +285,28 @@ impl Following {
             }
             Some(Step::State(next)) if !self.may_become(&next, store) => false,
             Some(Step::State(next)) => {
-                match (self.state().phase(), next.phase()) {
+                let state = self.state();
+                match (state.phase(), next.phase()) {
                     (Phase::Copying, _) => writer.end_copy(),
-                    (_, Phase::Open) => {
-                        take_leases(writer, store, leases, &follow.leases, follow.unknown_ttl);
+                    (phase, Phase::Open) => {
+                        // Without a fence the source cluster is lost, and has listed no leases.
+                        let listed = match phase {
+                            Phase::Fencing => follow.leases,
+                            _ => [follow.leases, stored_leases(store)].concat(),
+                        };
+                        drop_leases(writer, store, leases);
+                        take_leases(writer, store, leases, &listed, follow.unknown_ttl);
                     }
+                    (Phase::Open, _) if state.has_leases => release_leases(writer, store, leases),
                     (Phase::Open, _) => drop_leases(writer, store, leases),
                     _ => {}
                 }
-                let divergence = self.state().divergence;
-                self.set(writer, FollowState { divergence, ..next });
+                let next = FollowState {
+                    divergence: state.divergence,
+                    has_leases: state.has_leases,
+                    ..next
+                };
+                self.set(writer, next);
                 true
             }
             None => {
@@ -251,6 +331,25 @@ impl Following {
                 false => state.divergence = amendment.divergence,
             }
             self.set(writer, state);
+        }
+        Applied::Followed { accepted }
+    }
+
+    /// Changes the copied leases while the source cluster owns the data.
+    pub(super) fn copy_leases(&self, writer: &mut Writer, copy: &CopyLeases) -> Applied {
+        let accepted = self.takes_copy();
+        if accepted {
+            for record in &copy.granted {
+                lease::store(writer, record);
+            }
+            for id in &copy.ended {
+                writer.table_delete(Table::Lease, &id.to_be_bytes());
+            }
+            let mut state = self.state();
+            if copy.is_complete && !state.has_leases {
+                state.has_leases = true;
+                self.set(writer, state);
+            }
         }
         Applied::Followed { accepted }
     }
@@ -301,18 +400,40 @@ impl Following {
             writer.copy_gap(&records, copy.compacted)?;
             return Ok(true);
         }
+        // Locked first, so that the store has no revision whose arrival is still to be noted.
+        let mut arrivals = (!is_partial).then(|| self.arrivals.lock());
         let expired = writer.copy(&records, is_partial)?;
-        let mut remembered = self.expired.lock();
-        remembered.extend(expired);
-        let surplus = remembered.len().saturating_sub(EXPIRED_MAX);
-        remembered.drain(..surplus);
-        drop(remembered);
+        if let Some(mut arrivals) = arrivals.take() {
+            note_arrivals(&mut arrivals, &records, &expired);
+        }
         let is_reached = is_partial || copy.compacted <= store.current_revision();
         if copy.compacted > 0 && is_reached {
             writer.copy_compaction(copy.compacted)?;
         }
         Ok(true)
     }
+}
+
+/// Notes copied revisions. Those in `expired` end a lease.
+fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], expired: &[i64]) {
+    for (key, pair) in records {
+        let revision = key.revision().main;
+        if arrivals
+            .back()
+            .is_some_and(|last| last.revision == revision)
+        {
+            continue;
+        }
+        // The store has just decoded it.
+        let pair = KeyValue::decode(pair.clone()).unwrap_or_default();
+        arrivals.push_back(Arrival {
+            revision,
+            prefix: key_prefix(&pair.key),
+            ends_lease: expired.binary_search(&revision).is_ok(),
+        });
+    }
+    let surplus = arrivals.len().saturating_sub(ARRIVALS_MAX);
+    arrivals.drain(..surplus);
 }
 
 /// Returns true if a step touches few keys. A cutover visits all keys with leases.
@@ -350,7 +471,16 @@ fn take_leases(
     leases.change(&changes);
 }
 
-/// Leaves the leases to the old cluster again.
+/// Leaves the leases to the old cluster again, and keeps their records as the copy.
+fn release_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
+    for mut record in stored_leases(store) {
+        leases.revoke(record.id);
+        record.remaining_ttl = 0;
+        lease::store(writer, &record);
+    }
+}
+
+/// Removes all leases, but not their keys.
 fn drop_leases(writer: &mut Writer, store: &Store, leases: &Leases) {
     for (key, _) in store.table_scan(Table::Lease) {
         if let Ok(id) = key[..].try_into() {

@@ -4,7 +4,9 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::request_op::Request as OpRequest;
 use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::healthpb::{HealthCheckRequest, HealthListRequest};
-use kvd_api::pb::kvdpb::{InspectRequest, RelayRequest, ReportRequest, TakeOverRequest};
+use kvd_api::pb::kvdpb::{
+    CheckFollowRequest, InspectRequest, RelayRequest, ReportRequest, TakeOverRequest,
+};
 use kvd_api::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
@@ -156,7 +158,7 @@ describe_nothing! {
     AuthUserListRequest AuthRoleListRequest MemberListRequest MemberAddRequest MemberRemoveRequest
     MemberUpdateRequest MemberPromoteRequest AlarmRequest StatusRequest DefragmentRequest HashRequest
     HashKvRequest SnapshotRequest MoveLeaderRequest DowngradeRequest HealthCheckRequest HealthListRequest
-    ReportRequest TakeOverRequest InspectRequest RelayRequest
+    ReportRequest TakeOverRequest InspectRequest RelayRequest CheckFollowRequest
 }
 
 macro_rules! describe {

@@ -8,7 +8,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    CopiedRecord, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
+    CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{RevKey, Revision};
@@ -17,7 +17,8 @@ use prost::Message;
 use super::harness::Harness;
 use super::requests::{get, put};
 use crate::error::Error;
-use crate::state::apply::{Applied, range};
+use crate::state::apply::{Applied, range, stored_leases};
+use crate::state::leases::Leases;
 
 fn accepted(harness: &mut Harness, follow: Follow) -> bool {
     match harness.request(Request::Follow(follow)) {
@@ -140,6 +141,39 @@ fn an_unchanged_cluster_is_given_back_without_its_leases() {
     assert!(harness.leases.is_empty());
     assert!(become_next(&mut harness, 9, Phase::Following, 0));
     assert!(is_refused(&mut harness));
+}
+
+#[test]
+fn copied_leases_do_not_run_before_the_cutover_and_keep_their_ttl_without_a_fence() {
+    let mut harness = Harness::new();
+    assert!(become_next(&mut harness, 1, Phase::Copying, 0));
+    let record = |id, ttl| LeaseRecord {
+        id,
+        ttl,
+        remaining_ttl: 0,
+    };
+    let copy = CopyLeases {
+        granted: vec![record(6, 3600), record(7, 10)],
+        ended: vec![7],
+        is_complete: true,
+    };
+    harness.request(Request::CopyLeases(copy)).expect("applies");
+    assert!(become_next(&mut harness, 2, Phase::Following, 0));
+    assert!(accepted(&mut harness, copied(1, 6)));
+    assert!(
+        Leases::restore(&harness.store)
+            .expect("as after a restart")
+            .is_empty()
+    );
+
+    assert!(become_next(&mut harness, 3, Phase::Open, 2));
+    assert_eq!(harness.leases.keys(6).expect("granted"), ["k2"]);
+    assert!(become_next(&mut harness, 4, Phase::Lifting, 0));
+    assert!(harness.leases.is_empty());
+    assert_eq!(
+        stored_leases(&harness.store),
+        [record(5, 70), record(6, 3600)]
+    );
 }
 
 #[test]

@@ -1,0 +1,119 @@
+//! Finds the leases that are renewed at the source cluster directly. The fence does not stop their holders,
+//! so they would not learn of a cutover.
+//!
+//! The remaining time of a lease tells when it was last renewed or granted. A lease is *suspect* if that was
+//! recently, and no member has forwarded a renewal since. It is then watched until it is old enough. If its
+//! deadline moves, a client renews it directly. An election moves all deadlines, and so proves nothing.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use kvd_api::escape;
+use kvd_api::health::member_name;
+use kvd_api::pb::kvdpeerpb::StandingRequest;
+use kvd_api::standing::Standing;
+use kvd_client::Client;
+use tokio::time::{Instant, sleep};
+
+use super::Migration;
+use super::lease_copy::{LEVEL, Sample, sample};
+use super::steps::failed;
+use crate::cluster::members;
+use crate::error::Result;
+use crate::state::apply::key_prefix;
+
+/// Time between two looks at the suspects.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Shortest time for which a lease must not have been renewed directly.
+const QUIET_MIN: Duration = Duration::from_secs(5);
+/// Error of a remaining time in seconds, because it is rounded down and clocks differ.
+const ERROR: f64 = 1.5;
+
+/// Waits until no lease was renewed directly for `quiet_for`. Returns early with the description of one that
+/// is.
+///
+/// Errors: the source cluster does not answer, or elects a leader.
+pub(super) async fn wait_quiet(
+    migration: &Migration,
+    client: &Client,
+    quiet_for: Duration,
+) -> Result<Option<String>> {
+    let (started, quiet_for) = (Instant::now(), quiet_for.max(QUIET_MIN).as_secs_f64());
+    // All times are seconds since the start.
+    let clock = |time: Instant| (time - started).as_secs_f64();
+    let mut suspects: Vec<i64> = client
+        .leases()
+        .await?
+        .leases
+        .iter()
+        .map(|it| it.id)
+        .collect();
+    // The term of each lease's first sample, and the earliest deadline that its samples prove.
+    let mut deadlines: HashMap<i64, (u64, f64)> = HashMap::new();
+    while !suspects.is_empty() {
+        let samples = sample(client, std::mem::take(&mut suspects)).await?;
+        let request = StandingRequest {
+            with_renewals: true,
+            with_metrics: false,
+        };
+        let standings = members::ask_all(&migration.member, request).await?;
+        let now = clock(Instant::now());
+        for Sample {
+            answer,
+            asked_at,
+            answered_at,
+        } in samples
+        {
+            let (ttl, granted) = (answer.ttl as f64, answer.granted_ttl as f64);
+            let renewed_at = clock(asked_at) - (granted - ttl);
+            let forwarded_at = forwarded_age(&standings, answer.id).map(|age| now - age);
+            if answer.ttl < 0 || forwarded_at.is_some_and(|at| at >= renewed_at.min(0.0) - ERROR) {
+                continue;
+            }
+            let term = answer.header.unwrap_or_default().raft_term;
+            let (first_term, deadline) = deadlines.entry(answer.id).or_insert((term, f64::MAX));
+            if term != *first_term {
+                return Err(failed("the old cluster has elected a leader: try again"));
+            }
+            if clock(asked_at) + ttl > *deadline + ERROR {
+                return describe(client, &standings, answer.id).await.map(Some);
+            }
+            *deadline = deadline.min(clock(answered_at) + ttl);
+            if clock(asked_at) - renewed_at.min(0.0) < quiet_for + ERROR {
+                suspects.push(answer.id);
+            }
+        }
+        if !suspects.is_empty() {
+            sleep(INTERVAL).await;
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the seconds since a member has last forwarded a renewal of a lease, or `None` if none has.
+fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
+    let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+    let ages = answers.filter_map(|answer| answer.forwarded_renewals.get(&id));
+    ages.min()
+        .map(|age| Duration::from_millis(*age).as_secs_f64())
+}
+
+async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
+    let keys = client.lease_time_to_live(id, true).await?.keys;
+    let of_keys = keys.first().map_or_else(String::new, |key| {
+        format!(" of {}", escape::line(&key_prefix(key)))
+    });
+    let lease = format!("the lease {id:016x}{of_keys} is renewed at the old cluster");
+    let is_unknown = |it: &&Standing| {
+        !it.answer
+            .as_ref()
+            .is_ok_and(|it| it.protocol_level >= LEVEL)
+    };
+    Ok(match standings.iter().find(is_unknown) {
+        None => format!("{lease}, and not through this one"),
+        Some(it) => format!(
+            "{lease}, or through member {}, which does not answer or needs an update",
+            member_name(&it.member)
+        ),
+    })
+}
