@@ -9,8 +9,8 @@
 //! kept, because the table is in memory. Members whose entries differ after an upgrade agree again from
 //! the next second on.
 //!
-//! Times only grow: a clock that goes back has
-//! no effect until it has caught up. Compaction removes entries with their revisions.
+//! Times only grow: a clock that goes back has no effect until it has caught up. Compaction removes entries
+//! with their revisions.
 //!
 //! The times are in the small tables, so that they are replicated, stored and sent in snapshots like
 //! those. Older releases and etcd ignore them.

@@ -1,9 +1,8 @@
 //! check: reports whether a stopped member's data directory is undamaged, and otherwise each fault
 //! with its place.
 //!
-//! It checks in this order: the identity; the vote files; each frame and record of the log;
-//! the checksums and the
-//! digests of the store; whether log and store belong together; the hash of the history.
+//! It checks in this order: the identity; the vote files; each frame and record of the log; the checksums
+//! and the digests of the store; whether log and store belong together; the hash of the history.
 //! It works on a copy of the store, because opening a store repairs it.
 
 use std::io::Write;
@@ -11,8 +10,7 @@ use std::path::{Path, PathBuf};
 
 use kvd_raft::wal::{self, Inspection};
 use kvd_server::datadir::identity::{self, Identity};
-use kvd_server::datadir::log_location;
-use kvd_server::datadir::spare;
+use kvd_server::datadir::{damage, log_location, spare};
 
 use super::scratch::Scratch;
 use super::store::store_dir;
@@ -22,8 +20,20 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     let mut report = Report { out, problems: 0 };
     let own_wal = data_dir.join("member").join("wal");
     let wal_dir = wal_dir.unwrap_or(&own_wal);
+    let member_dir = data_dir.join("member");
+    for (path, _) in spare::damaged_files(&member_dir) {
+        let problem = format!(
+            "{} differs from its copy, from which a start restores it",
+            path.display()
+        );
+        report.wrong("files", &problem)?;
+    }
+    if let Some(damage) = damage::unrepaired(&member_dir) {
+        report.wrong("store", &format!("the member has found that {damage}"))?;
+    }
     let identity = match identity::load(data_dir) {
         Ok(Some(identity)) => Some(identity),
+        Ok(None) if report.problems > 0 => None,
         Ok(None) => {
             return Err(Failure::new(format!(
                 "{}: this is not the data directory of a kvd member",
@@ -35,12 +45,6 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
             None
         }
     };
-    for (path, _) in spare::damaged_files(&data_dir.join("member")) {
-        report.wrong(
-            "files",
-            &format!("{} differs from its copy", path.display()),
-        )?;
-    }
     let mut log = None;
     if let Some(identity) = &identity {
         report.good(
@@ -139,12 +143,21 @@ fn check_log(
     Ok(Some(log))
 }
 
+/// Inspects a store without printing the panics of its engine. The result has them as problems.
+fn inspect_quietly(dir: &Path) -> kvd_mvcc::Result<kvd_mvcc::Inspection> {
+    let hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(|_| {}));
+    let inspection = kvd_mvcc::inspect(dir);
+    std::panic::set_hook(hook);
+    inspection
+}
+
 fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_>) -> Outcome {
     if !store_dir(data_dir).exists() {
         return report.wrong("store", &"its directory is missing");
     }
     let scratch = Scratch::of(data_dir)?;
-    let inspection = match kvd_mvcc::inspect(scratch.store()) {
+    let inspection = match inspect_quietly(scratch.store()) {
         Ok(inspection) => inspection,
         Err(error) => return report.wrong("store", &error),
     };

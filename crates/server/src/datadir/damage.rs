@@ -5,7 +5,7 @@
 //! - `member/checks` has the last scrub, the last finding, the last repair, and their numbers.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use kvd_mvcc::EngineKind;
@@ -18,6 +18,8 @@ use crate::error::{Error, Result};
 /// The way back if no member has a healthy store.
 pub(crate) const WAY_BACK: &str = "restore the cluster from a backup, with `kvutl restore` or `kvutl snapshot \
                                    restore` (docs/damage.md)";
+
+const MARKER: &str = "damaged";
 
 /// The kind of a finding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,12 +100,12 @@ pub(crate) struct Marker {
 
 impl Marker {
     pub(crate) fn path(config: &Config) -> PathBuf {
-        config.member_dir().join("damaged")
+        config.member_dir().join(MARKER)
     }
 
     /// Returns the marker, or `None` if there is none.
-    pub(crate) fn load(config: &Config) -> Option<Marker> {
-        let path = Marker::path(config);
+    pub(crate) fn load(member_dir: &Path) -> Option<Marker> {
+        let path = member_dir.join(MARKER);
         path.exists()
             .then(|| sealed::load(&path).unwrap_or_default())
     }
@@ -165,10 +167,16 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
     }
     let marker = Marker {
         damage: damage.clone(),
-        repairs: Marker::load(config).map_or(0, |marker| marker.repairs),
+        repairs: Marker::load(&config.member_dir()).map_or(0, |marker| marker.repairs),
         is_replaced: false,
     };
     marker.save(config)
+}
+
+/// Returns the finding for which the store in `member_dir` must be replaced, if there is one.
+pub fn unrepaired(member_dir: &Path) -> Option<Damage> {
+    let marker = Marker::load(member_dir).filter(|marker| !marker.is_replaced);
+    marker.map(|marker| marker.damage)
 }
 
 /// Returns true if the member knows others that may have a copy of its store.
@@ -182,7 +190,7 @@ pub(crate) fn can_be_repaired(config: &Config) -> bool {
 ///
 /// Errors: [`Error::Io`].
 pub(crate) fn record_start(config: &Config) -> Result<()> {
-    let Some(marker) = Marker::load(config) else {
+    let Some(marker) = Marker::load(&config.member_dir()) else {
         return Ok(());
     };
     let path = Marker::path(config);

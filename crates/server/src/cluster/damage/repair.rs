@@ -37,7 +37,7 @@ const CHUNKS_AHEAD: usize = 4;
 
 /// Returns true if the member must [`repair`] its store before it starts.
 pub fn is_needed(config: &Config) -> bool {
-    Marker::load(config).is_some_and(|marker| !marker.is_replaced)
+    damage::unrepaired(&config.member_dir()).is_some()
         && damage::can_be_repaired(config)
         && !identity::is_removed(&config.data_dir)
 }
@@ -47,7 +47,10 @@ pub fn is_needed(config: &Config) -> bool {
 /// Errors: [`Error::Unrepairable`] if the disk keeps no store, or the member was removed.
 pub fn repair(config: &Config) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        match (Marker::load(config), identity::load(&config.data_dir)?) {
+        match (
+            Marker::load(&config.member_dir()),
+            identity::load(&config.data_dir)?,
+        ) {
             (Some(marker), Some(identity)) if is_needed(config) => {
                 Repair::begin(config, marker, &identity).await?.run().await
             }
