@@ -14,6 +14,11 @@ pub use crate::pb::kvdpb::condition::State;
 
 /// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
 pub const WATCH_LAG: i64 = 10_000;
+/// The answer of a member to all calls while it replaces its store.
+pub const REPAIRING: &str = "this member repairs its damaged store from another member";
+/// The steps that end a difference between members without a majority.
+pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Otherwise replace the members that \
+                              are wrong. Then run `kvctl alarm disarm`.";
 /// Share of the quota above which a store is nearly full.
 const FULL: f64 = 0.8;
 /// Share of a store's file above which unused space is worth freeing, and the smallest such file.
@@ -264,6 +269,11 @@ impl Figures<'_> {
                 "alarms",
                 format!("{name} is out of space: the cluster takes no writes"),
                 no_space_remedy(),
+            )),
+            AlarmType::Corrupt if alarm.member_id == 0 => Some(Condition::bad(
+                "alarms",
+                "the data of the members differs, and none has a majority",
+                TIE_REMEDY,
             )),
             AlarmType::Corrupt => Some(Condition::bad(
                 "alarms",

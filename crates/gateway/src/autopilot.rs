@@ -41,6 +41,11 @@ pub trait Waiting: Send + Sync + 'static {
 
     /// The reason why it waits, in one line.
     fn reason(&self) -> String;
+
+    /// The answer to gRPC calls. Its code must let clients try another endpoint.
+    fn refusal(&self) -> tonic::Status {
+        WireError::NoLeader.into()
+    }
 }
 
 /// Creates the router for `/autopilot/…` on the peer port, to be merged with the port's other
@@ -143,12 +148,11 @@ async fn alive(method: Method) -> Response {
     }
 }
 
-/// Answers all other requests. gRPC clients get the error of a member without a leader, so that
-/// they try another endpoint.
+/// Answers all other requests.
 async fn not_yet(State(process): State<Arc<dyn Waiting>>, headers: HeaderMap) -> Response {
     let kind = headers.get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-        return tonic::Status::from(WireError::NoLeader).into_http::<Body>();
+        return process.refusal().into_http::<Body>();
     }
     error::page_text(StatusCode::SERVICE_UNAVAILABLE, &process.reason())
 }

@@ -8,24 +8,27 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
+use kvd_api::error::passed_on;
+use kvd_api::health::REPAIRING;
 use kvd_gateway::Waiting;
 use kvd_server::Config;
 use kvd_server::cluster::damage::repair;
 
 use crate::auto::early::{BootstrapServer, Ports};
 
-const REASON: &str =
-    "this member repairs its damaged store from another member; its log has the details";
-
 struct Repairing;
 
 impl Waiting for Repairing {
     fn status(&self) -> String {
-        serde_json::json!({"healthy": false, "reason": REASON}).to_string()
+        serde_json::json!({"healthy": false, "reason": REPAIRING}).to_string()
     }
 
     fn reason(&self) -> String {
-        REASON.to_owned()
+        REPAIRING.to_owned()
+    }
+
+    fn refusal(&self) -> tonic::Status {
+        passed_on(tonic::Code::Unavailable, REPAIRING)
     }
 }
 

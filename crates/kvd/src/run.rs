@@ -12,7 +12,7 @@ use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::Join;
-use kvd_server::datadir::{forced, identity, log_location, spare};
+use kvd_server::datadir::{damage, forced, identity, log_location};
 use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
@@ -221,7 +221,7 @@ impl Run<'_> {
         config: &mut Config,
         listeners: &Listeners,
     ) -> anyhow::Result<autopilot::Settings> {
-        spare::restore_files(&config.member_dir())?;
+        damage::restore_files(config)?;
         forced::resolve(config)?;
         let ports = self.ports(listeners);
         if let Some(auto) = &self.settings.autopilot {

@@ -78,6 +78,9 @@ impl Directory {
             }
         }
         directory.generation = directory.read_current()?;
+        if !directory.path("db").is_dir() {
+            return Err(directory.damaged("db", "missing"));
+        }
         // If a process died during a switch, the new names may be only in the cache. They must be
         // on disk before the other generation is removed.
         sync_dir(&directory.path("db"))?;
@@ -214,13 +217,7 @@ impl Directory {
     /// Removes all generations except the current one.
     pub(crate) fn remove_others(&self) -> Result<()> {
         let db = self.path("db");
-        let entries = match fs::read_dir(&db) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(self.damaged("db", "missing"));
-            }
-            other => other.map_err(io_at(&db))?,
-        };
-        for entry in entries {
+        for entry in fs::read_dir(&db).map_err(io_at(&db))? {
             let path = entry.map_err(io_at(&db))?.path();
             let name = path
                 .file_name()

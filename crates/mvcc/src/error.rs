@@ -77,7 +77,8 @@ pub enum Error {
     /// The directory or snapshot was written by a newer release.
     #[error(
         "{place} has format {found}, this release reads up to {supported}: run the release that \
-         wrote it, or start with an empty directory"
+         wrote it; if no later release has, it is damaged: move it away, and a member with peers \
+         repairs itself"
     )]
     NewerFormat {
         /// The directory or snapshot.

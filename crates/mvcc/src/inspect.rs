@@ -43,8 +43,9 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
     let opened = backend::open(engine, &directory.generation_dir(), CACHE_BYTES)?;
     let (is_clean, mut problems) = (condition == Condition::Clean, Vec::new());
     let mut note = |error: Error| {
-        if problems.len() < PROBLEMS_MAX {
-            problems.push(error.to_string());
+        let problem = error.to_string();
+        if problems.len() < PROBLEMS_MAX && !problems.contains(&problem) {
+            problems.push(problem);
         }
         Ok(())
     };

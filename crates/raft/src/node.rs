@@ -278,6 +278,12 @@ impl Node {
         Ok(self.parts.context.log.wal().scrub(go_on)?)
     }
 
+    /// Returns true if the start has found and repaired damage in the log's segments.
+    pub fn has_repaired_log(&self) -> bool {
+        let mut findings = self.parts.context.log.wal().findings().iter();
+        findings.any(|finding| finding.is_damage)
+    }
+
     /// Returns the service that peers call. The server mounts it on the peer port. Accepted sockets
     /// must have `TCP_NODELAY` set, as those of [`PlainDialer`](crate::PlainDialer) have. Without
     /// it each reply waits some 40 ms for a delayed acknowledgement.

@@ -86,6 +86,7 @@ pub(crate) async fn open(
             level_requests: LevelRequests::default(),
             leaderless: Leaderless::new(),
             changes: tokio::sync::Mutex::default(),
+            is_tied: watch::Sender::new(false),
             is_checked_in_tie: false.into(),
             config,
             store,

@@ -11,7 +11,7 @@ use kvd_raft::{Node, Role};
 use crate::cluster::corruption;
 use crate::cluster::damage::Monitor;
 use crate::config::Config;
-use crate::datadir::damage::{self, Damage};
+use crate::datadir::damage::{self, Damage, DamageKind};
 use crate::datadir::identity;
 use crate::error::{Error, Result};
 use crate::features::autopilot::Autopilot;
@@ -58,6 +58,9 @@ impl Server {
                 opened.map_err(|error| record_if_damage(&config, &supervisor, error))?;
             damage::record_start(&config)?;
             let member = Arc::clone(&migration.member);
+            if member.node.has_repaired_log() {
+                damage::count_finding(&config, DamageKind::Log);
+            }
             let features = Arc::new(Features {
                 backup: Backup::new(Arc::clone(&member), settings.backup),
                 autopilot: Arc::new(Autopilot::new(Arc::clone(&member), settings.autopilot)),

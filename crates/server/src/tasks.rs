@@ -77,17 +77,21 @@ pub(crate) fn start(
     });
 }
 
-/// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster. Returns if
-/// the backup does.
+/// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster, or may be
+/// wrong. Returns if the backup does.
 async fn back_up_while_complete(features: Arc<Features>) {
     let (following, store) = (&features.migration.following, &features.member.store);
     loop {
         store.set_backup_paused(!following.is_complete());
         following.wait_for_complete(true).await;
         store.set_backup_paused(false);
+        // The member has the sender, so these waits cannot fail.
+        let mut is_tied = features.member.is_tied.subscribe();
+        drop(is_tied.wait_for(|is_tied| !is_tied).await);
         tokio::select! {
             () = Arc::clone(&features.backup).run() => return,
             () = following.wait_for_complete(false) => {}
+            () = is_tied.wait_for(|is_tied| *is_tied).map(drop) => {}
         }
     }
 }

@@ -42,18 +42,23 @@ impl Disk {
         let is_new = !folder.exists();
         directories::create(&[data_dir, &folder], is_new)?;
         let path = folder.join("disk.json");
-        let state = match fs::read_to_string(&path) {
-            Ok(text) => parse(&text).with_context(|| {
-                format!(
-                    "{} cannot be read by this version of kvd: restore it, or remove the data \
-                     directory to start without data",
-                    path.display()
-                )
-            })?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => DiskRecord {
-                nonce: String::new(),
-                promise: None,
-            },
+        let new = DiskRecord {
+            nonce: String::new(),
+            promise: None,
+        };
+        let state = match fs::read(&path).map(|bytes| parse(&String::from_utf8_lossy(&bytes))) {
+            Ok(Some(state)) => state,
+            // The promise counts only until the disk has a member.
+            Ok(None) if data_dir.join("member").join("identity").exists() => {
+                tracing::warn!(path = %path.display(), "replacing a damaged file");
+                new
+            }
+            Ok(None) => anyhow::bail!(
+                "{} cannot be read by this version of kvd: restore it, or remove the data \
+                 directory to start without data",
+                path.display()
+            ),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => new,
             Err(error) => return Err(error).with_context(|| path.display().to_string()),
         };
         let disk = Disk {

@@ -19,6 +19,9 @@ use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
     KeyUsagePurpose, SanType,
 };
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::sign::CertifiedKey;
 use tracing::{info, warn};
 
 use super::error::{Error, unusable};
@@ -30,7 +33,7 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 const BACK: Duration = Duration::from_secs(60);
 
 /// Returns the options of a port with the generated certificate in `dir`. Creates the certificate
-/// if it is missing or expired.
+/// if it is missing, damaged or expired.
 ///
 /// `hosts`: its names and addresses. `years`: its validity.
 ///
@@ -43,7 +46,7 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
         ));
     }
     let (cert_path, key_path) = (dir.join("cert.pem"), dir.join("key.pem"));
-    if !(cert_path.exists() && key_path.exists() && is_in_time(&cert_path)?) {
+    if !(cert_path.exists() && key_path.exists() && is_usable(&cert_path, &key_path)?) {
         generate(dir, &cert_path, &key_path, hosts, years)?;
     }
     Ok(Options {
@@ -57,22 +60,31 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
     })
 }
 
-/// Reports whether an existing certificate is still valid.
-fn is_in_time(path: &Path) -> Result<bool, Error> {
-    let pem = fs::read(path).map_err(|source| Error::Read {
-        path: path.to_owned(),
-        source,
-    })?;
-    let certificates = files::certificates(path, &pem)?;
-    let read = certificates.first().map(|der| Certificate::read(der));
+/// Reports whether an existing certificate is still valid, and belongs to the key.
+fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
+    let read = |path: &Path| {
+        fs::read(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })
+    };
+    let (cert_pem, key_pem) = (read(cert_path)?, read(key_path)?);
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now = since.unwrap_or_default().as_secs();
-    let not_after = read.and_then(Result::ok).map(|read| read.not_after);
-    let in_time = not_after.is_some_and(|end| u64::try_from(end).is_ok_and(|end| end > now));
-    if !in_time {
-        warn!(path = %path.display(), "the generated certificate has expired; creating a new one");
+    let is_usable = expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);
+    if !is_usable {
+        warn!(path = %cert_path.display(), "the generated certificate has expired or is damaged; creating a new one");
     }
-    Ok(in_time)
+    Ok(is_usable)
+}
+
+/// Returns the end of a certificate in seconds since 1970, or `None` if it or its key is damaged.
+fn expiry(cert_path: &Path, cert_pem: &[u8], key_pem: &[u8]) -> Option<u64> {
+    let chain = files::certificates(cert_path, cert_pem).ok()?;
+    let not_after = Certificate::read(chain.first()?).ok()?.not_after;
+    let key = PrivateKeyDer::from_pem_slice(key_pem).ok()?;
+    CertifiedKey::from_der(chain, key, &kvd_tls::provider::shared()).ok()?;
+    u64::try_from(not_after).ok()
 }
 
 fn generate(

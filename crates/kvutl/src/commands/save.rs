@@ -17,7 +17,7 @@ use crate::args::Save;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcome {
-    let store = store::open(&store::store_dir(&args.data_dir), timeout)?;
+    let store = store::open_healthy(&args.data_dir, timeout)?;
     let revision = store.current_revision();
     let applied = store.applied().map_or(0, |position| position.index);
     let path = &args.filename;
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
 
 /// Saves a snapshot of the store in a data directory.
 pub(super) fn from_directory(data_dir: &Path, path: &Path) -> Outcome {
-    let store = store::open(&store::store_dir(data_dir), Duration::ZERO)?;
+    let store = store::open_healthy(data_dir, Duration::ZERO)?;
     let saved = match is_written_in_place(path) {
         true => save_into(&store, path),
         false => save(&store, path),

@@ -16,6 +16,16 @@ pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("member").join("store")
 }
 
+/// Opens the store of a member as [`open`] does, unless the member has found that it is damaged.
+pub(super) fn open_healthy(data_dir: &Path, timeout: Duration) -> Outcome<Store> {
+    match kvd_server::datadir::damage::unrepaired(&data_dir.join("member")) {
+        Some(damage) => Err(Failure::new(format!(
+            "this member has found that {damage}; use another member"
+        ))),
+        None => open(&store_dir(data_dir), timeout),
+    }
+}
+
 /// Opens the store in `dir` with its own engine. Waits up to `timeout` for the lock; 0 waits
 /// without a limit.
 pub(super) fn open(dir: &Path, timeout: Duration) -> Outcome<Store> {

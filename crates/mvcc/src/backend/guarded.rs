@@ -1,8 +1,8 @@
 //! Wraps an engine whose files may be damaged.
 //!
 //! Engines trust their pages. A damaged one makes them panic, or return keys in any order. Both become
-//! [`Error::Corrupt`] here. After a panic the engine's state is unknown, so later calls are refused and it is
-//! never closed, which would write.
+//! [`Error::Corrupt`] here. After a panic or damage the engine's state is unknown, so later calls are
+//! refused. It is never closed, which would write, and may hang.
 
 use std::any::Any;
 use std::mem;
@@ -20,8 +20,8 @@ const PLACE: &str = "the engine's files";
 pub(super) struct Guarded {
     /// `None` only while this is dropped.
     engine: Option<Box<dyn Backend>>,
-    /// The message of the first panic.
-    panic: OnceLock<String>,
+    /// The place and the kind of the first damage that the engine has met.
+    damage: OnceLock<(String, String)>,
 }
 
 impl Guarded {
@@ -30,19 +30,21 @@ impl Guarded {
         let opened = catch_unwind(AssertUnwindSafe(open));
         Ok(Guarded {
             engine: Some(opened.map_err(|panic| panicked(panic_text(&*panic)))??),
-            panic: OnceLock::new(),
+            damage: OnceLock::new(),
         })
     }
 
     fn call<T>(&self, call: impl FnOnce(&dyn Backend) -> Result<T>) -> Result<T> {
-        if let Some(message) = self.panic.get() {
-            return Err(panicked(message));
+        if let Some((place, problem)) = self.damage.get() {
+            return Err(Error::corrupt(place, problem));
         }
         let engine = self.engine.as_deref().ok_or(Error::Closed)?;
-        catch_unwind(AssertUnwindSafe(|| call(engine))).unwrap_or_else(|panic| {
-            let message = self.panic.get_or_init(|| panic_text(&*panic).to_owned());
-            Err(panicked(message))
-        })
+        let result = catch_unwind(AssertUnwindSafe(|| call(engine)))
+            .unwrap_or_else(|panic| Err(panicked(panic_text(&*panic))));
+        if let Err(Error::Corrupt { place, problem }) = &result {
+            self.damage.get_or_init(|| (place.clone(), problem.clone()));
+        }
+        result
     }
 }
 
@@ -111,7 +113,7 @@ impl Backend for Guarded {
 impl Drop for Guarded {
     fn drop(&mut self) {
         let engine = self.engine.take();
-        if self.panic.get().is_some() {
+        if self.damage.get().is_some() {
             mem::forget(engine);
         } else if catch_unwind(AssertUnwindSafe(|| drop(engine))).is_err() {
             tracing::error!("the engine panicked while it was closed");

@@ -132,16 +132,25 @@ pub struct Finding {
     pub offset: u64,
     /// The kind of damage.
     pub what: String,
+    /// True if the start has found it in a segment, and no interrupted write explains it.
+    pub is_damage: bool,
 }
 
 impl Finding {
     pub(crate) fn new(file: &Path, offset: u64, what: impl Into<String>) -> Finding {
         let (file, what) = (file.to_owned(), what.into());
-        Finding { file, offset, what }
+        Finding {
+            file,
+            offset,
+            what,
+            is_damage: false,
+        }
     }
 
     pub(crate) fn into_error(self, advice: &'static str) -> Error {
-        let Finding { file, offset, what } = self;
+        let Finding {
+            file, offset, what, ..
+        } = self;
         Error::Corrupt {
             file,
             offset,

@@ -75,8 +75,7 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     let saved_doubt = saved.record.and_then(|record| record.doubt);
     let doubts = loss.into_iter().chain(saved_doubt);
     let doubt = doubts.reduce(widest).and_then(|doubt| doubt.after(last));
-    let findings = scan.damage.iter().chain(&scan.torn).chain(&saved.findings);
-    let findings = findings.cloned().collect();
+    let findings = list_findings(&scan, &saved);
 
     // Only after reading, so that a log is refused without changes.
     remove_spares(options)?;
@@ -111,6 +110,16 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         lacks_vote,
     };
     Ok((recovered, findings))
+}
+
+fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {
+    let damage = scan.damage.iter().map(|finding| Finding {
+        is_damage: true,
+        ..finding.clone()
+    });
+    damage
+        .chain(scan.torn.iter().chain(&saved.findings).cloned())
+        .collect()
 }
 
 /// Notes damage if a log without vote files is older than the state machine. A vote is durable before

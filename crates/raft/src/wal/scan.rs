@@ -123,7 +123,7 @@ impl Scan {
             Err(Error::Corrupt {
                 file, offset, what, ..
             }) => {
-                self.split(Finding { file, offset, what });
+                self.split(Finding::new(&file, offset, what));
                 return Ok(());
             }
             Err(error) => return Err(error),

@@ -16,8 +16,8 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 
 /// The way back if no member has a healthy store.
-pub(crate) const WAY_BACK: &str = "restore the cluster from a backup, with `kvutl restore` or `kvutl snapshot \
-                                   restore` (docs/damage.md)";
+pub(crate) const WAY_BACK: &str = "move the data directory away and restore the cluster from a backup, with \
+                                   `kvutl restore` or `kvutl snapshot restore` (docs/damage.md)";
 
 const MARKER: &str = "damaged";
 
@@ -31,6 +31,8 @@ pub enum DamageKind {
     Minority,
     /// A check of the write-ahead log has failed.
     Log,
+    /// A small file differs from its copy.
+    File,
 }
 
 impl fmt::Display for DamageKind {
@@ -39,6 +41,7 @@ impl fmt::Display for DamageKind {
             DamageKind::Store => "the store is damaged",
             DamageKind::Minority => "the store differs from that of the majority",
             DamageKind::Log => "the write-ahead log is damaged",
+            DamageKind::File => "a file of the data directory is damaged",
         })
     }
 }
@@ -153,12 +156,15 @@ impl Checks {
 /// Errors: [`Error::Unrepairable`] if no other member can help; [`Error::Io`].
 pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
     tracing::error!(%damage, "found damage: this member stops serving");
-    Checks::update(config, |checks, now| {
-        checks.findings += 1;
-        checks.last_finding = Some((now, damage.kind));
-    });
     if damage.kind == DamageKind::Log {
+        // The next start finds it again, and counts it.
         return Ok(());
+    }
+    count_finding(config, damage.kind);
+    if identity::is_removed(&config.data_dir) {
+        return Err(Error::Unrepairable(format!(
+            "{damage}, and the member was removed from its cluster: remove its data directory, and add it again"
+        )));
     }
     if !can_be_repaired(config) {
         return Err(Error::Unrepairable(format!(
@@ -171,6 +177,26 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
         is_replaced: false,
     };
     marker.save(config)
+}
+
+/// Counts a finding.
+pub(crate) fn count_finding(config: &Config, kind: DamageKind) {
+    Checks::update(config, |checks, now| {
+        checks.findings += 1;
+        checks.last_finding = Some((now, kind));
+    });
+}
+
+/// Writes the small files again that differ from their [copies](spare).
+///
+/// Errors: [`Error::Io`].
+pub fn restore_files(config: &Config) -> Result<()> {
+    for (path, text) in spare::damaged_files(&config.member_dir()) {
+        identity::write_durably(&path, text.as_bytes())?;
+        tracing::warn!(path = %path.display(), "repaired a damaged file from its copy");
+        count_finding(config, DamageKind::File);
+    }
+    Ok(())
 }
 
 /// Returns the finding for which the store in `member_dir` must be replaced, if there is one.

@@ -59,6 +59,11 @@ pub fn resolve(config: &mut Config) -> Result<()> {
     Ok(())
 }
 
+/// Returns true if `force_new_cluster` is set and has not acted.
+pub(super) fn is_pending(config: &Config) -> bool {
+    config.force_new_cluster && !path(config).exists()
+}
+
 /// Records that `force_new_cluster` has acted, if it is set. Must be called after the member has started and
 /// before others can join it.
 ///

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{identity, sealed};
+use super::{forced, identity, sealed};
 use crate::config::Config;
 use crate::error::Result;
 
@@ -70,21 +70,10 @@ pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
         .collect()
 }
 
-/// Writes the files again that differ from their copies.
-///
-/// Errors: [`Error::Io`](crate::Error::Io).
-pub fn restore_files(member_dir: &Path) -> Result<()> {
-    for (path, text) in damaged_files(member_dir) {
-        identity::write_durably(&path, text.as_bytes())?;
-        tracing::warn!(path = %path.display(), "repaired a damaged file from its copy");
-    }
-    Ok(())
-}
-
 /// Returns the members that may have a copy of the store. It is empty for a member that is alone.
 pub(crate) fn peers(config: &Config) -> Vec<Peer> {
     let spare: Option<Spare> = sealed::load(&path(&config.member_dir()));
-    if config.force_new_cluster || spare.as_ref().is_some_and(|it| it.peers.is_empty()) {
+    if forced::is_pending(config) || spare.as_ref().is_some_and(|it| it.peers.is_empty()) {
         return Vec::new();
     }
     let mut peers = spare.unwrap_or_default().peers;

@@ -82,6 +82,8 @@ pub struct MemberContext {
     pub(crate) leaderless: Leaderless,
     /// Locked during a change of the membership that this member makes as leader.
     pub(crate) changes: tokio::sync::Mutex<()>,
+    /// True while this member's data differs from that of others, and none has a majority.
+    pub(crate) is_tied: watch::Sender<bool>,
     /// True if this member has checked its files since it noticed that the data of members differs.
     pub(crate) is_checked_in_tie: AtomicBool,
     pub(crate) requests: Requests,

@@ -2,6 +2,7 @@
 //!
 //! Admission refuses a call
 //! - on a learner, unless learners answer that RPC;
+//! - for keys, while the data of members differs and none has a majority;
 //! - that this cluster has sent to its upstream cluster;
 //! - without a leader for as long as an election may take, if the client wants one (`hasleader`);
 //! - while the users of an upstream cluster are unknown, except for health checks and `follow status`;
@@ -24,6 +25,15 @@ use crate::services::call::Call;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
 
+/// The beginnings of the paths of all RPCs whose answer depends on keys.
+const KEY_RPCS: [&str; 5] = [
+    "/etcdserverpb.KV/",
+    "/etcdserverpb.Watch/",
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/v3lockpb.",
+    "/v3electionpb.",
+];
+
 impl Head {
     /// Admits a call of the client at `peer`.
     ///
@@ -39,6 +49,9 @@ impl Head {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
+        if *member.is_tied.borrow() && KEY_RPCS.iter().any(|it| self.rpc.path.starts_with(it)) {
+            return Err(WireError::CorruptCluster.into());
+        }
         if let Some(id) = self.migration_id {
             host.features.migration.refuse_loop(id)?;
         }

@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
-use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use anyhow::{Context, Result, ensure};
+use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
 use kvd_client::{Client, Compare, Op, PutOptions, Txn};
 use kvd_tests::member::binary;
 use kvd_tests::{damage, shim, wait};
 
-use super::{NEEDLE, SOON, filled, start, store_dir, until_repaired};
+use super::{NEEDLE, SOON, filled, read_all, start, store_dir, until_repaired};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
@@ -101,6 +101,8 @@ async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Resu
     .await?;
     for member in &cluster.members {
         ensure!(member.log().contains("the scrub found no damage"));
+        let refusal = read_all(member).await.err().context("it serves")?;
+        ensure!(refusal.to_string().contains("corrupt cluster"), "{refusal}");
         ensure!(member.metric("kvd_damage_findings_total")? == 0.0);
     }
     Ok(())
@@ -142,4 +144,37 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     cluster.members[0].set_variable("LD_PRELOAD", "");
     start(&mut cluster, 0)?;
     until_repaired(&cluster.members[0], 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_member_that_was_removed_exits_at_each_start() -> Result<()> {
+    let mut cluster = filled(3, &["--strict-reconfig-check=false"]).await?;
+    let header = cluster.members[0].status().await?.header;
+    let id = header.context("a header")?.member_id;
+    cluster.members[0].terminate(SOON).await?;
+    damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
+    let mut others = Vec::new();
+    for other in &cluster.members[1..] {
+        others.push(other.cluster().await?);
+    }
+    wait::until("the removal", SOON, || async {
+        let removed = others[0]
+            .clone()
+            .member_remove(MemberRemoveRequest { id })
+            .await;
+        let list = others[1]
+            .clone()
+            .member_list(MemberListRequest::default())
+            .await?;
+        ensure!(list.into_inner().members.len() == 2, "{removed:?}");
+        Ok(())
+    })
+    .await?;
+    for _ in 0..2 {
+        start(&mut cluster, 0)?;
+        cluster.members[0].wait_exit(SOON).await?;
+        let log = cluster.members[0].log();
+        ensure!(log.contains("member was removed from"), "{log}");
+    }
+    Ok(())
 }

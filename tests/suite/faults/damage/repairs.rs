@@ -49,7 +49,7 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
     ensure!(member_ids(member).await? == ids);
     let conditions = http::get(&member.client_address(), "/v1/conditions")?.body;
     ensure!(
-        conditions.contains("3 findings and 3 repairs"),
+        conditions.contains("4 findings and 3 repairs"),
         "{conditions}"
     );
     Ok(())

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | fewer votes than another | stops and repairs itself |
 //! | more votes than any other | goes on |
-//! | as many votes as another | checks its files, and raises CORRUPT if all have passed that check |
+//! | as many votes as another | hands out no data, checks its files, and raises CORRUPT if all pass |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -80,7 +80,15 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
             tracing::debug!(%error, "the data was not compared");
             Verdict::Unknown
         });
-        *monitor.verdict.lock() = verdict;
+        let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
+        // One comparison without answers does not end a tie.
+        let is_tied = matches!(
+            (previous, verdict),
+            (_, Verdict::Tie { .. }) | (Verdict::Tie { .. }, Verdict::Unknown)
+        );
+        member
+            .is_tied
+            .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
         ties = match verdict {
             Verdict::Tie { is_checked: true } => ties + 1,
             _ => 0,

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kvd_api::amounts::counted;
-use kvd_api::health::Condition;
+use kvd_api::health::{Condition, TIE_REMEDY};
 use parking_lot::Mutex;
 
 use super::compare::Verdict;
 use crate::datadir::damage::Checks;
 use crate::datadir::spare::{self, Peer};
+use crate::error::Result;
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
@@ -34,7 +35,6 @@ pub(crate) struct Monitor {
 impl Monitor {
     pub(crate) fn new(member: Arc<MemberContext>) -> Arc<Monitor> {
         let checks = Checks::load(&member.config);
-        member.metrics.damage_findings.inc_by(checks.findings);
         member.metrics.repairs.inc_by(checks.repairs);
         Arc::new(Monitor {
             checks: Mutex::new(checks),
@@ -73,8 +73,7 @@ impl Monitor {
             Verdict::Minority | Verdict::Tie { .. } => Condition::bad(
                 NAME,
                 format!("the data of {name} differs from that of other members"),
-                "Start all members, so that a majority decides. Otherwise replace the members that are wrong. \
-                 Then run `kvctl alarm disarm`.",
+                TIE_REMEDY,
             ),
         }
     }
@@ -120,6 +119,8 @@ impl Reporter for Monitor {
 
     fn collect_metrics(&self) {
         let (metrics, checks) = (&self.member.metrics, self.checks.lock());
+        let findings = &metrics.damage_findings;
+        findings.inc_by(checks.findings.saturating_sub(findings.get()));
         metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
         metrics
             .last_finding
@@ -132,23 +133,37 @@ pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
     let (mut status, mut saved) = (member.subscribe_raft_status(), None);
     loop {
         let peers = peers(&member);
-        // A member that joins knows neither itself nor all others until it has caught up.
-        let has_joined =
-            apply::member(&member.store, member.member_id).is_ok_and(|it| it.is_some());
-        if has_joined && saved.as_ref() != Some(&peers) {
-            let (dir, urls) = (member.config.member_dir(), peers.clone());
-            match tokio::task::spawn_blocking(move || spare::update(&dir, urls)).await {
-                Ok(Ok(())) => saved = Some(peers),
-                failure => tracing::debug!(?failure, "cannot save the members' URLs; trying again"),
+        if has_joined(&member) {
+            if saved.as_ref() != Some(&peers) {
+                let saving = Arc::clone(&member);
+                match tokio::task::spawn_blocking(move || save_spare(&saving)).await {
+                    Ok(Ok(())) => saved = Some(peers),
+                    failure => {
+                        tracing::debug!(?failure, "cannot save the members' URLs; trying again")
+                    }
+                }
             }
-        }
-        if saved.is_some() || has_joined {
             tokio::time::sleep(SPARE_INTERVAL).await;
         }
         if status.changed().await.is_err() {
             return std::future::pending().await;
         }
     }
+}
+
+/// Writes the spare file if it is missing, damaged or outdated. Blocks.
+///
+/// Errors: [`Error::Io`](crate::Error::Io).
+pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
+    match has_joined(member) {
+        true => spare::update(&member.config.member_dir(), peers(member)),
+        false => Ok(()),
+    }
+}
+
+/// A member that joins knows neither itself nor all others until it has caught up.
+fn has_joined(member: &MemberContext) -> bool {
+    apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
 }
 
 fn peers(member: &MemberContext) -> Vec<Peer> {

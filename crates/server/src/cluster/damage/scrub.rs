@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 use kvd_raft::wal;
 use tokio_util::sync::CancellationToken;
 
-use super::Monitor;
-use crate::datadir::damage::{Checks, Damage, DamageKind};
-use crate::datadir::spare;
+use super::monitor::{Monitor, save_spare};
+use crate::datadir::damage::{self, Checks, Damage, DamageKind};
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
@@ -85,7 +84,8 @@ pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
 }
 
 fn check_files(member: &MemberContext, pause: kvd_mvcc::Pause<'_>) -> Result<()> {
-    spare::restore_files(&member.config.member_dir())?;
+    damage::restore_files(&member.config)?;
+    save_spare(member)?;
     let is_finished = member.node.scrub_log(&mut |_| pause())?;
     if !is_finished {
         return Err(kvd_mvcc::Error::Closed.into());

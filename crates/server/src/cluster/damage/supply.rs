@@ -62,6 +62,8 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
             Some("it does not know this member, or belongs to another cluster")
         } else if member.store.failure().is_some() {
             Some("its own store has failed")
+        } else if *member.is_tied.borrow() {
+            Some("its data differs from that of other members")
         } else if member.applied_index() < request.purged_index {
             Some("it is too far behind")
         } else {

@@ -69,6 +69,16 @@ fn absence(contact: &Contact, has_quorum: bool) -> Option<Finding> {
                 member.id
             ),
         ),
+        Presence::Down(reason) | Presence::Unknown(reason)
+            if reason.contains(kvd_api::health::REPAIRING) =>
+        {
+            (
+                format!("member {name} at {urls} repairs its damaged store"),
+                "It needs no command while a healthy member runs. Its log shows the progress."
+                    .to_owned(),
+                String::new(),
+            )
+        }
         Presence::Down(reason) => (
             format!("member {name} at {urls} does not answer: {reason}"),
             format!("Start it again. If it runs, check the network to {peer_urls}."),
