@@ -124,14 +124,14 @@ fn last(events: &Events) -> Result<i64> {
 }
 
 /// Pauses `follower` while the leader `at` gets so many writes that the follower needs a snapshot
-/// afterwards: the log is cut, and no connection can hold all entries. Runs `meanwhile` first.
+/// afterwards: the log is cut, and no connection can hold all entries. Runs `meanwhile` when the
+/// connection is full, so that its entries do not reach the follower.
 async fn leave_behind(
     at: &Member,
     follower: &Member,
     meanwhile: impl Future<Output = Result<()>>,
 ) -> Result<()> {
     follower.signal(Signal::STOP)?;
-    meanwhile.await?;
     for _ in 0..24 {
         let put = PutRequest {
             key: Bytes::from_static(b"large"),
@@ -140,6 +140,7 @@ async fn leave_behind(
         };
         at.kv().await?.put(put).await?;
     }
+    meanwhile.await?;
     at.cut_log(PATIENCE).await?;
     follower.signal(Signal::CONT)
 }
