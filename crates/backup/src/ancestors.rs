@@ -17,6 +17,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 
 use crate::catalog::{Catalog, NOTICES};
+use crate::dates::time;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::retention::Retention;
@@ -41,7 +42,7 @@ pub struct Ancestors {
     history: String,
     /// The seconds that a cluster with this one's flags needs to answer a notice.
     answer_time: i64,
-    /// The time of the newest segment of each ancestor at its last listing. `None` if it is gone.
+    /// The time of the newest segment of each ancestor at its last listing. `None` if it is gone or stays.
     last_written: HashMap<String, Option<i64>>,
 }
 
@@ -59,10 +60,14 @@ impl Ancestors {
     /// Puts a notice about `ancestor`, or removes it, if that is due. `own` is the catalog of this history.
     /// Returns the number of removed objects.
     ///
+    /// `successor` is the next ancestor, if there is one. If `ancestor` went on after that one began, this
+    /// cluster comes from a copy and lacks those changes, so `ancestor` stays.
+    ///
     /// Errors: [`Error::Store`](crate::Error::Store).
     pub async fn expire(
         &mut self,
         ancestor: &str,
+        successor: Option<&str>,
         own: &Catalog,
         retention: Retention,
     ) -> Result<usize> {
@@ -87,9 +92,12 @@ impl Ancestors {
         }
         let catalog = Catalog::read(&self.repository, ancestor).await?;
         let name = format!("{NOTICES}/{ancestor}");
-        self.last_written
-            .insert(ancestor.to_owned(), catalog.last_written());
-        match step(catalog.last_written()) {
+        // The name of a history begins with its time.
+        let has_ended =
+            |written: &i64| successor.is_none_or(|name| *time(*written).replace(':', "-") <= *name);
+        let written = catalog.last_written().filter(has_ended);
+        self.last_written.insert(ancestor.to_owned(), written);
+        match step(written) {
             Step::Wait => Ok(0),
             Step::Notify => {
                 let path = format!("{}/{name}", self.history);

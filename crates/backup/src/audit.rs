@@ -3,7 +3,7 @@
 //! An *audit* needs a listing and two small reads, so it runs every few minutes. A *scrub* reads whole
 //! segments, and marks those that are damaged. A *cleanup* removes what has expired.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use crate::catalog::{Catalog, DamageMark};
@@ -14,6 +14,7 @@ use crate::planner::{Planner, RestorableRange};
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::retention::Retention;
+use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
 /// Seconds since its last upload for which a clone counts as active.
@@ -35,6 +36,8 @@ pub struct Audit {
     pub ranges: Vec<RestorableRange>,
     /// The reason why the head cannot be restored. A new full backup repairs that.
     pub problem: Option<String>,
+    /// True if the problem is that a restore would end at a segment that the head has no link to.
+    pub is_displaced: bool,
     /// True if the head needs another key than the one that encrypts.
     pub needs_old_key: bool,
     /// The number of clones that write to this history.
@@ -117,6 +120,13 @@ impl Auditor {
                 audit.problem = Some(cause.unwrap_or_else(|| self.problem(catalog, head)));
                 return Ok(audit);
             };
+            let is_foreign = |end: &Arc<StoredSegment>| !has_head(catalog, &end.segment, head);
+            if plan.segments.last().is_some_and(is_foreign) {
+                let text =
+                    "the last upload is missing, or a clone's upload would be restored instead";
+                (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
+                return Ok(audit);
+            }
             match self.probe(&plan.segments).await {
                 Ok(is_current) => {
                     let current = planner.with_keys(&self.repository.keys().first_only());
@@ -148,10 +158,11 @@ impl Auditor {
             )
             .check()
         };
-        if let Some(last) = deltas.last() {
+        let is_opened = self.opened.contains(&full.segment.id);
+        if let Some(last) = deltas.last().or(is_opened.then_some(full)) {
             read(&self.repository, last).await?;
         }
-        if self.opened.contains(&full.segment.id) {
+        if is_opened {
             return Ok(true);
         }
         let current = self
@@ -309,6 +320,19 @@ impl Auditor {
             .await?;
         Ok(expired.names.len())
     }
+}
+
+/// Returns true if `end`, which is not older than the head, is of the head's cluster. A log index does not
+/// tell that, because a clone counts on from the same one.
+fn has_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
+    let segments = catalog.segments.iter().map(|stored| stored.segment);
+    let parents: HashMap<u64, u64> = segments.map(|it| (it.id, it.parent)).collect();
+    let descends = |id: u64, ancestor: u64| {
+        let way = std::iter::successors(Some(id), |id| parents.get(id).copied());
+        way.take(parents.len() + 1).any(|id| id == ancestor)
+    };
+    // The head may have been in flight when a full backup began.
+    descends(end.id, head.id) || end.kind == Kind::Full && descends(head.id, end.parent)
 }
 
 /// Returns true if a restore without a choice neither ends at the head nor offers it as a branch. Also

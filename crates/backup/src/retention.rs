@@ -7,6 +7,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use crate::ancestors::IN_USE;
 use crate::catalog::Catalog;
 use crate::key::Keyring;
 use crate::planner::{Link, Planner};
@@ -55,7 +56,7 @@ impl Retention {
             .without(locked.iter().copied());
         let start = self.keep.map(|keep| now.saturating_sub(keep));
         let mut expired = start
-            .map(|start| before_window(catalog, &planner, &readable, start))
+            .map(|start| before_window(catalog, &planner, &readable, start, now))
             .unwrap_or_default();
         expired.names.extend(failed_uploads(catalog, &planner, now));
         expired.names.sort();
@@ -117,19 +118,39 @@ fn needed(planner: &Planner, start: i64) -> Vec<u64> {
         .collect()
 }
 
-fn before_window(catalog: &Catalog, planner: &Planner, readable: &Planner, start: i64) -> Expired {
+/// Returns the IDs of the deltas that only one of two lineages has, and of their parents. Without them, one
+/// lineage could pass for the older part of the other one.
+fn links_since_fork(one: &Planner, other: &Planner) -> Vec<u64> {
+    let [one, other] = [one, other].map(|planner| {
+        let deltas = planner.lineage.deltas.iter();
+        HashSet::<_>::from_iter(deltas.map(|delta| [delta.segment.id, delta.segment.parent]))
+    });
+    one.symmetric_difference(&other)
+        .flatten()
+        .copied()
+        .collect()
+}
+
+fn before_window(
+    catalog: &Catalog,
+    planner: &Planner,
+    readable: &Planner,
+    start: i64,
+    now: i64,
+) -> Expired {
     let Some(base) = base(planner, start) else {
         return Expired::default();
     };
-    // The user may have all keys, or only those of this member. A clone that still writes has a window, too.
+    // The user may have all keys, or only those of this member. A clone that may run has a window, too.
     let mut kept: HashSet<u64> = needed(planner, start).into_iter().collect();
     kept.extend(needed(readable, start));
     for branch in planner
         .branches()
         .iter()
-        .filter(|branch| !is_old(&branch.end, start))
+        .filter(|branch| !is_old(&branch.end, start.min(now - IN_USE)))
     {
         let other = Planner::new(catalog, Some(branch.end.segment.id));
+        kept.extend(links_since_fork(planner, &other));
         kept.extend(needed(&other.without_marked(catalog), start));
     }
     let is_expired = |stored: &&Arc<StoredSegment>| {

@@ -217,8 +217,31 @@ fn two_uploads_at_once_are_no_branch_but_two_clusters_are() {
                 .all(|other| !other.is_candidate)
         );
     }
-    // The clone leaves what the other cluster needs.
-    assert_eq!(expired(&segments, 9, 50, 8, 0), [1, 2, 8, 10]);
+    // The clone leaves what the other cluster needs, and its own way back to the fork.
+    assert_eq!(expired(&segments, 9, 50, 8, 0), [1, 2, 10]);
+}
+
+#[test]
+fn a_quiet_branch_stays_one_after_the_cleanup_of_a_busy_clone() {
+    let mut segments = vec![full(10, 5, 0, 1), delta(11, 10, 1, 2), delta(12, 11, 2, 3)];
+    segments.extend([delta(15, 10, 1, 4), delta(20, 15, 4, 5), full(21, 5, 5, 6)]);
+    segments.extend([delta(30, 20, 5, 7), delta(40, 30, 7, 8)]);
+    let mut listing: Vec<ListedObject> = segments.iter().map(object).collect();
+    listing[2].written = 39 * DAY;
+    let retention = Retention {
+        keep: Some(8 * DAY),
+        clock: 40 * DAY,
+        quiet: 0,
+    };
+    let expired = retention.expired(
+        &Catalog::of("h", listing.clone()),
+        8,
+        &Keyring::default(),
+        &[],
+    );
+    listing.retain(|object| !expired.names.iter().any(|name| object.name.ends_with(name)));
+    let planner = Planner::new(&Catalog::of("h", listing), None);
+    assert_eq!(planner.branches().len(), 1);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod clones;
 mod cluster;
 mod legacy_keys;
 mod listings;

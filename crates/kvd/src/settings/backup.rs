@@ -3,10 +3,12 @@
 use std::time::SystemTime;
 
 use kvd_backup::{Keyring, Location, Repository, Target, read_time};
+use kvd_server::Config;
 use kvd_server::features::backup::{Recovery, Settings};
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};
+use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--backup-to`.
 ///
@@ -31,10 +33,24 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
 
 /// Reads the flags of a restore at the first start. Returns `None` without `--restore-from`.
 ///
-/// Errors: the URL or the point cannot be used.
-pub(super) fn recovery(read: &Reader<'_>) -> Result<Option<Recovery>> {
+/// Errors: the URL or the point cannot be used, or a member without data has a choice and no URL.
+pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Recovery>> {
+    let revision = Some(read.uint("restore-revision")).filter(|revision| *revision > 0);
+    let choices = [
+        ("history", read.non_empty("restore-history")),
+        ("branch", read.non_empty("restore-branch")),
+        ("at", read.non_empty("restore-at")),
+        ("revision", revision.map(|revision| revision.to_string())),
+    ];
     let Some(url) = read.non_empty("restore-from") else {
-        return Ok(None);
+        return match choices.iter().find(|(_, value)| value.is_some()) {
+            Some((name, _)) if !member.member_dir().join("identity").exists() => {
+                Err(unusable(format!(
+                    "--restore-{name} needs --restore-from: add it, or remove --restore-{name} to start empty"
+                )))
+            }
+            _ => Ok(None),
+        };
     };
     let target = match (read.non_empty("restore-at"), read.uint("restore-revision")) {
         (None, 0) => Target::Newest,
@@ -50,13 +66,6 @@ pub(super) fn recovery(read: &Reader<'_>) -> Result<Option<Recovery>> {
             ));
         }
     };
-    let revision = Some(read.uint("restore-revision")).filter(|revision| *revision > 0);
-    let choices = [
-        ("history", read.non_empty("restore-history")),
-        ("branch", read.non_empty("restore-branch")),
-        ("at", read.non_empty("restore-at")),
-        ("revision", revision.map(|revision| revision.to_string())),
-    ];
     let given = choices
         .into_iter()
         .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
@@ -67,6 +76,7 @@ pub(super) fn recovery(read: &Reader<'_>) -> Result<Option<Recovery>> {
             .non_empty("backup-to")
             .and_then(|url| Location::parse(&url).ok()),
         all_are_empty: false,
+        follows: !value::list(read.given.get("follow")).is_empty(),
         from: Location::parse(&url)
             .map_err(|error| unusable(format!("--restore-from: {error}")))?,
         key_file: read.path("backup-key-file"),

@@ -38,9 +38,9 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     let (security, tls_notes) = Security::read(&read, &addresses, from_file)?;
     let (keepalive_interval, keepalive_timeout) = keepalive(&read)?;
     let mut settings = Settings {
+        recovery: super::backup::recovery(&read, &member)?,
         member,
         root_password: None,
-        recovery: super::backup::recovery(&read)?,
         features: member::features(&read)?,
         memory_mlock: read.bool("memory-mlock"),
         listen_peer_urls: addresses.listen_peer,

@@ -88,6 +88,33 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let history = lose_cluster(&bucket).await?;
+    let flags = ["--restore-from", URL, "--restore-history", &history];
+    let mut cluster = start(&bucket, &flags).await?;
+    let member = &mut cluster.members[0];
+    let seen = put(member, "a", "newer", 0).await?;
+    wait_fresh(member).await?;
+    lose_disk(member)?;
+    bucket.change(|objects| {
+        let is_newer = |name: &str| name.contains("/full/") && !name.contains(&history);
+        for (_, body) in objects.iter_mut().filter(|(name, _)| is_newer(name)) {
+            body.truncate(body.len() - 5);
+        }
+    });
+    fails_to_start(member, "may continue the chosen one and cannot be read").await?;
+    let log = member.log();
+    let mut words = log.split([' ', '`']);
+    let advice = words.find(|word| word.starts_with("--restore-at="));
+    member.add_arguments(&[advice.context("a time")?]);
+    cluster.start_all().await?;
+    ensure!(value(&cluster, 0)? == "saved\n");
+    ensure!(put(&cluster.members[0], "a", "again", 0).await? > seen + 1_000_000_000);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_cannot_restore_fails() -> Result<()> {
     let bucket = Bucket::start().await?;
     for (size, reason) in [

@@ -199,7 +199,9 @@ impl<'a> Monitor<'a> {
             period = period.min((elapsed / 4).max(Duration::from_secs(1)));
         }
         self.next = Instant::now() + period;
+        let is_displaced = audit.as_ref().is_ok_and(|audit| audit.is_displaced);
         self.uploader.backup.status.note_audit(Finding {
+            needs_history: needs_full && is_displaced && self.failed_repairs > 0,
             epoch,
             needs_full,
             audit,
@@ -243,10 +245,16 @@ impl<'a> Monitor<'a> {
         let names = entries
             .iter()
             .filter_map(|(key, _)| str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok());
-        for history in
-            names.filter(|name| kvd_backup::is_history(name) && *name != self.auditor.history())
-        {
-            let objects = self.ancestors.expire(history, catalog, retention).await?;
+        let mut names: Vec<&str> = names
+            .filter(|name| kvd_backup::is_history(name) && *name != self.auditor.history())
+            .collect();
+        names.sort_unstable();
+        for (at, &history) in names.iter().enumerate() {
+            let successor = names.get(at + 1).copied();
+            let expiry = self
+                .ancestors
+                .expire(history, successor, catalog, retention);
+            let objects = expiry.await?;
             if objects > 0 {
                 tracing::info!(
                     history,

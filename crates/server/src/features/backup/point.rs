@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::AlarmMember;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
@@ -30,21 +31,28 @@ pub fn restore(
     restore: &Restore,
     runtime: &Handle,
 ) -> Result<Restored<Tables>> {
-    restore_chosen(history, target, restore, runtime, "")
+    restore_chosen(history, target, restore, runtime, "", 0)
 }
 
 /// As [`restore`]. The store keeps `choice`, the flags that have chosen the point, with the history's name.
+/// A bump counts from `highest` if the point has a lower revision.
 pub(super) fn restore_chosen(
     history: &History,
     target: Target,
     restore: &Restore,
     runtime: &Handle,
     choice: &str,
+    highest: i64,
 ) -> Result<Restored<Tables>> {
     let mut warnings = Vec::new();
     let mut restored = history.restore(target, runtime, cause, |plan| {
         let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
         choice.clone_into(&mut point.choice);
+        let mut restore = restore.clone();
+        if restore.bump_revision > 0 {
+            let lost = u64::try_from(highest - plan.revision).unwrap_or(0);
+            restore.bump_revision = restore.bump_revision.saturating_add(lost);
+        }
         restore.run_from(|_, _| Ok(()), || Ok(&mut point))?;
         warnings = point.warnings();
         Ok(point.replay.tables)
@@ -98,7 +106,17 @@ impl Point {
         let leases = (self.added_leases > 0).then(|| {
             format!("leases that keys have and the backup lacks at this revision were granted again: {}", self.added_leases)
         });
-        tables.into_iter().chain(leases).collect()
+        let keys = self.replay.tables.keys();
+        let alarms = keys
+            .filter(|(table, _)| *table == Table::Alarm as u8)
+            .filter_map(|(_, key)| AlarmMember::decode(key.clone()).ok())
+            .map(|alarm| {
+                let (kind, member) = (alarm.alarm().as_str_name(), alarm.member_id);
+                format!(
+                    "the backup has the alarm {kind} of member {member:x}, which is not restored"
+                )
+            });
+        tables.into_iter().chain(leases).chain(alarms).collect()
     }
 
     /// Adds the entries of the tables that belong to a restored cluster.
@@ -114,7 +132,7 @@ impl Point {
                     !copied.take(key, value)?
                         && (self.is_past_time(key) || key.starts_with(RESTORED_FROM))
                 }
-                Table::Members | Table::MembersRemoved | Table::Cluster => false,
+                Table::Members | Table::MembersRemoved | Table::Cluster | Table::Alarm => false,
                 _ => {
                     check(table, key, value)?;
                     true

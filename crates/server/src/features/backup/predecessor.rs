@@ -2,14 +2,16 @@
 //! that is a mistake, and clients would silently see no keys.
 
 use kvd_api::health::Condition;
-use kvd_backup::{Catalog, Planner, time};
+use kvd_backup::Catalog;
 use kvd_mvcc::Table;
 
 use super::feature::{Backup, Settings};
+use super::succession::{self, Summary};
 use super::uploader::Uploader;
 use crate::datadir::snapshot::RESTORED_FROM;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
+use crate::state::apply;
 
 /// Seconds for which a cluster with keys counts as new.
 const NEW: i64 = 24 * 3600;
@@ -34,31 +36,28 @@ impl Uploader {
                 .any(|(key, _)| key.starts_with(RESTORED_FROM))
     }
 
-    /// Looks for the newest earlier history with data, if this cluster is new. `catalog` is that of `own`.
+    /// Looks for the earlier histories with data that no other one has replaced, if this cluster is new.
+    /// `catalog` is that of `own`.
     pub(super) async fn find_predecessor(&self, own: &str, catalog: &Catalog) -> Result<()> {
-        let mut found = None;
-        let names = match self.is_new(catalog) {
+        let names = match self.is_new(catalog) && !apply::has_followed(&self.member.store)? {
             true => self.repository.histories().await?,
             false => Vec::new(),
         };
-        let known = self.backup.status.predecessor.lock().clone();
-        if known.is_some_and(|(name, _)| names.contains(&name)) {
+        let known = self.backup.status.predecessors.lock().clone();
+        if !known.is_empty() && known.iter().all(|(name, _)| names.contains(name)) {
             return Ok(());
         }
         // A name is a time and a random number.
         let is_earlier =
             |name: &String| name != own && name.split('Z').next() <= own.split('Z').next();
-        for name in names.into_iter().rev().filter(is_earlier) {
-            let planner = Planner::new(&Catalog::read(&self.repository, &name).await?, None);
-            if let Some(range) = planner.ranges().last().filter(|range| range.last > 1) {
-                found = Some((
-                    name,
-                    format!("up to revision {} of {}", range.last, time(range.until)),
-                ));
-                break;
-            }
+        let mut earlier = Vec::new();
+        for name in names.into_iter().filter(is_earlier) {
+            earlier.push(Summary::read(&self.settings.to, &self.repository, name).await?);
         }
-        *self.backup.status.predecessor.lock() = found;
+        earlier.retain(|history| history.has_full);
+        *self.backup.status.predecessors.lock() = succession::current(&earlier)
+            .map(|history| (history.name.clone(), history.to_string()))
+            .collect();
         let Condition { cause, remedy, .. } = self.backup.predecessor(&self.settings);
         if !cause.is_empty() {
             tracing::warn!(remedy, "{cause}");
@@ -70,15 +69,17 @@ impl Uploader {
 impl Backup {
     pub(super) fn predecessor(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_predecessor";
-        let Some((history, content)) = self.status.predecessor.lock().clone() else {
-            return Condition::good(NAME);
+        let (names, texts): (Vec<_>, Vec<_>) =
+            self.status.predecessors.lock().iter().cloned().unzip();
+        let (history, owner) = match &names[..] {
+            [] => return Condition::good(NAME),
+            [only] => (only.as_str(), "the history of another cluster"),
+            _ => ("HISTORY", "histories of other clusters to choose from"),
         };
-        let url = &settings.to;
+        let (url, texts) = (&settings.to, texts.join("; "));
         Condition::bad(
             NAME,
-            format!(
-                "this cluster has started empty, but {url} has the history {history} of another cluster, {content}"
-            ),
+            format!("this cluster has started empty, but {url} has {owner}: {texts}"),
             format!(
                 "If that cluster was lost, stop all members, remove their data, and start them with \
                  `--restore-from={url} --restore-history={history}`, or use \

@@ -8,7 +8,8 @@ use kvd_backup::{Choice, History, Keyring, Location, Repository, Tables, Target}
 use kvd_mvcc::Table;
 use prost::Message;
 
-use super::{point, succession};
+use super::point;
+use super::succession::{self, Summary};
 use crate::config::Config;
 use crate::datadir::directories::{self, remove};
 use crate::datadir::log_location;
@@ -41,7 +42,9 @@ pub struct Recovery {
     pub backup_to: Option<Location>,
     /// True if all members have reported empty disks.
     pub all_are_empty: bool,
-    /// See [`Restore::bump_revision`].
+    /// True if the member has `--follow`.
+    pub follows: bool,
+    /// See [`Restore::bump_revision`]. It counts from the highest revision of all histories.
     pub bump_revision: u64,
 }
 
@@ -51,6 +54,12 @@ impl Recovery {
     ///
     /// Errors: nothing can be restored, a directory is in use, or the flags are left from an earlier restore.
     pub fn run(&self, config: &Config) -> Result<()> {
+        if self.follows {
+            return Err(Error::Config(
+                "a cluster with --follow begins empty: remove --follow to restore, or --restore-from to follow"
+                    .to_owned(),
+            ));
+        }
         let (member_dir, staging) = (config.member_dir(), config.data_dir.join(STAGING));
         let wal_dir = config.wal_path();
         let absolute = |path: &Path| std::path::absolute(path).map_err(io_at(path));
@@ -94,7 +103,7 @@ impl Recovery {
             .build();
         let runtime =
             runtime.map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))?;
-        let history = runtime.block_on(self.open())?;
+        let (history, highest) = runtime.block_on(self.open())?;
         tracing::info!(from = %self.from, history = history.name, "restoring the backup");
         let restored = point::restore_chosen(
             &history,
@@ -102,7 +111,9 @@ impl Recovery {
             restore,
             runtime.handle(),
             &self.choice,
-        )?;
+            highest,
+        )
+        .map_err(with_own_flags)?;
         if !self.all_are_empty && self.history.is_none() {
             refuse_one_of_several(config, &history.name, &restored.output)?;
         }
@@ -117,8 +128,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Opens the chosen history, or for the newest state the one that has replaced the others.
-    async fn open(&self) -> Result<History> {
+    /// Opens the chosen history, or for the newest state the one that has replaced the others. Also returns
+    /// the highest revision of all histories, which clients may have seen.
+    async fn open(&self) -> Result<(History, i64)> {
         let keys = Keyring::read(&self.key_file)?.allow_unencrypted(self.allows_unencrypted);
         let repository = Repository::new(self.from.open()?, keys.clone());
         let mut histories = succession::summaries(&self.from, &repository).await?;
@@ -128,7 +140,19 @@ impl Recovery {
             branch: self.branch.as_deref(),
             flag_prefix: "restore-",
         };
-        let history = History::open(&repository, choice).await?;
+        let opened = History::open(&repository, choice).await;
+        let history = opened.map_err(|error| with_unreadable(error, &histories))?;
+        if self.history.is_none() {
+            let is_other = |other: &&Summary| other.name != history.name && other.revision > 1;
+            for older in histories.iter().filter(is_other) {
+                tracing::warn!(
+                    chosen = history.name,
+                    passed_over = %older,
+                    "the chosen history has replaced another one. If it is that of a drill, restore again \
+                     with --restore-history"
+                );
+            }
+        }
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
             match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
                 Ok(more) => histories.extend(more),
@@ -139,7 +163,35 @@ impl Recovery {
             }
         }
         succession::refuse_leftover(&histories, &history.name, &self.choice)?;
-        Ok(history)
+        succession::refuse_unreadable(&histories, &history.name, &self.choice)?;
+        let highest = histories.iter().map(|history| history.revision).max();
+        Ok((history, highest.unwrap_or(0)))
+    }
+}
+
+/// Adds the reasons why histories cannot be read to the question for one. The key may be wrong.
+fn with_unreadable(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
+    let kvd_backup::Error::Unreachable(question) = error else {
+        return error;
+    };
+    let reasons = histories.iter().filter_map(|history| {
+        let cause = history.unreadable.as_ref()?;
+        Some(format!("{} cannot be read: {cause}", history.name))
+    });
+    let lines = Vec::from_iter(std::iter::once(question).chain(reasons));
+    kvd_backup::Error::Unreachable(lines.join("\n"))
+}
+
+/// Replaces the flags of `kvutl restore` in the advice of an error.
+fn with_own_flags(error: Error) -> Error {
+    match error {
+        Error::Repository(kvd_backup::Error::Unreachable(text)) => {
+            let text = text
+                .replace(" --revision", " --restore-revision")
+                .replace(" --allow-unencrypted", " --restore-allow-unencrypted");
+            kvd_backup::Error::Unreachable(text).into()
+        }
+        other => other,
     }
 }
 

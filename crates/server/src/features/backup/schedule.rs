@@ -119,7 +119,7 @@ impl Uploader {
             let Some(before) = self.before(&state).filter(|_| has_version) else {
                 continue;
             };
-            let work = if !self.has_begun(&state) {
+            let work = if !self.has_begun(&state) || self.backup.status.needs_history(&state) {
                 Work::Begin
             } else if self.full_is_due(&state) {
                 Work::Full

@@ -36,6 +36,8 @@ pub(super) struct Finding {
     pub(super) audit: kvd_backup::Result<Audit>,
     /// True if a new full backup is the remedy.
     pub(super) needs_full: bool,
+    /// True if that full backup must begin a history, because a clone's uploads have hidden the last one.
+    pub(super) needs_history: bool,
 }
 
 /// The answer to the question if the last upload can be restored.
@@ -69,8 +71,8 @@ pub(super) struct Status {
     lacking: Mutex<Option<(u64, Instant)>>,
     /// The number of the state after which this member could upload nothing, or 0.
     stuck: AtomicU64,
-    /// The history of an earlier cluster that this new one may have to restore, with its description.
-    pub(super) predecessor: Mutex<Option<(String, String)>>,
+    /// The histories of earlier clusters that this new one may have to restore, with their descriptions.
+    pub(super) predecessors: Mutex<Vec<(String, String)>>,
     /// The last audit, and the time since which audits have had this verdict.
     finding: Mutex<Option<(Finding, Instant)>>,
 }
@@ -82,7 +84,7 @@ impl Default for Status {
             failure: Mutex::default(),
             lacking: Mutex::default(),
             stuck: AtomicU64::new(0),
-            predecessor: Mutex::default(),
+            predecessors: Mutex::default(),
             finding: Mutex::default(),
         }
     }
@@ -212,6 +214,14 @@ impl Status {
         finding
             .as_ref()
             .is_some_and(|(finding, _)| finding.needs_full && finding.epoch == Epoch::of(state))
+    }
+
+    /// Returns true if the last audit asks for another history, and no full backup has come since.
+    pub(super) fn needs_history(&self, state: &BackupState) -> bool {
+        let finding = self.finding.lock();
+        finding
+            .as_ref()
+            .is_some_and(|(finding, _)| finding.needs_history && finding.epoch == Epoch::of(state))
     }
 
     /// Returns the restorable ranges: those of the last audit, with the deltas that have continued them

@@ -4,6 +4,7 @@
 //! the point. So each backup tells which histories it continues.
 
 use std::collections::HashMap;
+use std::fmt;
 
 use bytes::Bytes;
 use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
@@ -16,13 +17,69 @@ use crate::error::{Error, Result};
 #[derive(Debug)]
 pub(super) struct Summary {
     destination: Location,
-    name: String,
+    pub(super) name: String,
     /// The times of its oldest and its newest segment, by the clock of the destination.
     first_written: i64,
     last_written: i64,
     /// The newest revision.
-    revision: i64,
+    pub(super) revision: i64,
+    /// True if the listing has a whole full backup.
+    pub(super) has_full: bool,
     ancestors: HashMap<String, Bytes>,
+    /// The reason why no full backup can be read. The ancestors are unknown then.
+    pub(super) unreadable: Option<String>,
+}
+
+impl Summary {
+    /// Reads the summary of a history.
+    ///
+    /// Errors: the destination does not answer.
+    pub(super) async fn read(
+        destination: &Location,
+        repository: &Repository,
+        name: String,
+    ) -> Result<Summary> {
+        let catalog = Catalog::read(repository, &name).await?;
+        let mut planner = Planner::new(&catalog, None);
+        let has_full = !planner.ranges().is_empty();
+        let mut cause = "it has no complete full backup".to_owned();
+        let tables = loop {
+            match newest_tables(repository, &name, &planner).await {
+                Ok(tables) => break tables,
+                Err(error) => {
+                    let unusable = error.segment().ok_or_else(|| error.clone())?;
+                    tracing::warn!(history = name, %error, "a full backup cannot be read");
+                    planner = planner.without([unusable.id]);
+                    cause = error.to_string();
+                }
+            }
+        };
+        let segments = || catalog.segments().iter();
+        Ok(Summary {
+            destination: destination.clone(),
+            name,
+            first_written: segments().map(|stored| stored.written).min().unwrap_or(0),
+            last_written: catalog.last_written().unwrap_or(0),
+            revision: segments()
+                .map(|stored| stored.segment.revision)
+                .max()
+                .unwrap_or(0),
+            has_full,
+            ancestors: ancestors(&tables),
+            unreadable: planner.ranges().is_empty().then_some(cause),
+        })
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, revision, written) = (&self.name, self.revision, time(self.last_written));
+        write!(f, "{name}, up to revision {revision} of {written}")?;
+        match self.ancestors.keys().max() {
+            Some(source) => write!(f, ", restored from {source}"),
+            None => Ok(()),
+        }
+    }
 }
 
 /// Returns the ancestors that the tables of a store name, each with its flags.
@@ -46,48 +103,61 @@ pub(super) async fn summaries(
 ) -> Result<Vec<Summary>> {
     let mut summaries = Vec::new();
     for name in repository.histories().await? {
-        let catalog = Catalog::read(repository, &name).await?;
-        let mut planner = Planner::new(&catalog, None);
-        let tables = loop {
-            match newest_tables(repository, &name, &planner).await {
-                Ok(tables) => break tables,
-                Err(error) => {
-                    let unusable = error.segment().ok_or_else(|| error.clone())?;
-                    tracing::warn!(history = name, %error, "a full backup cannot be read");
-                    planner = planner.without([unusable.id]);
-                }
-            }
-        };
-        let segments = || catalog.segments().iter();
-        summaries.push(Summary {
-            destination: destination.clone(),
-            name,
-            first_written: segments().map(|stored| stored.written).min().unwrap_or(0),
-            last_written: catalog.last_written().unwrap_or(0),
-            revision: segments()
-                .map(|stored| stored.segment.revision)
-                .max()
-                .unwrap_or(0),
-            ancestors: ancestors(&tables),
-        });
+        summaries.push(Summary::read(destination, repository, name).await?);
     }
     Ok(summaries)
 }
 
-/// Returns the only history that has keys and that no other one has replaced, or `None` if there are several.
-/// A history that went on after the restore was copied, not replaced.
-pub(super) fn newest(histories: &[Summary]) -> Option<&str> {
+/// Returns the histories that have keys and that no other one has replaced. A history that went on after the
+/// restore was copied, not replaced.
+pub(super) fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     let is_replaced = |old: &Summary| {
         let replaces = |new: &Summary| {
             new.ancestors.contains_key(&old.name) && new.first_written >= old.last_written
         };
         histories.iter().any(replaces)
     };
-    let mut current = histories
+    histories
         .iter()
-        .filter(|history| history.revision > 1 && !is_replaced(history));
+        .filter(move |history| history.revision > 1 && !is_replaced(history))
+}
+
+/// Returns the only one of the [`current`] histories, or `None` if there are several.
+pub(super) fn newest(histories: &[Summary]) -> Option<&str> {
+    let mut current = current(histories);
     let only = current.next().filter(|_| current.next().is_none())?;
     Some(&only.name)
+}
+
+/// Checks that no unreadable history has begun after the chosen one, because the flags in `choice` may have
+/// made it. Flags that name the time of its beginning have not.
+///
+/// Errors: [`Error::Config`], which names those flags.
+pub(super) fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
+    // The restore itself reports a chosen history that cannot be read.
+    let is_chosen = |history: &&Summary| history.name == chosen && history.unreadable.is_none();
+    let Some(older) = histories.iter().find(is_chosen) else {
+        return Ok(());
+    };
+    let later = histories
+        .iter()
+        .filter(|history| history.revision > 1 && history.first_written >= older.last_written);
+    let unreadable = later.filter_map(|history| Some((history, history.unreadable.as_ref()?)));
+    let Some((newer, cause)) = unreadable.max_by_key(|(history, _)| history.first_written) else {
+        return Ok(());
+    };
+    let (at, url) = (
+        format!("at={}", time(newer.first_written)),
+        &newer.destination,
+    );
+    if choice.contains(&at) {
+        return Ok(());
+    }
+    Err(Error::Config(format!(
+        "{url} has the newer history {newer}, which may continue the chosen one and cannot be read: \
+         {cause}. To lose its changes, choose the last state before it with `--restore-history={chosen} \
+         --restore-{at}`, or remove it with `kvutl backup delete`"
+    )))
 }
 
 /// Checks that the flags in `choice` have not made one of `histories` already. They would lose its changes.
@@ -121,10 +191,14 @@ pub(super) fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str)
         }
         return Ok(());
     };
+    let flags = match choice.is_empty() {
+        true => format!("--restore-history={chosen}, "),
+        false => "another ".to_owned(),
+    };
     Err(Error::Config(format!(
         "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \
          state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. To \
-         lose its changes, choose the older state with another --restore-at or --restore-revision",
+         lose its changes, choose the older state with {flags}--restore-at or --restore-revision",
         time(*last_written)
     )))
 }

@@ -77,6 +77,13 @@ fn stored_state(store: &Store) -> Result<FollowState> {
         .map_err(|error| Error::Internal(format!("the stored state of following: {error}")))
 }
 
+/// Returns true if the cluster of `store` follows another one, or has done so.
+///
+/// Errors: [`Error::Internal`] if the state cannot be decoded.
+pub(crate) fn has_followed(store: &Store) -> Result<bool> {
+    Ok(stored_state(store)?.phase() != Phase::None)
+}
+
 /// Returns true if `store` is a copy, whose leases another cluster manages.
 ///
 /// Errors: [`Error::Internal`] if the state cannot be decoded.

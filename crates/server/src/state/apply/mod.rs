@@ -43,7 +43,7 @@ pub use backup::backup;
 pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
 pub use downgrade::{Downgrade, downgrade};
 pub use follow::{Following, Owner};
-pub(crate) use follow::{is_copy, key_prefix, stored_leases};
+pub(crate) use follow::{has_followed, is_copy, key_prefix, stored_leases};
 pub use outcome::{Applied, Reply};
 pub(crate) use protocol::check_supported;
 pub use protocol::protocol_level;
