@@ -231,3 +231,45 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready() -> Result<()> {
     ensure!(ready()?.status == 200);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_clusters_that_take_over_at_once_do_not_both_open() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let url = source.members[0].client_url();
+    let (one, other) = tokio::try_join!(follower(&url, &[]), follower(&url, &[]))?;
+    let (one, other) = (
+        client(&one)?.with_timeout(SOON),
+        client(&other)?.with_timeout(SOON),
+    );
+    let answers = tokio::join!(one.take_over(true, false), other.take_over(true, false));
+    ensure!(answers.0.is_err() || answers.1.is_err(), "{answers:?}");
+    // A cluster that has given up lifts its own fence.
+    let (old, opened) = (client(&source)?, answers.0.is_ok() || answers.1.is_ok());
+    wait::until("the end of the other fence", SOON, || async {
+        ensure!(old.alarm_list().await?.alarms.len() == usize::from(opened));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_cluster_with_another_history_is_noticed_when_it_is_ahead() -> Result<()> {
+    let mut source = Cluster::start(1, &[]).await?;
+    client(&source)?.set("lost", "").await?;
+    let mut cluster = follower(&source.members[0].client_url(), &[]).await?;
+    cluster.members[0].kill()?;
+    source.members[0].kill()?;
+    std::fs::remove_dir_all(source.members[0].data_dir())?;
+    source.restart(0).await?;
+    for key in ["a", "b"] {
+        client(&source)?.set(key, "").await?;
+    }
+    cluster.restart(0).await?;
+    let new = client(&cluster)?;
+    wait::until("the divergence", SOON, || async {
+        let read = new.value("lost").await;
+        ensure!(read.is_err_and(|error| error.to_string().contains("another revision 2")));
+        Ok(())
+    })
+    .await
+}

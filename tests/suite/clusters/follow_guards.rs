@@ -127,7 +127,12 @@ async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not(
             Ok(patient.take_over(true, false).await?)
         })
         .await?;
-        wait::until("an expiry", SOON, || is_gone("abandoned")).await
+        wait::until("an expiry", SOON, || is_gone("abandoned")).await?;
+        // The lease has a deadline here, so an unanswered question does not end it.
+        ensure!(patient.lease_time_to_live(10, false).await?.ttl > 0);
+        let refusal = patient.finish_follow().await;
+        ensure!(refusal.is_err_and(|it| it.to_string().contains("lease 000000000000000a")));
+        Ok(())
     };
     tokio::select! {
         ended = renewing => return ended,

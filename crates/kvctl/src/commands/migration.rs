@@ -131,8 +131,8 @@ fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
     match &status.last_direct_write {
         _ if wanted == 0 || status.phase != "following" => None,
         _ if left == 0 => Some(format!(
-            "Comparing the histories, and waiting up to {wanted_text} for leases that were not renewed through \
-             this cluster."
+            "Comparing the histories, and waiting for leases that were not renewed through this cluster \
+             (--quiet-for={wanted_text}, but 5s at least)."
         )),
         Some(last) if last.ago_ms < wanted => Some(format!(
             "Waiting {left} s, until the last direct write (to {}) is {wanted_text} old (--quiet-for).",
@@ -219,11 +219,14 @@ impl fmt::Display for Described {
             }
             (phase, ..) => write!(
                 f,
-                "{phase}: revision {revision}; the old cluster does not answer"
+                "{phase}: revision {revision}; the old cluster does not answer, or refuses this one"
             )?,
         }
         if !status.trouble.is_empty() {
-            write!(f, "\nIt cannot be copied: {}", status.trouble)?;
+            match status.taken_over_at {
+                Some(_) => write!(f, "\nWarning: {}", status.trouble)?,
+                None => write!(f, "\nIt cannot be copied: {}", status.trouble)?,
+            }
         }
         for skipped in &status.skipped_endpoints {
             write!(

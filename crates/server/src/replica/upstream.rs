@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::TxnRequest;
@@ -89,8 +90,8 @@ pub(crate) trait Upstream: Send + Sync {
     /// Returns the remaining time of a lease.
     fn time_to_live(&self, id: i64, keys: bool) -> BoxFuture<'_, Result<Routed<TimeToLive>>>;
 
-    /// Returns true if a lease that has run out here is still renewed there.
-    fn keeps_lease_alive(&self, id: i64) -> BoxFuture<'_, bool>;
+    /// Returns the time that a lease has there after it has run out here, or `None` if it has none.
+    fn lease_time_left(&self, id: i64) -> BoxFuture<'_, Option<Duration>>;
 
     /// Returns the IDs of all leases.
     fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>>;
@@ -142,12 +143,14 @@ impl MemberContext {
             .then(|| link.upstream.upgrade())?
     }
 
-    /// Returns true if a lease must not expire, because its holder renews it at a former owner of the data.
-    pub(crate) async fn is_renewed_upstream(&self, id: i64) -> bool {
-        match self.upstream_link.upstream.upgrade() {
-            Some(upstream) => upstream.keeps_lease_alive(id).await,
-            None => false,
-        }
+    /// Returns the time for which a lease must not expire, because its holder renews it at a former owner of
+    /// the data.
+    pub(crate) async fn lease_time_upstream(&self, id: i64) -> Option<Duration> {
+        self.upstream_link
+            .upstream
+            .upgrade()?
+            .lease_time_left(id)
+            .await
     }
 
     /// Returns true if this cluster takes the writes.

@@ -474,6 +474,16 @@ impl Leases {
         Renewal::Renewed { ttl, to_note }
     }
 
+    /// Gives a lease at least the time `left` from `now` on, also if it has expired.
+    pub(crate) fn prolong(&self, id: i64, left: Duration, now: Instant) {
+        if let Some(primary) = &mut self.state.lock().primary
+            && primary.left(id, now).is_some_and(|before| before < left)
+        {
+            primary.set(id, left, now);
+            primary.waiting.remove(&id);
+        }
+    }
+
     /// Records that the lease has no checkpoint any more, after the caller has applied that.
     pub(crate) fn cleared(&self, id: i64) {
         if let Some(primary) = &mut self.state.lock().primary {

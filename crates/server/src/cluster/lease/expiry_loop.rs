@@ -142,7 +142,10 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
     }
     stream::iter(expired)
         .for_each_concurrent(limits::LEASE_EXPIRIES_IN_FLIGHT, |id| async move {
-            if member.is_renewed_upstream(id).await || !member.leases.is_expired(id, Instant::now()) {
+            if let Some(left) = member.lease_time_upstream(id).await {
+                member.leases.prolong(id, left, Instant::now());
+            }
+            if !member.leases.is_expired(id, Instant::now()) {
                 return;
             }
             let expire = LeaseExpire { id, term };

@@ -25,7 +25,7 @@ use kvd_client::Client;
 use tokio::time::sleep;
 
 use super::compare::compare;
-use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
+use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
 use super::status::reaches_soon;
 use super::steps::{failed, last_copied};
 use super::{Migration, direct_leases, direct_writes, divergence, fence};
@@ -110,21 +110,31 @@ async fn run_essential(
     sink: Sink<'_>,
 ) -> Result<Option<i64>> {
     sink(room(migration))?;
+    let mut is_refused = false;
     let asking = async {
         divergence::check(migration)?;
         let floor = divergence::floor(migration);
-        let (client, header) = source.nearest_member().await?;
+        let answer = source.nearest_member().await;
+        is_refused = answer.as_ref().is_err_and(refuses_account);
+        let (client, header) = answer?;
         divergence::check_answer(migration, &header, floor).await?;
         Ok::<_, Error>((client, header.revision))
     };
-    match asking.await {
+    let answer = asking.await;
+    match answer {
         Ok((client, revision)) => {
             sink(Condition::good("old_cluster"))?;
             sink(old_alarms(migration, source, client).await)?;
             Ok(Some(revision))
         }
         Err(error) => {
-            let remedy = "make it reachable, or use --old-cluster-lost if it is gone for good";
+            let remedy = if source.check_endpoints().is_err() {
+                CORRECT_FOLLOW
+            } else if is_refused {
+                "correct the account of this cluster"
+            } else {
+                "make it reachable, or use --old-cluster-lost if it is gone for good"
+            };
             let causes = [vec![error.to_string()], source.identity.skipped_endpoints()].concat();
             let silent = || Condition::bad("old_cluster", causes.join("; "), remedy);
             sink(diverged(migration, "old_cluster").unwrap_or_else(silent)).map(|()| None)
@@ -200,7 +210,10 @@ pub(super) fn phase(migration: &Migration) -> Condition {
                 "this cluster has taken over at revision {} already",
                 last_copied(&state)
             ),
-            "stop the old members, and run kvctl follow finish",
+            match state.is_finished {
+                true => "the migration is finished, so --follow can be removed",
+                false => "stop the old members, and run kvctl follow finish",
+            },
         ),
     };
     Condition::bad("phase", cause, remedy)

@@ -63,7 +63,8 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
             Verdict::Equal => return Ok(()),
             Verdict::Differ { after, until } => {
                 let proof = format!(
-                    "the copy differs from the old cluster between the revisions {after} and {until}"
+                    "the copy differs from the old cluster between the revisions {after} and {until}: {}",
+                    divergence::CAUSES
                 );
                 return Err(divergence::record(migration, &proof).await);
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
-use kvd_api::pb::mvccpb::KeyValue;
+use kvd_api::pb::mvccpb::{Event, KeyValue};
 use kvd_client::{Client, EventType, WatchOptions, WatchResponse, WatchUpdate};
 use kvd_mvcc::{RevKey, Revision};
 use kvd_raft::Role;
@@ -23,8 +23,8 @@ use super::compaction::{follow_compaction, is_compacted};
 use super::source::{SourceCluster, header_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy};
 use super::{
-    account, compare, direct_writes, divergence, download, fence, guard, identity, lease_copy,
-    snapshot, users,
+    account, compare, direct_writes, divergence, download, fence, guard, held_leases, identity,
+    lease_copy, snapshot, users,
 };
 use crate::cluster::members;
 use crate::datadir;
@@ -57,6 +57,7 @@ pub(crate) async fn run(migration: Arc<Migration>) {
         () = lead_in_each_term(&migration, source) => {}
         () = check_source(&migration, source) => {}
         () = direct_writes::run(&migration) => {}
+        () = held_leases::run(&migration, source) => {}
     }
 }
 
@@ -243,7 +244,8 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     if is_compacted(client, copied).await? {
         return copy_snapshot(migration, client).await;
     }
-    let options = WatchOptions::new().from_key().revision(copied + 1);
+    // The last copied revision comes again, and shows if the history is the same.
+    let options = WatchOptions::new().from_key().revision(copied);
     let mut monitoring = pin!(monitor(migration, client));
     let mut watch = tokio::select! {
         watch = client.watch("", options) => match watch {
@@ -266,7 +268,13 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
         tokio::select! {
             silent = &mut monitoring => return silent,
             update = watch.next_update(), if waiting.full() < BATCHES_MAX => match update {
-                Ok(WatchUpdate::Response(response)) => add(&mut waiting, response)?,
+                Ok(WatchUpdate::Response(mut response)) => {
+                    let is_copied = |it: &Event| it.kv.as_ref().is_some_and(|it| it.mod_revision <= copied);
+                    let repeated = response.events.partition_point(is_copied);
+                    divergence::check_events(migration, copied, &response.events[..repeated]).await?;
+                    response.events.drain(..repeated);
+                    add(&mut waiting, response)?;
+                }
                 // The next connection could lead to another cluster, so it begins with the checks.
                 Ok(WatchUpdate::Interrupted(error)) => return Err(error.into()),
                 Ok(_) => {}

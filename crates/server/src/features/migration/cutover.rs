@@ -25,9 +25,9 @@ use tokio::time::timeout;
 use super::Migration;
 use super::lease_copy::{self, LEASES_AT_ONCE};
 use super::reads::wait_for_revision;
-use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
+use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole};
-use super::{checks, fence, users};
+use super::{checks, direct_leases, fence, users};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::state::apply;
@@ -47,6 +47,7 @@ pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> R
     let state = migration.following.state();
     match state.phase() {
         Phase::Following | Phase::Lifting if request.is_old_lost => {
+            check_is_lost(&migration, request.force).await?;
             return uninterrupted(async move { open_alone(&migration, state).await }).await;
         }
         Phase::None | Phase::Copying => migration.check_has_copy()?,
@@ -163,7 +164,17 @@ async fn open(
             .await
             .map(|()| revision)
     };
-    let (revision, leases, users_are_current) = tokio::try_join!(
+    // Of two clusters that raise their fences at once, at least one sees that of the other.
+    let alone = async {
+        match fence::has_foreign(migration, client).await? {
+            true => Err(failed(
+                "the old cluster has a second alarm CORRUPT: another cluster is taking over from it",
+            )),
+            false => Ok(()),
+        }
+    };
+    let ((), revision, leases, users_are_current) = tokio::try_join!(
+        alone,
         copying,
         leases(client, ttls),
         users::wait_until_current(migration, client, USERS_WAIT)
@@ -204,14 +215,38 @@ async fn open_at(
     propose_whole(migration, follow).await
 }
 
-/// Opens this cluster without the source cluster, which must not answer any more. Returns
-/// the last copied revision.
+/// Refuses a source cluster that answers. Without `force`, also refuses one that may live on elsewhere.
+async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
+    let source = migration.source()?;
+    let doubt = match source.nearest_member().await {
+        Ok(_) => {
+            return Err(failed(
+                "the old cluster answers: take over without --old-cluster-lost",
+            ));
+        }
+        Err(_) if force => return Ok(()),
+        Err(error) if refuses_account(&error) => {
+            "the old cluster runs, but refuses the account of this one: correct the account".to_owned()
+        }
+        Err(_) if source.check_endpoints().is_err() => format!(
+            "the old cluster may still run, because no endpoint leads to it ({}): {}",
+            source.identity.skipped_endpoints().join("; "),
+            checks::CORRECT_FOLLOW
+        ),
+        Err(_) if fence::check_no_foreign(migration).is_err() => {
+            "the old cluster was fenced at its last answer, so this copy may be outdated: follow the \
+             cluster that has taken over"
+                .to_owned()
+        }
+        Err(_) => return Ok(()),
+    };
+    Err(failed(format!(
+        "{doubt}, or add --force to open this copy nevertheless"
+    )))
+}
+
+/// Opens this cluster without the source cluster. Returns the last copied revision.
 async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
-    if migration.source()?.nearest_member().await.is_ok() {
-        return Err(failed(
-            "the old cluster answers: take over without --old-cluster-lost",
-        ));
-    }
     let revision = migration.member.store.current_revision();
     // Clients may have seen later revisions. Their watches must end as compacted, and not miss new writes.
     let bump = FollowCopy {
@@ -302,20 +337,25 @@ async fn check_can_continue(
         ));
     }
     let client = &client.with_timeout(ANSWER_WAIT);
-    stream::iter(migration.member.leases.ids())
-        .map(|id| async move {
-            // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
-            match client.lease_time_to_live(id, false).await?.ttl {
-                1.. => client.lease_renew(id).await.map(drop),
-                _ => Ok(()),
-            }
-        })
-        .buffer_unordered(LEASES_AT_ONCE)
-        .try_collect()
-        .await
-        .map_err(|error| {
-            refuse(format!(
-                "the old cluster does not renew the leases: {error}"
-            ))
-        })
+    let renewals = stream::iter(migration.member.leases.ids()).map(|id| async move {
+        // A fenced cluster cannot revoke a lease that has run out, and would not answer its renewal.
+        match client.lease_time_to_live(id, false).await?.ttl {
+            1.. => client.lease_renew(id).await.map(|_| None),
+            _ => Ok(Some(id)),
+        }
+    });
+    let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
+    let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
+        refuse(format!(
+            "the old cluster does not renew the leases: {error}"
+        ))
+    })?;
+    let ended = ended.into_iter().flatten().collect();
+    match direct_leases::find_promised(migration, ended).await? {
+        Some(id) => Err(refuse(format!(
+            "the lease {id:016x} was renewed here, but has run out at the old cluster, which would delete \
+             its keys"
+        ))),
+        None => Ok(()),
+    }
 }

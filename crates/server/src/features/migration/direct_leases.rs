@@ -5,7 +5,8 @@
 //! recently, and no member has forwarded a renewal since. It is then watched until it is old enough. If its
 //! deadline moves, a client renews it directly. An election moves all deadlines, and so proves nothing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::escape;
@@ -20,7 +21,7 @@ use super::lease_copy::{LEVEL, Sample, sample};
 use super::steps::failed;
 use crate::cluster::members;
 use crate::error::Result;
-use crate::state::apply::key_prefix;
+use crate::state::apply::{key_prefix, stored_leases};
 
 /// Time between two looks at the suspects.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -28,6 +29,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const QUIET_MIN: Duration = Duration::from_secs(5);
 /// Error of a remaining time in seconds, because it is rounded down and clocks differ.
 const ERROR: f64 = 1.5;
+/// Number of renewals of usual clients in one TTL.
+const RENEWALS_PER_TTL: f64 = 3.0;
+/// Factor by which the quiet time may grow, so that it includes the next renewal of a lease.
+const STRETCH_MAX: f64 = 2.0;
 
 /// Waits until no lease was renewed directly for `quiet_for`. Returns early with the description of one that
 /// is.
@@ -38,7 +43,7 @@ pub(super) async fn wait_quiet(
     client: &Client,
     quiet_for: Duration,
 ) -> Result<Option<String>> {
-    let (started, quiet_for) = (Instant::now(), quiet_for.max(QUIET_MIN).as_secs_f64());
+    let started = Instant::now();
     // All times are seconds since the start.
     let clock = |time: Instant| (time - started).as_secs_f64();
     let mut suspects: Vec<i64> = client
@@ -52,11 +57,7 @@ pub(super) async fn wait_quiet(
     let mut deadlines: HashMap<i64, (u64, f64)> = HashMap::new();
     while !suspects.is_empty() {
         let samples = sample(client, std::mem::take(&mut suspects)).await?;
-        let request = StandingRequest {
-            with_renewals: true,
-            with_metrics: false,
-        };
-        let standings = members::ask_all(&migration.member, request).await?;
+        let standings = ask_renewals(migration).await?;
         let now = clock(Instant::now());
         for Sample {
             answer,
@@ -79,7 +80,7 @@ pub(super) async fn wait_quiet(
                 return describe(client, &standings, answer.id).await.map(Some);
             }
             *deadline = deadline.min(clock(answered_at) + ttl);
-            if clock(asked_at) - renewed_at.min(0.0) < quiet_for + ERROR {
+            if clock(asked_at) - renewed_at.min(0.0) < quiet_time(quiet_for, granted) + ERROR {
                 suspects.push(answer.id);
             }
         }
@@ -90,6 +91,74 @@ pub(super) async fn wait_quiet(
     Ok(None)
 }
 
+/// Returns the seconds for which a lease with the TTL `granted` must not have been renewed.
+fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
+    let (usual, period) = (
+        quiet_for.max(QUIET_MIN).as_secs_f64(),
+        granted / RENEWALS_PER_TTL,
+    );
+    match period <= STRETCH_MAX * quiet_for.as_secs_f64() {
+        // Clients renew a little late.
+        true => usual.max(period + ERROR),
+        false => usual,
+    }
+}
+
+/// Returns the leases of this cluster that were renewed directly at the source cluster after `since`. An
+/// election there looks the same.
+///
+/// Errors: the source cluster does not answer.
+pub(super) async fn renewed_since(
+    migration: &Migration,
+    client: &Client,
+    since: Instant,
+) -> Result<Vec<Sample>> {
+    let listed = client.leases().await?.leases;
+    let mut ids: Vec<i64> = listed.iter().map(|it| it.id).collect();
+    ids.retain(|id| migration.member.leases.contains(*id));
+    let mut samples = sample(client, ids).await?;
+    let age = |it: &Sample| {
+        (it.answer.granted_ttl - it.answer.ttl) as f64 + it.asked_at.elapsed().as_secs_f64()
+    };
+    samples.retain(|it| it.answer.ttl > 0 && age(it) < since.elapsed().as_secs_f64());
+    if !samples.is_empty() {
+        let standings = ask_renewals(migration).await?;
+        let held = migration.notes.held_leases.lock();
+        samples.retain(|it| {
+            let forwarded = forwarded_age(&standings, it.answer.id);
+            // A forwarded renewal must not hide a known holder.
+            held.contains_key(&it.answer.id)
+                || forwarded.is_none_or(|other| other > age(it) + ERROR)
+        });
+    }
+    Ok(samples)
+}
+
+/// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
+///
+/// Errors: the members cannot be asked.
+pub(super) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> Result<Option<i64>> {
+    if ids.is_empty() {
+        return Ok(None);
+    }
+    let standings = ask_renewals(migration).await?;
+    let promised = stored_leases(&migration.member.store)
+        .into_iter()
+        .find(|it| {
+            ids.contains(&it.id)
+                && forwarded_age(&standings, it.id).is_some_and(|age| age < it.ttl as f64)
+        });
+    Ok(promised.map(|it| it.id))
+}
+
+async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
+    let request = StandingRequest {
+        with_renewals: true,
+        with_metrics: false,
+    };
+    members::ask_all(&migration.member, request).await
+}
+
 /// Returns the seconds since a member has last forwarded a renewal of a lease, or `None` if none has.
 fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
     let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
@@ -98,12 +167,17 @@ fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
         .map(|age| Duration::from_millis(*age).as_secs_f64())
 }
 
-async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
+/// Names a lease by its ID and the prefix of its first key.
+pub(super) async fn name(client: &Client, id: i64) -> Result<String> {
     let keys = client.lease_time_to_live(id, true).await?.keys;
     let of_keys = keys.first().map_or_else(String::new, |key| {
         format!(" of {}", escape::line(&key_prefix(key)))
     });
-    let lease = format!("the lease {id:016x}{of_keys} is renewed at the old cluster");
+    Ok(format!("the lease {id:016x}{of_keys}"))
+}
+
+async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
+    let lease = format!("{} is renewed at the old cluster", name(client, id).await?);
     let is_unknown = |it: &&Standing| {
         !it.answer
             .as_ref()

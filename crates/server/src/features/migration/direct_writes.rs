@@ -5,18 +5,23 @@
 //! for an answer that could. The result is not replicated: a member that has missed revisions begins again,
 //! and assumes that one of them was direct.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvd_api::escape;
 use kvd_api::follow::{DirectWrite, millis};
 use kvd_api::pb::kvdpeerpb::StandingRequest;
+use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::standing::Standing;
+use kvd_mvcc::{RangeOptions, Store};
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Migration;
+use super::lease_copy::sample;
 use super::notes::FORWARDED_AGE_MAX;
-use super::source::{SourceCluster, revision_of};
+use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
 use super::steps::failed;
 use crate::cluster::members;
 use crate::error::Result;
@@ -118,6 +123,7 @@ async fn classify(migration: &Migration) -> Result<()> {
         if !pending.collect(migration) {
             return Ok(());
         }
+        pending.sort_deletions(migration).await;
         let asked_at = Instant::now();
         // The first answer of an older member is the base of its count.
         if !pending.revisions.is_empty() || pending.counted.is_none() {
@@ -150,10 +156,22 @@ fn longest_wait(standings: &[Standing]) -> Duration {
     waits.max().unwrap_or_default().saturating_add(ANSWER_GRACE)
 }
 
+/// Returns the lease of a key at `revision`, or `None` if that is compacted.
+fn lease_at(store: &Store, key: &[u8], revision: i64) -> Option<i64> {
+    let options = RangeOptions {
+        revision,
+        ..RangeOptions::default()
+    };
+    let pair = store.range(key, b"", &options).ok()?.kvs.pop()?;
+    Some(KeyValue::decode(pair).ok()?.lease)
+}
+
 /// The copied revisions that are not classified.
 struct Pending {
     /// Each with the time when it was collected, and its prefix.
     revisions: BTreeMap<i64, (Instant, String)>,
+    /// The revisions that only deleted keys of one lease, each with the first key and its prefix.
+    deletions: Vec<(i64, Bytes, String)>,
     /// The last collected revision.
     newest: i64,
     /// The number of forwarded writes that are accounted for, of members that tell only a number.
@@ -164,6 +182,7 @@ impl Pending {
     fn after(revision: i64) -> Pending {
         Pending {
             revisions: BTreeMap::new(),
+            deletions: Vec::new(),
             newest: revision,
             counted: None,
         }
@@ -173,22 +192,46 @@ impl Pending {
     fn collect(&mut self, migration: &Migration) -> bool {
         let (now, known) = (Instant::now(), self.newest);
         let (arrivals, copied) = migration.following.take_arrivals(&migration.member.store);
+        for arrival in arrivals.into_iter().filter(|it| it.revision > known) {
+            if arrival.revision != self.newest + 1 {
+                break;
+            }
+            self.newest = arrival.revision;
+            match arrival.leased_key {
+                Some(key) => self.deletions.push((self.newest, key, arrival.prefix)),
+                None => drop(self.revisions.insert(self.newest, (now, arrival.prefix))),
+            }
+        }
+        self.newest >= copied
+    }
+
+    /// Takes each deletion for a write if its lease lives on at the source cluster, or else for an expiry.
+    async fn sort_deletions(&mut self, migration: &Migration) {
+        let (now, deletions) = (Instant::now(), std::mem::take(&mut self.deletions));
+        if deletions.is_empty() {
+            return;
+        }
+        let store = &migration.member.store;
+        let leases: Vec<Option<i64>> = kvd_raft::let_others_run(|| {
+            let leases = deletions
+                .iter()
+                .map(|(revision, key, _)| lease_at(store, key, revision - 1));
+            leases.collect()
+        });
+        let ids: HashSet<i64> = leases.iter().flatten().copied().collect();
+        let asking = async { sample(&migration.source()?.client, Vec::from_iter(ids)).await };
+        // Without an answer, an expiry is the likely cause.
+        let samples = timeout(ANSWER_WAIT, asking).await.ok().and_then(Result::ok);
+        let answers = samples.into_iter().flatten().map(|it| it.answer);
+        let living: HashSet<i64> = answers.filter(|it| it.ttl > 0).map(|it| it.id).collect();
         migration.notes.ledger.send_modify(|ledger| {
-            for arrival in arrivals.into_iter().filter(|it| it.revision > known) {
-                if arrival.revision != self.newest + 1 {
-                    break;
-                }
-                self.newest = arrival.revision;
-                match arrival.ends_lease {
-                    true => remember(&mut ledger.expiries, arrival.revision),
-                    false => drop(
-                        self.revisions
-                            .insert(arrival.revision, (now, arrival.prefix)),
-                    ),
+            for ((revision, _, prefix), lease) in deletions.into_iter().zip(leases) {
+                match lease.is_some_and(|id| living.contains(&id)) {
+                    true => drop(self.revisions.insert(revision, (now, prefix))),
+                    false => remember(&mut ledger.expiries, revision),
                 }
             }
         });
-        self.newest >= copied
     }
 
     fn remove_forwarded(&mut self, standings: &[Standing]) {

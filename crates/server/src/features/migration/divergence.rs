@@ -4,12 +4,20 @@
 //! this member knew before the question proves a divergence. The proof goes into the log and stays: later
 //! writes would raise the revision again and hide it. From then on the cluster copies nothing and serves no
 //! data.
+//!
+//! The source cluster may pass the copy's revision before this member sees it again. So each watch begins
+//! with the last copied revision, whose events must fit the copy.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::AmendFollowState;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::mvccpb::{Event, KeyValue};
+use kvd_client::EventType;
+use kvd_mvcc::{RangeOptions, Store};
+use prost::Message;
 
 use super::Migration;
 use super::steps::failed;
@@ -17,6 +25,11 @@ use crate::error::{Error, Result};
 
 /// The end of the text of each divergence.
 pub(super) const REMEDY: &str = "begin again with empty data directories";
+/// The causes of a divergence.
+pub(super) const CAUSES: &str =
+    "it was restored, or an endpoint of --follow belongs to another cluster with the same ID";
+/// Most keys of a revision that are compared.
+const COMPARED_KEYS_MAX: usize = 1000;
 
 /// Returns the divergence that the log or this member knows, while the source cluster owns the data.
 pub(super) fn known(migration: &Migration) -> Option<String> {
@@ -59,9 +72,54 @@ pub(super) async fn check_answer(
     if revision >= floor {
         return Ok(());
     }
-    let proof =
-        format!("the old cluster went back from revision {floor} to {revision}: it was restored");
+    let proof = format!("the old cluster went back from revision {floor} to {revision}: {CAUSES}");
     Err(record(migration, &proof).await)
+}
+
+/// Checks the source cluster's `events` of a `revision` that is copied already.
+///
+/// Errors: [`Error::Refused`] if they prove a divergence; the store cannot be read.
+pub(super) async fn check_events(
+    migration: &Migration,
+    revision: i64,
+    events: &[Event],
+) -> Result<()> {
+    if events.is_empty()
+        || kvd_raft::let_others_run(|| fit(&migration.member.store, revision, events))?
+    {
+        return Ok(());
+    }
+    let proof = format!("the old cluster has another revision {revision} than the copy: {CAUSES}");
+    Err(record(migration, &proof).await)
+}
+
+/// Returns true if `events` lead to the pairs that `store` has at `revision`.
+fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
+    let read = |key: &[u8], revision| -> Result<Option<KeyValue>> {
+        let options = RangeOptions {
+            revision,
+            ..RangeOptions::default()
+        };
+        let pair = store.range(key, b"", &options)?.kvs.pop();
+        let pair = pair.map(KeyValue::decode).transpose();
+        pair.map_err(|error| Error::Internal(error.to_string()))
+    };
+    // The last event of a key decides.
+    let mut outcomes = BTreeMap::new();
+    for event in events {
+        if let Some(pair) = &event.kv {
+            let is_put = event.r#type != EventType::Delete as i32;
+            outcomes.insert(&pair.key[..], is_put.then_some(pair));
+        }
+    }
+    let knows_before = outcomes.len() == events.len() && store.compacted_revision() < revision;
+    for (key, pair) in outcomes.into_iter().take(COMPARED_KEYS_MAX) {
+        let deletes_nothing = pair.is_none() && knows_before && read(key, revision - 1)?.is_none();
+        if deletes_nothing || read(key, revision)?.as_ref() != pair {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Records a divergence. Returns the error for the request that has found it.

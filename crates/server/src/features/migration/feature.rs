@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -19,7 +20,9 @@ use tokio::time::timeout;
 
 use super::notes::Notes;
 use super::source::SourceCluster;
-use super::{checks, divergence, fence, guard, leases, reads, tokens, user_changes, users, writes};
+use super::{
+    checks, divergence, fence, held_leases, leases, reads, tokens, user_changes, users, writes,
+};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
@@ -32,6 +35,9 @@ use crate::state::leases::TimeToLive;
 const CONDITION: &str = "migration";
 /// Remedy of the health condition.
 const REMEDY: &str = "`kvctl follow status` tells the reason.";
+/// The trouble of a member that has lost `--follow` too early.
+const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the old cluster: \
+                             stop the old members, and run kvctl follow finish";
 
 /// A member's part in following a source cluster.
 pub struct Migration {
@@ -89,10 +95,16 @@ impl Migration {
                     .err()
                     .map(|error| error.to_string()),
             )
-            .chain([lost_writes, obstacle]);
+            .chain([lost_writes, obstacle])
+            .chain(self.is_guard_missing().then(|| GUARD_MISSING.to_owned()));
         reasons
             .find(|reason| !reason.is_empty())
             .unwrap_or_default()
+    }
+
+    /// Returns true if this member could not check the fence, although the migration is not finished.
+    fn is_guard_missing(&self) -> bool {
+        self.source.is_none() && held_leases::guarded_since(self).is_some()
     }
 
     /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
@@ -204,8 +216,8 @@ impl Upstream for Migration {
         leases::time_to_live(self, id, keys).boxed()
     }
 
-    fn keeps_lease_alive(&self, id: i64) -> BoxFuture<'_, bool> {
-        guard::is_renewed_at_source(self, id).boxed()
+    fn lease_time_left(&self, id: i64) -> BoxFuture<'_, Option<Duration>> {
+        held_leases::time_left(self, id).boxed()
     }
 
     fn leases(&self) -> BoxFuture<'_, Result<Routed<Vec<i64>>>> {
@@ -237,7 +249,10 @@ impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
         let condition = if !self.trouble().is_empty() {
-            let cause = format!("{name} cannot copy the cluster in --follow, or the two differ");
+            let cause = match self.owns_data() || !self.notes.lost_writes.lock().is_empty() {
+                true => format!("{name} cannot copy the cluster in --follow, or the two differ"),
+                false => format!("{name} cannot make sure that only this cluster takes writes"),
+            };
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {
             return Vec::new();

@@ -45,11 +45,18 @@ pub(super) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
     alarm.alarm() == AlarmType::Corrupt && alarm.member_id & !NUMBER == mark(migration)
 }
 
+/// Returns true if `alarm` is an alarm CORRUPT that this cluster has not raised.
+pub(super) fn is_foreign(migration: &Migration, alarm: &AlarmMember) -> bool {
+    alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm)
+}
+
 /// Returns true if the source cluster has an alarm CORRUPT that this cluster has not raised.
-async fn has_foreign(migration: &Migration, client: &Client) -> kvd_client::Result<bool> {
-    let is_foreign =
-        |alarm: &AlarmMember| alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm);
-    Ok(client.alarm_list().await?.alarms.iter().any(is_foreign))
+pub(super) async fn has_foreign(
+    migration: &Migration,
+    client: &Client,
+) -> kvd_client::Result<bool> {
+    let alarms = client.alarm_list().await?.alarms;
+    Ok(alarms.iter().any(|alarm| is_foreign(migration, alarm)))
 }
 
 /// Notes if the member behind `client` has a foreign fence.
@@ -102,12 +109,6 @@ pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -
             "the old cluster still takes changes after the alarm CORRUPT was raised",
         )),
     }
-}
-
-/// Returns true if the source cluster has a fence of this cluster.
-pub(super) async fn is_up(migration: &Migration, client: &Client) -> Result<bool> {
-    let active = client.alarm_list().await?;
-    Ok(active.alarms.iter().any(|alarm| is_own(migration, alarm)))
 }
 
 /// Lifts the fences of all cutovers before `number`.

@@ -1,8 +1,8 @@
 //! Guards the source cluster from the cutover until the migration is finished.
 //!
 //! Its fence is an alarm, and `alarm disarm` is a common reflex and part of many cron jobs. So the leader
-//! raises the fence again, and reports the writes that slipped through. The fence does not stop renewals
-//! either: a lease that is renewed there does not expire here, or its lock would get a second owner.
+//! raises the fence again, and reports the writes that slipped through. The fence does not stop renewals:
+//! see [`held_leases`].
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use kvd_api::pb::kvdcommandpb::{AmendFollowState, FollowState};
 use kvd_client::Client;
 use tokio::time::timeout;
 
-use super::source::{ANSWER_WAIT, SourceCluster};
+use super::source::{SourceCluster, refuses_account};
 use super::steps::{failed, last_copied};
-use super::{Migration, fence};
+use super::{Migration, fence, held_leases};
 use crate::error::Result;
 use crate::state::apply::Applied;
 
@@ -31,29 +31,68 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let given_back = states.wait_for(|state| state.phase() != Phase::Open);
         if timeout(INTERVAL, given_back).await.is_ok() {
+            notes.obstacle.lock().clear();
             notes.lost_writes.lock().clear();
             return;
         }
         let state = migration.following.state();
         if state.is_finished {
             notes.lost_writes.lock().clear();
+            notes.obstacle.lock().clear();
             continue;
         }
-        // A source cluster that does not answer was stopped, as it should be.
-        let answer = source.nearest_member().await.ok();
-        let answer = answer.filter(|(_, header)| header.cluster_id == state.cluster_id);
-        notes
-            .is_source_silent
-            .store(answer.is_none(), Ordering::Relaxed);
-        let Some((client, header)) = answer else {
-            continue;
-        };
-        report_lost_writes(migration, last_copied(&state), header.revision);
-        if state.keeps_fence
-            && let Err(error) = keep_fence(migration, client, &state).await
-        {
-            tracing::warn!(%error, "cannot check the fence of the old cluster; trying again");
+        let checked = check(migration, source, &state).await;
+        let reason = checked.err().map(|it| it.to_string()).unwrap_or_default();
+        let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
+        if reason != before && !reason.is_empty() {
+            tracing::warn!(reason, "the old cluster is not guarded");
         }
+    }
+}
+
+/// Checks the source cluster once.
+///
+/// Errors: the reason why another cluster than this one may take writes.
+async fn check(migration: &Migration, source: &SourceCluster, state: &FollowState) -> Result<()> {
+    let answer = source.nearest_member().await;
+    let is_refused = answer.as_ref().is_err_and(refuses_account);
+    let answer = answer
+        .ok()
+        .filter(|(_, header)| header.cluster_id == state.cluster_id);
+    let is_silent = &migration.notes.is_source_silent;
+    is_silent.store(answer.is_none(), Ordering::Relaxed);
+    if is_refused {
+        return Err(failed(
+            "the old cluster refuses the account of this one, so its fence is not checked: stop its \
+             members, or give --follow-password-file the password that is valid there",
+        ));
+    }
+    // A source cluster that does not answer was stopped, as it should be.
+    let Some((client, header)) = answer else {
+        return Ok(());
+    };
+    report_lost_writes(migration, last_copied(state), header.revision);
+    if !state.keeps_fence {
+        return Ok(());
+    }
+    let alarms = client.alarm_list().await.map_err(|error| {
+        failed(format!(
+            "the fence of the old cluster cannot be checked: {error}"
+        ))
+    })?;
+    if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
+        raise_again(migration, client, state).await?;
+    }
+    match alarms
+        .alarms
+        .iter()
+        .any(|it| fence::is_foreign(migration, it))
+    {
+        true => Err(failed(
+            "the old cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
+             from it",
+        )),
+        false => Ok(()),
     }
 }
 
@@ -73,10 +112,7 @@ fn report_lost_writes(migration: &Migration, cutover: i64, revision: i64) {
     }
 }
 
-async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
-    if fence::is_up(migration, client).await? {
-        return Ok(());
-    }
+async fn raise_again(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     // The alarm may be gone because the migration was given back or finished a moment ago.
     migration.member.read_barrier().await?;
     let now = migration.following.state();
@@ -89,25 +125,19 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
     Ok(())
 }
 
-/// Returns true if a lease that has run out here still has time at the fenced source cluster. The cutover
-/// gave it its whole TTL here, so a client must have renewed it there since.
-pub(super) async fn is_renewed_at_source(migration: &Migration, id: i64) -> bool {
-    let is_guarded = migration.following.state().keeps_fence
-        && !migration.notes.is_source_silent.load(Ordering::Relaxed);
-    let Some(source) = migration.source.as_ref().filter(|_| is_guarded) else {
-        return false;
-    };
-    let client = source.client.with_timeout(ANSWER_WAIT);
-    client
-        .lease_time_to_live(id, false)
-        .await
-        .is_ok_and(|answer| answer.ttl > 0)
-}
-
 /// Ends the migration: the cluster no longer keeps the fence up, and cannot be given back.
 ///
-/// Errors: the cluster has not taken over, or a member is too old.
+/// Errors: the cluster has not taken over, a lease is renewed at the source cluster, or a member is too old.
 pub(crate) async fn finish(migration: &Migration) -> Result<()> {
+    if let Some(source) = &migration.source {
+        migration.member.read_barrier().await?;
+        if held_leases::guarded_since(migration).is_some()
+            && let Ok((client, _)) = source.nearest_member().await
+            && let Some(held) = held_leases::describe(migration, client).await?
+        {
+            return Err(failed(held));
+        }
+    }
     let amendment = AmendFollowState {
         finish: true,
         ..AmendFollowState::default()

@@ -1,5 +1,7 @@
 //! Questions about leases while the source cluster manages them.
 
+use std::sync::Arc;
+
 use super::Migration;
 use super::source::unless_cut_over;
 use super::{divergence, users};
@@ -19,8 +21,13 @@ pub(super) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
             && migration.following.owner() == Owner::HereUnchanged
         {
             // The source cluster must not have lost the lease if it continues. It may be stopped already.
-            let client = source.client.clone();
-            tokio::spawn(async move { drop(client.lease_renew(id).await) });
+            let (client, notes) = (source.client.clone(), Arc::clone(&migration.notes));
+            notes.add_renewal(id);
+            tokio::spawn(async move {
+                if client.lease_renew(id).await.is_ok() {
+                    notes.add_renewal(id);
+                }
+            });
         }
         return Ok(Routed::Here);
     }

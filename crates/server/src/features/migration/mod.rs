@@ -31,6 +31,7 @@ mod download;
 mod feature;
 mod fence;
 mod guard;
+mod held_leases;
 mod histories;
 mod identity;
 mod lease_copy;

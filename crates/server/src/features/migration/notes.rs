@@ -41,12 +41,16 @@ pub(super) struct Notes {
     pub(super) reads: AtomicU64,
     /// The number of reads that the last answer is good for, and the answer.
     pub(super) last_answer: tokio::sync::Mutex<(u64, ResponseHeader)>,
-    /// The reason why this member, as the leader, cannot copy. Empty while it can.
+    /// The reason why this member, as the leader, cannot copy or guard. Empty while it can.
     pub(super) obstacle: Mutex<String>,
     /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
     pub(super) divergence: Mutex<String>,
     /// The writes that the source cluster took after the cutover, in words. Empty if there are none.
     pub(super) lost_writes: Mutex<String>,
+    /// The number of the state that the cutover made, and the time at which this member first saw it.
+    pub(super) cutover: Mutex<Option<(u64, Instant)>>,
+    /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
+    pub(super) held_leases: Mutex<HashMap<i64, Instant>>,
     /// True if the source cluster did not answer the leader's last check after the cutover.
     pub(super) is_source_silent: AtomicBool,
     /// True if the source cluster had the fence of another migration at its last answer.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_client::{Builder, Client, GetOptions};
@@ -87,12 +88,30 @@ impl SourceCluster {
     }
 
     /// Returns the first member that answers with the consent of a majority, and the header of its answer.
+    ///
+    /// Errors: the refusal of this cluster's account if a member has sent one, or else the last failure.
     pub(super) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
-        let questions = self.members.iter().map(|client| {
-            Box::pin(async move { header_of(client).await.map(|header| (client, header)) })
-        });
-        Ok(select_ok(questions).await?.0)
+        let mut questions = FuturesUnordered::new();
+        for client in &self.members {
+            questions.push(async move { header_of(client).await.map(|header| (client, header)) });
+        }
+        let mut failure = kvd_client::Error::NoEndpoints;
+        while let Some(answer) = questions.next().await {
+            match answer {
+                Ok(answer) => return Ok(answer),
+                Err(_) if refuses_account(&failure) => {}
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
     }
+}
+
+/// Returns true if the source cluster runs, but refuses this cluster's account.
+pub(super) fn refuses_account(error: &kvd_client::Error) -> bool {
+    error.is_permission_denied()
+        || error.wire() == Some(WireError::AuthFailed)
+        || matches!(error, kvd_client::Error::Login(_)) && !error.is_temporary()
 }
 
 /// Returns a client for each endpoint of `client`.

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::reads::wait_for_revision;
 use super::source::revision_of;
 use super::steps::last_copied;
-use super::{Migration, direct_writes, users};
+use super::{Migration, direct_writes, held_leases, users};
 use crate::cluster::members;
 use crate::error::Result;
 
@@ -30,18 +30,21 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
     let mut status = Status {
         phase: state.phase().as_str_name().to_lowercase(),
         taken_over_at: is_open.then_some(last_copied(&state)),
-        can_give_back: is_open && !state.changed,
+        can_give_back: is_open && !state.changed && state.skipped_revisions == 0,
         failure: state.failure.clone(),
         // Read before that of the source cluster, so that it is never higher.
         revision: migration.member.store.current_revision(),
         ..Status::default()
     };
+    let mut troubles = BTreeSet::new();
     if let Some(source) = &migration.source {
         let started = Instant::now();
         if state.phase() != Phase::None
             && let Ok((client, header)) = source.nearest_member().await
         {
             status.old_revision = Some(header.revision);
+            let held = held_leases::describe(migration, client).await;
+            troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
             if migration.following.owner().is_source()
                 && reaches_soon(migration, header.revision).await
             {
@@ -50,16 +53,6 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
             }
         }
         if !is_open {
-            let standings = members::standings(&migration.member).await?;
-            let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
-            let trouble = answers.map(|answer| &answer.follow_trouble);
-            status.trouble = trouble
-                .filter(|reason| !reason.is_empty())
-                .cloned()
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-                .collect::<Vec<_>>()
-                .join("; ");
             status.skipped_endpoints = migration.skipped_endpoints();
             let ledger = migration.notes.ledger.borrow();
             status.quiet_ms = ledger.quiet_time().map(millis);
@@ -69,6 +62,13 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
                 .filter(|_| users::check_known(migration).is_ok());
         }
     }
+    if is_open && !state.is_finished || !is_open && migration.source.is_some() {
+        let standings = members::standings(&migration.member).await?;
+        let answers = standings.iter().filter_map(|it| it.answer.as_ref().ok());
+        troubles.extend(answers.map(|answer| answer.follow_trouble.clone()));
+    }
+    troubles.remove("");
+    status.trouble = Vec::from_iter(troubles).join("; ");
     Ok(status)
 }
 

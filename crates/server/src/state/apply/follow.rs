@@ -57,8 +57,8 @@ pub(crate) struct Arrival {
     pub(crate) revision: i64,
     /// The [prefix](key_prefix) of its first key.
     pub(crate) prefix: String,
-    /// True if it only deleted keys of one lease, as an expiry does.
-    pub(crate) ends_lease: bool,
+    /// Its first key, if it only deleted keys of one lease, as an expiry does.
+    pub(crate) leased_key: Option<Bytes>,
 }
 
 /// Returns the folder of a key, or the key if it is in none. It helps an operator to find the writer.
@@ -436,7 +436,10 @@ fn note_arrivals(arrivals: &mut VecDeque<Arrival>, records: &[(RevKey, Bytes)], 
         arrivals.push_back(Arrival {
             revision,
             prefix: key_prefix(&pair.key),
-            ends_lease: expired.binary_search(&revision).is_ok(),
+            leased_key: expired
+                .binary_search(&revision)
+                .is_ok()
+                .then(|| Bytes::copy_from_slice(&pair.key)),
         });
     }
     let surplus = arrivals.len().saturating_sub(ARRIVALS_MAX);
