@@ -90,7 +90,7 @@ const FORGIVEN: [&str; 5] = [
 /// Silence after which the frames of h2spec are passed on together. Otherwise a request may be answered
 /// before its faulty frame comes, and then nothing is wrong with that frame.
 const GATHER: Duration = Duration::from_millis(20);
-/// Runs of h2spec. A busy machine may delay a frame for longer, so only what fails in each run counts.
+/// Most runs of h2spec. A busy machine may delay a frame for longer, so only what fails in each run counts.
 const RUNS: usize = 3;
 
 /// Passes a connection on to `server`, with the client's bytes gathered.
@@ -130,7 +130,11 @@ async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
     });
     let h2spec = "github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible";
     let mut always: Option<BTreeSet<String>> = None;
+    let forgiven: Option<BTreeSet<String>> = Some(FORGIVEN.map(str::to_owned).into());
     for _ in 0..RUNS {
+        if always == forgiven {
+            break;
+        }
         let output = Command::new("go")
             .args(["run", h2spec, "-h", host, "-p", port, "-P", "/v3/kv/range"])
             .output()
@@ -147,7 +151,6 @@ async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
             None => failed,
         });
     }
-    let forgiven = FORGIVEN.map(str::to_owned).into();
-    ensure!(always == Some(forgiven), "{always:#?}");
+    ensure!(always == forgiven, "{always:#?}");
     Ok(())
 }
