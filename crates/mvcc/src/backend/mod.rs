@@ -33,7 +33,7 @@ pub trait Backend: Send + Sync {
     /// opened after a crash. The batch is durable after the next [`flush`](Backend::flush). A crash
     /// loses a suffix of the batches.
     ///
-    /// Errors: [`Error::Engine`](crate::Error::Engine), also if the disk is full.
+    /// Errors: [`Error::Engine`], also if the disk is full.
     fn write(&self, batch: &Batch) -> Result<()>;
 
     /// Blocks until all earlier batches would survive a power cut.
@@ -95,7 +95,7 @@ pub trait Backend: Send + Sync {
         false
     }
 
-    /// Flushes and closes the files. Later calls fail with [`Error::Closed`](crate::Error::Closed).
+    /// Flushes and closes the files. Later calls fail with [`Error::Closed`].
     fn close(&self) -> Result<()>;
 }
 

@@ -35,7 +35,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of chunks between the network and the disk.
 const CHUNKS_AHEAD: usize = 4;
 
-/// Returns true if the member must [`repair`] its store before it starts.
+/// Returns true if the member must [`repair()`] its store before it starts.
 pub fn is_needed(config: &Config) -> bool {
     damage::unrepaired(&config.member_dir()).is_some()
         && damage::can_be_repaired(config)
