@@ -31,8 +31,8 @@ pub struct Status {
     /// Data that this member once had on disk and has lost, if a peer has noticed. Its votes and
     /// acknowledgements must not count any more.
     pub outdated: Option<String>,
-    /// What the log may have lost, and what the member waits for. While this is set, the member does not
-    /// lead, and votes only for logs that have all that it may have had.
+    /// The entries that the log may have lost, and the members that this one waits for. While this is set,
+    /// the member does not lead, and votes only for logs that have all that it may have had.
     pub doubt: Option<String>,
     /// The damage that the start has found in the log and the vote files, with a torn tail. The files are
     /// repaired.
