@@ -61,10 +61,12 @@ fix:
 	KVD_BLESS=1 $(CARGO) test -q -p kvd --test golden
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
-# Clients that others wrote. Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), Go, Maven and pip.
+# Clients that others wrote, and the quick starts of the manual.
+# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), Go, Maven and pip.
 foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
+	tests/foreign/quickstart "$(or $(CARGO_TARGET_DIR),target)/debug/kvd"
 
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
 compare: programs

@@ -23,6 +23,7 @@ spec:
             severity: warning
           annotations:
             summary: Members are down.
+            runbook_url: docs/runbooks.md#etcdmembersdown
             description: >-
               Members of {{ $labels.job }} are down, or cannot be reached by the others: {{ $value }}.
         - alert: etcdInsufficientMembers
@@ -34,6 +35,7 @@ spec:
             severity: critical
           annotations:
             summary: Too few members for a quorum.
+            runbook_url: docs/runbooks.md#etcdinsufficientmembers
             description: >-
               Only {{ $value }} members of {{ $labels.job }} are up: no quorum, no writes.
         - alert: etcdNoLeader
@@ -44,6 +46,7 @@ spec:
             severity: critical
           annotations:
             summary: A member has no leader.
+            runbook_url: docs/runbooks.md#etcdnoleader
             description: >-
               Member {{ $labels.instance }} of {{ $labels.job }} knows no leader.
         - alert: etcdHighNumberOfLeaderChanges
@@ -59,6 +62,7 @@ spec:
             severity: warning
           annotations:
             summary: The leader changes often.
+            runbook_url: docs/runbooks.md#etcdhighnumberofleaderchanges
             description: >-
               {{ $labels.job }} saw {{ $value }} changes of leader in 15 minutes: slow disks, a slow network, or too little CPU.
         - alert: etcdHighNumberOfFailedGRPCRequests
@@ -75,6 +79,7 @@ spec:
             severity: warning
           annotations:
             summary: Many gRPC calls fail.
+            runbook_url: docs/runbooks.md#etcdhighnumberoffailedgrpcrequests
             description: >-
               {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
         - alert: etcdHighNumberOfFailedGRPCRequests
@@ -91,6 +96,7 @@ spec:
             severity: critical
           annotations:
             summary: Many gRPC calls fail.
+            runbook_url: docs/runbooks.md#etcdhighnumberoffailedgrpcrequests
             description: >-
               {{ $value }} % of the calls of {{ $labels.grpc_method }} fail on {{ $labels.instance }}.
         - alert: etcdGRPCRequestsSlow
@@ -106,6 +112,7 @@ spec:
             severity: critical
           annotations:
             summary: gRPC calls are slow.
+            runbook_url: docs/runbooks.md#etcdgrpcrequestsslow
             description: >-
               The 99th percentile of {{ $labels.grpc_method }} on {{ $labels.instance }} is {{ $value }} s. Counted with --metrics=extensive only.
         - alert: etcdMemberCommunicationSlow
@@ -116,6 +123,7 @@ spec:
             severity: warning
           annotations:
             summary: The way between members is slow.
+            runbook_url: docs/runbooks.md#etcdmembercommunicationslow
             description: >-
               {{ $labels.instance }} needs {{ $value }} s to {{ $labels.To }} and back (99th percentile).
         - alert: etcdHighNumberOfFailedProposals
@@ -126,6 +134,7 @@ spec:
             severity: warning
           annotations:
             summary: Many proposals fail.
+            runbook_url: docs/runbooks.md#etcdhighnumberoffailedproposals
             description: >-
               {{ $value }} proposals a second failed on {{ $labels.instance }} over 15 minutes.
         - alert: etcdHighFsyncDurations
@@ -136,6 +145,7 @@ spec:
             severity: warning
           annotations:
             summary: Syncs of the log are slow.
+            runbook_url: docs/runbooks.md#etcdhighfsyncdurations
             description: >-
               A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighFsyncDurations
@@ -146,6 +156,7 @@ spec:
             severity: critical
           annotations:
             summary: Syncs of the log are slow.
+            runbook_url: docs/runbooks.md#etcdhighfsyncdurations
             description: >-
               A sync of the log takes {{ $value }} s on {{ $labels.instance }} (99th percentile).
         - alert: etcdHighCommitDurations
@@ -156,6 +167,7 @@ spec:
             severity: warning
           annotations:
             summary: Commits of the store are slow.
+            runbook_url: docs/runbooks.md#etcdhighcommitdurations
             description: >-
               A commit of the store takes {{ $value }} s on {{ $labels.instance }} (99th percentile). Writes do not wait for it in kvd; a full cache would.
         - alert: etcdDatabaseQuotaLowSpace
@@ -167,6 +179,7 @@ spec:
             severity: critical
           annotations:
             summary: The store is nearly as large as its quota.
+            runbook_url: docs/runbooks.md#etcddatabasequotalowspace
             description: >-
               The store of {{ $labels.instance }} takes more than 95 % of its quota: compact, defragment or raise it before writes stop.
         - alert: etcdExcessiveDatabaseGrowth
@@ -178,6 +191,7 @@ spec:
             severity: warning
           annotations:
             summary: The store grows towards its quota.
+            runbook_url: docs/runbooks.md#etcdexcessivedatabasegrowth
             description: >-
               At the pace of the last four hours the store of {{ $labels.instance }} reaches its quota within the next four.
         - alert: etcdDatabaseHighFragmentationRatio
@@ -190,6 +204,7 @@ spec:
             severity: warning
           annotations:
             summary: The store holds much unused space.
+            runbook_url: docs/runbooks.md#etcddatabasehighfragmentationratio
             description: >-
               Less than half of what the store of {{ $labels.instance }} takes on disk is in use: kvctl defrag gives it back.
         - alert: kvdBackupOld
@@ -199,6 +214,7 @@ spec:
             severity: critical
           annotations:
             summary: The continuous backup lacks recent changes.
+            runbook_url: docs/runbooks.md#kvdbackupold
             description: >-
               {{ $labels.instance }} has changes of the last {{ $value }} s that are not in the backup: kvctl backup status tells why.
         - alert: kvdBackupNotRestorable
@@ -208,6 +224,7 @@ spec:
             severity: critical
           annotations:
             summary: The newest state cannot be restored from the continuous backup.
+            runbook_url: docs/runbooks.md#kvdbackupnotrestorable
             description: >-
               {{ $labels.instance }} cannot read the destination, or objects are missing there: kvctl backup status tells which.
         - alert: kvdBackupFullOld
@@ -217,6 +234,7 @@ spec:
             severity: warning
           annotations:
             summary: The continuous backup has no recent full backup.
+            runbook_url: docs/runbooks.md#kvdbackupfullold
             description: >-
               Restores take longer each day, and nothing expires: kvctl backup now on {{ $labels.instance }} tells why.
         - alert: kvdBackupNotVerified
@@ -226,6 +244,7 @@ spec:
             severity: warning
           annotations:
             summary: The verification of the continuous backup is old or absent.
+            runbook_url: docs/runbooks.md#kvdbackupnotverified
             description: >-
               {{ $labels.instance }} knows of no verification within twice the interval: kvctl backup verify tells why.
         - alert: kvdBackupProofFailed
@@ -235,6 +254,7 @@ spec:
             severity: critical
           annotations:
             summary: The last verification of the continuous backup failed.
+            runbook_url: docs/runbooks.md#kvdbackupprooffailed
             description: >-
               What {{ $labels.instance }} read back from the backup is damaged or differs from its data: kvctl backup status tells more.
         - alert: kvdFollowTrouble
@@ -244,6 +264,7 @@ spec:
             severity: critical
           annotations:
             summary: The copy of another cluster is wrong or does not go on.
+            runbook_url: docs/runbooks.md#kvdfollowtrouble
             description: >-
               {{ $labels.instance }} cannot copy the cluster that it follows, or the two differ: kvctl follow status tells why.
         - alert: kvdDamageFound
@@ -252,6 +273,7 @@ spec:
             severity: warning
           annotations:
             summary: A member has found damage to its data within a day.
+            runbook_url: docs/runbooks.md#kvddamagefound
             description: >-
               {{ $labels.instance }} repairs itself, but its disk or memory may be failing: see "found damage" in its log.
         - alert: kvdDataUnchecked
@@ -261,6 +283,7 @@ spec:
             severity: warning
           annotations:
             summary: A scrub is overdue, or the data of members differs.
+            runbook_url: docs/runbooks.md#kvddataunchecked
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: kvctl doctor tells more.
         - alert: kvdTaskFailing
@@ -270,5 +293,6 @@ spec:
             severity: warning
           annotations:
             summary: A task of a feature has failed and is restarted.
+            runbook_url: docs/runbooks.md#kvdtaskfailing
             description: >-
               The condition {{ $labels.condition }} of {{ $labels.instance }} is bad: its log has the panic.
