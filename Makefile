@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -113,6 +113,12 @@ kubernetes:
 	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) $(if $(SEED),KVD_SEED=$(SEED)) \
 		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
 		$(if $(KVD_RELEASED),,--skip released)
+
+# Two control planes share three members, and one of them floods. Needs kube-apiserver, kube-controller-manager
+# and kubectl.
+tenants:
+	$(CARGO) test --workspace --no-run
+	$(CARGO) test --workspace --test control_plane -- --nocapture --ignored fills_its_quota
 
 # Decoders with inputs that look for new ways through them; wants cargo-fuzz and a nightly compiler.
 fuzz:

@@ -170,8 +170,9 @@ mod tests {
     const ALL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptor.bin"));
 
     /// Fields with bytes that a log may show.
-    const SHOWN: [&str; 8] = [
+    const SHOWN: [&str; 9] = [
         "key",
+        "prefix",
         "keys",
         "range_end",
         "name",

@@ -24,6 +24,7 @@ pub mod follow;
 pub mod go;
 pub mod health;
 pub mod pb;
+pub mod quota;
 pub mod secret;
 pub mod standing;
 pub mod text_file;
@@ -41,7 +42,8 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// |---|---|
 /// | 1 | the commands `SetProtocolLevel`, `SetBackupState` and `AmendFollowState` |
 /// | 2 | the command `CopyLeases`, and the ID of a migration |
-pub const PROTOCOL_LEVEL: u32 = 2;
+/// | 3 | the commands of quotas and rate limits |
+pub const PROTOCOL_LEVEL: u32 = 3;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));

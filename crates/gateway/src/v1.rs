@@ -8,6 +8,7 @@
 //! | `/v1/times` | the times of revisions | `Operations.Times` |
 //! | `/v1/backup` | the state of the continuous backup | `Operations.Backup` |
 //! | `/v1/folders` | the number and size of keys by folder | reading these keys |
+//! | `/v1/quotas` | the quotas that the caller may see, with their usage | `Operations.ListQuotas` |
 //! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
 //! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
@@ -52,6 +53,7 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
     if with_keys {
         router = router
             .route("/v1/folders", any(keys::folders))
+            .route("/v1/quotas", any(operations::quotas))
             .route("/v1/busiest", any(operations::busiest))
             .route("/v1/follow", any(operations::follow))
             .route("/v1/follow/check", any(operations::check_follow))

@@ -182,6 +182,12 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
             return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
         }
+        Error::Etcd { message, .. }
+            if message.starts_with(&format!("{}: ", WireError::NoSpace)) =>
+        {
+            return "A quota is full: see `kvctl quota list`. Deleting keys frees bytes and keys, and \
+                    `kvctl compaction now` frees history.\n".to_owned();
+        }
         _ if error.wire() == Some(WireError::NoSpace) => return no_space_remedy() + "\n",
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
     };

@@ -22,6 +22,7 @@ use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
 use kvd_server::state::auth::{Credentials, ROOT_USER};
+use kvd_server::state::rate_limits::Sender;
 use kvd_server::telemetry::audit::{About, Pending};
 
 use crate::auto;
@@ -297,6 +298,25 @@ impl V2 for ServedMember {
         })
     }
 
+    fn throttle(
+        &self,
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        let sender = v2_sender(peer, as_root);
+        Box::pin(async move {
+            self.member
+                .throttle(&sender, bytes, None)
+                .await
+                .map_err(text)
+        })
+    }
+
+    fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
+        self.member.charge_answer(&v2_sender(peer, as_root), bytes);
+    }
+
     fn raft(&self) -> (u64, u64) {
         self.v2.raft()
     }
@@ -334,4 +354,12 @@ fn events(watch: Watch) -> impl Stream<Item = V2Event> {
 /// Returns the error's text for clients of API version 3.
 fn text(error: kvd_server::Error) -> String {
     tonic::Status::from(error).message().to_owned()
+}
+
+/// Returns the names under which a client of the v2 API may have rate limits.
+fn v2_sender(peer: &PeerInfo, as_root: bool) -> Sender {
+    Sender {
+        user: as_root.then(|| ROOT_USER.into()),
+        address: peer.address.map(|address| address.ip()),
+    }
 }

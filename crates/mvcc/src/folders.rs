@@ -1,14 +1,9 @@
 //! Counts the keys of folders and their bytes. It reads the index alone, not the records.
 
-use bytes::Bytes;
 use kvd_api::folders::{Folder, FolderQuery, Folders, folder};
-use kvd_api::pb::mvccpb::KeyValue;
-use prost::Message as _;
-use prost::encoding::encoded_len_varint;
 
 use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange};
-use crate::key_index::KeyState;
 use crate::store::Store;
 
 /// Number of tries if compactions overtake the count.
@@ -58,7 +53,7 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
             folder.history_bytes += history.history_bytes();
             folder.value_bytes = match history.latest() {
                 Some((latest, lease)) if Some(latest) == state && name == key => {
-                    Some(value_length(key, latest, lease))
+                    Some(latest.value_length(key, lease))
                 }
                 _ => None,
             };
@@ -66,23 +61,6 @@ fn count(index: &Index, query: &FolderQuery) -> Result<Folders> {
         true
     })?;
     Ok(counted)
-}
-
-/// Returns the length of the value in an encoded pair.
-fn value_length(key: &[u8], state: KeyState, lease: i64) -> u64 {
-    let rest = KeyValue {
-        key: Bytes::copy_from_slice(key),
-        create_revision: state.created,
-        mod_revision: state.modified.main,
-        version: state.version,
-        lease,
-        value: Bytes::new(),
-    };
-    // A value has a byte for its tag, and its length before it. An empty one has neither.
-    let field = u64::from(state.length).saturating_sub(rest.encoded_len() as u64);
-    let is_length = |value: &u64| 1 + encoded_len_varint(*value) as u64 + value == field;
-    let lengths = (2..=6).filter_map(|head| field.checked_sub(head));
-    lengths.into_iter().find(is_length).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 //! slices are consistent because they all read at the same revision, not because of the lock.
 
 mod content;
+mod meters;
 
 use std::ops::Bound;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -405,7 +406,9 @@ impl Index {
         }
         state.check(revision)?;
         self.compacted.store(revision, Ordering::Release);
-        Ok(std::mem::replace(&mut state.compacted, revision))
+        let previous = state.compacted;
+        state.set_compacted(revision);
+        Ok(previous)
     }
 
     /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted

@@ -21,6 +21,8 @@
 
 use std::num::NonZeroI64;
 
+use prost::encoding::encoded_len_varint;
+
 use crate::revision::Revision;
 
 /// The state of a key at some revision.
@@ -34,6 +36,24 @@ pub(crate) struct KeyState {
     pub(crate) version: i64,
     /// Length of the encoded pair.
     pub(crate) length: u32,
+}
+
+impl KeyState {
+    /// Returns the length of the value in the encoded pair, which also has this key and lease.
+    pub(crate) fn value_length(&self, key: &[u8], lease: i64) -> u64 {
+        // A field has a byte for its tag, and a number or a length. One that is 0 or empty has neither.
+        let head = |number: u64| match number {
+            0 => 0,
+            _ => 1 + encoded_len_varint(number) as u64,
+        };
+        let numbers = [self.created, self.modified.main, self.version, lease];
+        let numbers: u64 = numbers.map(|it| head(it.cast_unsigned())).iter().sum();
+        let key = key.len() as u64;
+        let field = u64::from(self.length).saturating_sub(head(key) + key + numbers);
+        let mut lengths = (2..=6).filter_map(|head| field.checked_sub(head));
+        let length = lengths.find(|value| head(*value) + value == field);
+        length.unwrap_or(0)
+    }
 }
 
 /// The only revision of a key, which must be live. There is no tombstone.
@@ -337,6 +357,24 @@ impl KeyIndex {
                 let generations = history.ended.iter().chain([&history.open]);
                 let changes = generations.flat_map(|generation| &generation.changes);
                 changes.map(|change| u64::from(change.length)).sum()
+            }
+        }
+    }
+
+    /// Calls `each` with the main revision and the length of each change after `revision`, newest first. A
+    /// tombstone has length 0.
+    pub(crate) fn changes_after(&self, revision: i64, mut each: impl FnMut(i64, u32)) {
+        match self {
+            KeyIndex::Head(head) if head.main.get() > revision => {
+                each(head.main.get(), head.length)
+            }
+            KeyIndex::Head(_) => {}
+            KeyIndex::History(history) => {
+                let generations = history.ended.iter().chain([&history.open]);
+                let changes = generations.flat_map(|generation| &generation.changes).rev();
+                for change in changes.take_while(|change| change.main > revision) {
+                    each(change.main, change.length);
+                }
             }
         }
     }

@@ -37,7 +37,8 @@
 //!
 //! [`Store`] is shared and reads. [`Writer`] exists once and makes all changes. Both use the key
 //! index, which has the revisions, and the records, which have their content. The records use a
-//! backend. This crate does not know about consensus, clients, permissions or quotas.
+//! backend. This crate does not know about consensus, clients or permissions. It measures the [`Usage`] of
+//! prefixes, but does not limit it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -83,6 +84,7 @@ mod snapshot_file;
 mod store;
 mod tail;
 mod times;
+mod usage;
 mod verify;
 mod watch;
 mod write;
@@ -108,6 +110,7 @@ pub use revision::{RevKey, Revision};
 pub use scrub::Pause;
 pub use snapshot::SnapshotReader;
 pub use store::Store;
+pub use usage::Usage;
 pub use watch::{
     Delivery, Event, WatchError, WatchLag, WatchOptions, WatchStats, WatchStream, Watching,
 };

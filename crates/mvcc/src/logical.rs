@@ -3,7 +3,7 @@
 //! | Part | Covers | Kept by |
 //! |---|---|---|
 //! | `keys` | each existing key with its revision, lease and size | the index, at each change |
-//! | `tables` | members, alarms, leases, users and roles | the ledger, at each change |
+//! | `tables` | members, alarms, leases, users, roles, quotas and rate limits | the ledger, at each change |
 //! | `history` | all records above the compacted revision, with their values | the [blocks](crate::digest) |
 //!
 //! Each part is a sum of hashes over the state, so a start, a restore or a snapshot arrives at the same
@@ -158,6 +158,7 @@ pub(crate) fn entry_hash(table: Table, key: &[u8], value: &[u8]) -> u64 {
         // Members that came from etcd differ in the remaining times of leases and the salts of passwords.
         Table::Lease | Table::AuthUsers | Table::Members => &[],
         Table::Alarm | Table::MembersRemoved | Table::Auth | Table::AuthRoles => value,
+        Table::Quotas | Table::RateLimits => value,
     };
     let crcs = u64::from(crc32c::crc32c(key)) << 32 | u64::from(crc32c::crc32c(value));
     mix(mix(crcs) ^ table as u64)

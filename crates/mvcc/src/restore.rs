@@ -54,8 +54,8 @@ pub(crate) fn restore(records: &Records, tables: &Entries) -> Result<(IndexConte
     Ok((state, unfinished))
 }
 
-/// Gives a new index the revision of the last finished compaction. Returns the unfinished compaction that
-/// must run again, if any.
+/// Gives a new index the revision of the last finished compaction, and its meters. Returns the unfinished
+/// compaction that must run again, if any.
 pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
     let meta = |name: &[u8]| {
         let mut entries = tables.iter();
@@ -67,6 +67,9 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Optio
     state.raise_current(finished.unwrap_or(0).max(scheduled.unwrap_or(0)));
     if let Some(finished) = finished {
         state.set_compacted(finished);
+    }
+    for (_, prefix, _) in tables.iter().filter(|(table, ..)| *table == Table::Quotas) {
+        while !state.count_prefix(prefix) {}
     }
     let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
     let previous = state.compacted();

@@ -36,6 +36,17 @@ pub enum Error {
     /// The cluster is not in the state that the request needs.
     #[error("{0}")]
     Refused(String),
+    /// A write would exceed the quota of a prefix.
+    #[error("{}: {reason}", WireError::NoSpace)]
+    OverQuota {
+        /// The prefix.
+        prefix: bytes::Bytes,
+        /// The limit and its usage.
+        reason: String,
+    },
+    /// A field of the request is wrong. The text has the remedy.
+    #[error("kvd: {0}")]
+    Invalid(String),
     /// The member cannot serve the request for a while.
     #[error("{0}")]
     Unavailable(&'static str),
@@ -106,6 +117,10 @@ impl From<Error> for Status {
             Error::Unknown(text) => return unknown(text),
             Error::Peer(status) => return *status,
             Error::Refused(reason) => return passed_on(Code::FailedPrecondition, reason),
+            Error::OverQuota { .. } => {
+                return passed_on(Code::ResourceExhausted, error.to_string());
+            }
+            Error::Invalid(_) => return passed_on(Code::InvalidArgument, error.to_string()),
             Error::Unavailable(reason) => return passed_on(Code::Unavailable, reason.to_owned()),
             other @ (Error::Identity { .. }
             | Error::Io { .. }

@@ -129,3 +129,9 @@ pub const TOKEN_APPLIED_WAIT: Duration = Duration::from_secs(1);
 pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);
 /// Time for which a command waits until the cluster has the protocol level that it needs.
 pub const LEVEL_WAIT: Duration = Duration::from_secs(3);
+/// Longest delay of a request by a rate limit.
+pub const RATE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time for which a client may save up its rate, and then use it at once.
+pub const RATE_BURST: Duration = Duration::from_secs(1);
+/// Longest prefix of a quota, and longest user name of a rate limit, in bytes.
+pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;

@@ -26,6 +26,7 @@ use crate::replica::waiters::Waiters;
 use crate::state::apply::{self, Alarms, Applier, Following};
 use crate::state::auth::Auth;
 use crate::state::leases::Leases;
+use crate::state::rate_limits::RateLimits;
 use crate::supervisor::{Ending, Supervisor};
 use crate::telemetry::audit::Audit;
 use crate::telemetry::metrics::{self, Metrics};
@@ -54,6 +55,7 @@ pub(crate) async fn open(
     let leases = Arc::new(Leases::restore(&store)?);
     let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
     let auth = Arc::new(Auth::restore(&store, &config.auth)?);
+    let rate_limits = Arc::new(RateLimits::restore(&store)?);
     let applier = Applier::new(apply::ApplierParts {
         writer,
         store: store.clone(),
@@ -61,10 +63,9 @@ pub(crate) async fn open(
         following: Arc::clone(&following),
         leases: Arc::clone(&leases),
         auth: Arc::clone(&auth),
+        rate_limits: Arc::clone(&rate_limits),
         answers: Arc::clone(&waiters) as _,
-        on_applied: Arc::new(move |index| {
-            applied_sender.send_replace(index);
-        }),
+        on_applied: Arc::new(move |index| _ = applied_sender.send_replace(index)),
         metrics: Arc::clone(&metrics),
     });
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
@@ -94,6 +95,7 @@ pub(crate) async fn open(
             alarms,
             leases,
             auth,
+            rate_limits,
             audit,
             space,
             metrics,

@@ -27,7 +27,7 @@ pub struct ApiServer {
     /// Ends with the test.
     _proxy: Process,
     proxy_address: String,
-    _files: tempfile::TempDir,
+    files: tempfile::TempDir,
 }
 
 impl ApiServer {
@@ -35,6 +35,13 @@ impl ApiServer {
     ///
     /// Errors: when it is not ready in time.
     pub async fn start(stores: &[String]) -> Result<ApiServer> {
+        ApiServer::start_below(stores, "/registry").await
+    }
+
+    /// Starts an API server that keeps its keys below `prefix`.
+    ///
+    /// Errors: when it is not ready in time.
+    pub async fn start_below(stores: &[String], prefix: &str) -> Result<ApiServer> {
         let files = tempfile::tempdir()?;
         let folder = files.path();
         let key = rcgen::KeyPair::generate()?;
@@ -60,6 +67,7 @@ impl ApiServer {
         ]);
         command.arg(format!("--secure-port={}", port.number()));
         command.arg(format!("--etcd-servers={}", stores.join(",")));
+        command.arg(format!("--etcd-prefix={prefix}"));
         let server = Process::start(command, folder, "api-server.log")?;
 
         let proxy_port = Port::reserve()?;
@@ -72,7 +80,7 @@ impl ApiServer {
         let api = ApiServer {
             server,
             _proxy: proxy,
-            _files: files,
+            files,
             proxy_address: format!("127.0.0.1:{}", proxy_port.number()),
         };
         let ready = wait::until("the API server", START, || async {
@@ -83,6 +91,16 @@ impl ApiServer {
         });
         ready.await.with_context(|| api.log())?;
         Ok(api)
+    }
+
+    /// Starts a controller manager that elects itself and deletes namespaces. It exits if it loses its lease.
+    ///
+    /// Errors: when it cannot be started.
+    pub fn start_controller_manager(&self) -> Result<Process> {
+        let mut command = Command::new("kube-controller-manager");
+        command.args(["--controllers=namespace", "--secure-port=0"]);
+        command.arg(format!("--master=http://{}", self.proxy_address));
+        Process::start(command, self.files.path(), "controller-manager.log")
     }
 
     /// Returns what the API server has logged.

@@ -223,3 +223,103 @@ async fn api_servers_move_from_etcd_one_by_one_without_a_failed_request() -> Res
     ensure!(failures.is_empty(), "{failures:#?}");
     Ok(())
 }
+
+/// Creates a ConfigMap with `bytes` of data, or replaces it if `path` ends with its name.
+fn write_config(api: &ApiServer, path: &str, name: &str, bytes: usize) -> Result<()> {
+    let data = format!("{}{}", "x".repeat(bytes), rand::random::<u8>() % 10);
+    let object = json!({ "metadata": { "name": name }, "data": { "data": data } });
+    let method = if path.ends_with(name) { "PUT" } else { "POST" };
+    api.call(method, path, &object).map(drop)
+}
+
+/// Has a control plane fill its quota. Then it floods while it renews its lease and deletes a namespace.
+async fn fill_and_flood(noisy: &ApiServer) -> Result<()> {
+    const LEASE: &str =
+        "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager";
+    const DOOMED: &str = "/api/v1/namespaces/doomed";
+    const CONFIGS: &str = "/api/v1/namespaces/default/configmaps";
+    let get = |path| noisy.call("GET", path, &json!(null));
+    let patience = Duration::from_secs(120);
+    let controllers = noisy.start_controller_manager()?;
+    let elected = wait::until("a leader", patience, || async { get(LEASE) }).await?;
+    noisy.call(
+        "POST",
+        "/api/v1/namespaces",
+        &json!({ "metadata": { "name": "doomed" } }),
+    )?;
+    let container = json!({ "name": "app", "image": "app" });
+    let pod = json!({ "metadata": { "name": "pod" }, "spec": { "containers": [container] } });
+    noisy.call("POST", &format!("{DOOMED}/pods"), &pod)?;
+    for bytes in [100_000, 5_000, 0] {
+        let mut results =
+            (0..100).map(|it| write_config(noisy, CONFIGS, &format!("c{bytes}-{it}"), bytes));
+        let refusal = results
+            .find_map(Result::err)
+            .context("no refusal")?
+            .to_string();
+        ensure!(
+            refusal.contains("database space exceeded") && refusal.contains("/noisy/"),
+            "{refusal}"
+        );
+    }
+    let stop = AtomicBool::new(false);
+    let flood = || {
+        let mut refusals = 0;
+        while !stop.load(Ordering::Relaxed) {
+            let rewritten =
+                write_config(noisy, &format!("{CONFIGS}/c100000-0"), "c100000-0", 100_000);
+            refusals +=
+                usize::from(rewritten.is_err_and(|it| it.to_string().contains("of history")));
+        }
+        refusals
+    };
+    let beside_flood = async {
+        // Twice the time after which a leader gives up.
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        noisy.call("DELETE", DOOMED, &json!(null))?;
+        wait::until("the end of the namespace", patience, || async {
+            ensure!(
+                get(DOOMED).is_err_and(|it| it.to_string().contains(": 404 ")),
+                "{}",
+                controllers.log()
+            );
+            Ok(())
+        })
+        .await
+    };
+    let (result, refusals) = std::thread::scope(|threads| {
+        let flooding = threads.spawn(flood);
+        let result = tokio::task::block_in_place(|| {
+            tokio::runtime::Handle::current().block_on(beside_flood)
+        });
+        stop.store(true, Ordering::Relaxed);
+        (result, flooding.join())
+    });
+    result?;
+    let refusals = refusals.ok().context("the flood panicked")?;
+    println!("{refusals} writes were refused for their history");
+    let (before, after, log) = (&elected["spec"], &get(LEASE)?["spec"], controllers.log());
+    ensure!(refusals > 0 && after["renewTime"] != before["renewTime"]);
+    ensure!(!log.contains("leaderelection lost"), "{log}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute: make tenants"]
+async fn a_control_plane_fills_its_quota_and_floods_beside_another() -> Result<()> {
+    let cluster = Cluster::start(3, FLAGS).await?;
+    let quiet = ApiServer::start(&cluster.client_urls()).await?;
+    let noisy = ApiServer::start_below(&cluster.client_urls(), "/noisy").await?;
+    let set = [
+        "quota",
+        "set",
+        "/noisy/",
+        "--bytes=2MB",
+        "--history-bytes=3MB",
+    ];
+    let set = cluster.members[0].kvctl(&set)?;
+    ensure!(set.status.success(), "{set:?}");
+    let ((), failures) = under_load(&[&quiet], "quiet", fill_and_flood(&noisy))?;
+    ensure!(failures.is_empty(), "{failures:#?}");
+    Ok(())
+}

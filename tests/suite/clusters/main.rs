@@ -16,6 +16,8 @@ mod hosts;
 mod ipv6;
 mod maintenance;
 mod members;
+mod quotas;
+mod rate_limits;
 mod real_etcd;
 mod released;
 mod single;

@@ -15,12 +15,14 @@ use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method};
 use kvd_api::error::{internal, passed_on};
 use kvd_api::go::parse_duration;
 use kvd_api::pb::kvdpb::{
-    CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
-    TakeOverResponse,
+    CheckFollowRequest, CheckFollowResponse, ListLimitsRequest, Quotas, Report, ReportRequest,
+    TakeOverRequest, TakeOverResponse,
 };
 use prost::Message;
 use serde_json::{Value, json};
@@ -51,6 +53,29 @@ pub(super) async fn backup(State(v1): State<Arc<V1>>, request: Request) -> Respo
 
 pub(super) async fn follow(State(v1): State<Arc<V1>>, request: Request) -> Response {
     get(&v1, request, "Follow", JSON).await
+}
+
+pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    if request.method() != Method::GET {
+        return error::only_get();
+    }
+    let deadline = Instant::now() + v1.member.request_timeout();
+    let message = ListLimitsRequest { serializable: true };
+    let reply = call(&v1, request, "ListQuotas", &message, Some(deadline)).await;
+    let page = |Quotas { quotas }| {
+        let lines = quotas.into_iter().map(|usage| {
+            let quota = usage.quota.unwrap_or_default();
+            json!({
+                "prefix": STANDARD.encode(&quota.prefix),
+                "warn_only": quota.warn_only,
+                "bytes": { "used": usage.bytes, "limit": quota.bytes },
+                "keys": { "used": usage.keys, "limit": quota.keys },
+                "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
+            })
+        });
+        super::answer(&json!({ "quotas": Value::from_iter(lines) }))
+    };
+    reply.map(page).into_response()
 }
 
 pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) -> Response {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
+use kvd_api::call::PeerInfo;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
 
@@ -41,6 +42,11 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
         return error::method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
     let headers = request.headers().clone();
+    let peer = request
+        .extensions()
+        .get::<PeerInfo>()
+        .cloned()
+        .unwrap_or_default();
     let keys_request = read(request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
@@ -52,16 +58,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
             let code = UNAUTHORIZED;
             error::of_keys(&V2Error { code, cause }, 0)
         }
-        (Ok(request), Some(passed)) => match answer(&api, request, &passed).await {
-            Ok(response) => response,
-            Err(cause) => {
-                let error = V2Error {
-                    code: RAFT_INTERNAL,
-                    cause: cause.into(),
-                };
-                error::of_keys(&error, 0)
-            }
-        },
+        (Ok(request), Some(passed)) => answer_throttled(&api, &peer, request, &passed).await,
     };
     response.headers_mut().insert(CLUSTER_ID, api.cluster_id());
     response
@@ -102,6 +99,31 @@ async fn read(request: Request) -> Result<KeysRequest, V2Error> {
     let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
     let path = form::unescape(escaped.as_bytes(), false).map_err(invalid)?;
     request::parse(&head.method, path.into(), &form)
+}
+
+/// Answers a request within the rate limits of its client.
+async fn answer_throttled(
+    api: &Api,
+    peer: &PeerInfo,
+    request: KeysRequest,
+    passed: &Passed,
+) -> Response {
+    let failure = |cause: String| {
+        let (code, cause) = (RAFT_INTERNAL, cause.into());
+        error::of_keys(&V2Error { code, cause }, 0)
+    };
+    let as_root = matches!(passed, Passed::Root(_));
+    let bytes = match &request {
+        KeysRequest::Write(request, _) => request.path.len() + request.value.len(),
+        _ => 0,
+    };
+    if let Err(cause) = api.tree.throttle(peer, as_root, bytes as u64).await {
+        return (StatusCode::TOO_MANY_REQUESTS, failure(cause)).into_response();
+    }
+    let response = answer(api, request, passed).await.unwrap_or_else(failure);
+    api.tree
+        .charge_answer(peer, as_root, response.body().size_hint().lower());
+    response
 }
 
 async fn answer(api: &Api, request: KeysRequest, passed: &Passed) -> Result<Response, String> {

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::HeaderValue;
+use kvd_api::call::PeerInfo;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply, V2Request};
 
 use crate::call::Rpcs;
@@ -59,6 +60,20 @@ pub trait V2: Send + Sync + 'static {
         since: u64,
         as_root: bool,
     ) -> BoxFuture<'_, Result<V2Watching, String>>;
+
+    /// Waits until a request of `bytes` fits into the rate limits of its client. Without limits it returns
+    /// at once.
+    fn throttle(
+        &self,
+        _peer: &PeerInfo,
+        _as_root: bool,
+        _bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Charges the bytes of an answer to the rate limits of its client.
+    fn charge_answer(&self, _peer: &PeerInfo, _as_root: bool, _bytes: u64) {}
 
     /// The committed log index and the term.
     fn raft(&self) -> (u64, u64);

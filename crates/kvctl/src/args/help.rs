@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 use strsim::levenshtein;
 
+use super::limits::LIMITED_USER;
 use crate::go_text::quote::quote;
 
 const OPTIONS_HINT: &str =
@@ -24,9 +25,11 @@ const DAILY: &[&str] = &[
     "find",
     "history",
     "import",
+    "limit",
     "mv",
     "playground",
     "profile",
+    "quota",
     "revert",
     "top",
     "tree",
@@ -335,7 +338,10 @@ impl Flag {
             ("strings", text) => usage.push_str(&format!(" (default [{text}])")),
             (_, text) => usage.push_str(&format!(" (default {text})")),
         }
-        let long = arg.get_long().unwrap_or_default().to_owned();
+        let long = arg
+            .get_long()
+            .unwrap_or_default()
+            .replace(LIMITED_USER, "user");
         Flag {
             short: arg.get_short(),
             long,

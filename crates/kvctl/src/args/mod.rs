@@ -1,7 +1,8 @@
 //! The command line: every flag defined once, for parsing, environment, help and completions.
 //!
 //! - `globals`: the flags of every command
-//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `daily`, `certs` and `common`: their arguments
+//! - `tree`: the commands; `kv`, `cluster`, `auth`, `tools`, `daily`, `limits`, `certs` and `common`:
+//!   their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`
 //! - `surplus`: refuses words that a command would ignore
@@ -17,6 +18,7 @@ mod globals;
 mod habits;
 pub(crate) mod help;
 mod kv;
+mod limits;
 mod matches;
 mod parse;
 mod suggest;
@@ -46,6 +48,7 @@ pub(crate) use kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, LineOp, LockArgs, PutArgs, TxnArgs,
     WatchArgs,
 };
+pub(crate) use limits::{LimitCommand, Limited, QuotaCommand};
 pub(crate) use parse::{Parsed, line_op, parse, watch_line};
 pub(crate) use suggest::{Sources, suggesting};
 pub(crate) use tools::{CheckCommand, DatascaleArgs, MirrorArgs, PerfArgs};

@@ -10,7 +10,7 @@ use super::kv::{Line, LineOp, WatchLine};
 use super::matches::{context, message, read};
 use super::tree::{CommandLine, command, line_command, watch_line_command};
 use super::{Command, Globals, ProfileCommand, WatchArgs};
-use super::{habits, help, surplus};
+use super::{habits, help, limits, surplus};
 use crate::failure::Failure;
 use crate::profiles::{self, Profile, Profiles};
 
@@ -36,7 +36,7 @@ pub(crate) fn parse(
     } else {
         words
     };
-    let words = &help::move_commands_first(&root, words).1[..];
+    let words = &limits::rename_user(words, help::move_commands_first(&root, words).1)[..];
     let matches = match read(&root, words) {
         Ok(matches) => matches,
         Err(err) if err.kind() == ErrorKind::DisplayHelp => {

@@ -12,10 +12,11 @@ use super::cluster::{
 };
 use super::kv::{DelArgs, GetArgs, LeaseCommand, LineOp, PutArgs, WatchArgs};
 use super::tools::CheckCommand;
-use super::{Command, RoleCommand};
+use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
 use crate::failure::{Failure, Outcome};
 use crate::go_text::quote::quote;
 
+const CLIENT: &str = "name the client with --user or --address";
 const ENDPOINTS: &str = "name servers with --endpoints";
 const NOTHING: &str = "this command takes no arguments";
 const RANGE: &str = "a key and the end of a range are all; quote a key with spaces";
@@ -47,6 +48,8 @@ pub(super) fn refuse(command: &Command) -> Outcome {
             | FollowCommand::GiveBack(args)
             | FollowCommand::Finish(args),
         )
+        | Command::Quota(QuotaCommand::List(args))
+        | Command::Limit(LimitCommand::List(args))
         | Command::Version(args)
         | Command::Options(args) => after(0, &args.words, NOTHING),
         Command::Doctor(args) => after(0, &args.words, NOTHING),
@@ -54,6 +57,8 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         Command::Follow(FollowCommand::TakeOver(args)) => after(0, &args.quiet.words, NOTHING),
         Command::Check(CheckCommand::Perf(args)) => after(0, &args.words, NOTHING),
         Command::Check(CheckCommand::Datascale(args)) => after(0, &args.words, NOTHING),
+        Command::Limit(LimitCommand::Set(args)) => after(0, &args.limited.words, CLIENT),
+        Command::Limit(LimitCommand::Delete(args)) => after(0, &args.words, CLIENT),
         Command::Top(args) => after(0, &args.words, NOTHING),
         Command::Playground(args) => after(0, &args.words, NOTHING),
         Command::Role(RoleCommand::GrantPermission(args)) => after(4, &args.words, RANGE),

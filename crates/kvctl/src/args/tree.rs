@@ -18,6 +18,7 @@ use super::kv::{
     CompactionArgs, DelArgs, ElectArgs, GetArgs, LeaseCommand, Line, LockArgs, PutArgs, TxnArgs,
     WatchArgs, WatchLine,
 };
+use super::limits::{LIMIT_LONG, LimitCommand, QUOTA_LONG, QuotaCommand};
 use super::tools::{CheckCommand, MirrorArgs};
 use crate::go_text::number;
 
@@ -122,6 +123,12 @@ pub(crate) enum Command {
     /// Takes over from another cluster. Use `kvctl follow --help` to see subcommands
     #[command(subcommand, long_about = FOLLOW_LONG)]
     Follow(FollowCommand),
+    /// Limits the keys below a prefix. Use `kvctl quota --help` to see subcommands
+    #[command(subcommand, long_about = QUOTA_LONG)]
+    Quota(QuotaCommand),
+    /// Limits the requests of a client. Use `kvctl limit --help` to see subcommands
+    #[command(subcommand, long_about = LIMIT_LONG)]
+    Limit(LimitCommand),
     /// Shows every change of a key that is not compacted
     #[command(long_about = HISTORY_LONG)]
     History(HistoryArgs),
@@ -177,6 +184,8 @@ impl Command {
             Command::Autopilot(_)
                 | Command::Backup(_)
                 | Command::Follow(_)
+                | Command::Quota(_)
+                | Command::Limit(_)
                 | Command::History(_)
                 | Command::Diff(_)
                 | Command::Revert(_)

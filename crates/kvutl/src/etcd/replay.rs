@@ -69,6 +69,7 @@ fn apply(
         following: Arc::new(Following::restore(store, false)?),
         leases: Arc::new(Leases::restore(store)?),
         auth: Arc::new(Auth::restore(store, &Settings::default())?),
+        rate_limits: Arc::default(),
         answers: Arc::new(Unanswered),
         on_applied: Arc::new(|_| {}),
         metrics: Arc::new(Metrics::new(Level::Basic, env!("CARGO_PKG_VERSION"))),

@@ -60,11 +60,15 @@ pub enum Table {
     AuthUsers = 8,
     /// Roles.
     AuthRoles = 9,
+    /// Quotas by prefix. The store keeps the [usage](crate::Store::usage) of each key as a prefix.
+    Quotas = 10,
+    /// Rate limits of clients.
+    RateLimits = 11,
 }
 
 impl Table {
     /// All tables, in the order of their stored numbers.
-    pub const ALL: [Table; 9] = [
+    pub const ALL: [Table; 11] = [
         Table::Meta,
         Table::Alarm,
         Table::Members,
@@ -74,6 +78,8 @@ impl Table {
         Table::Auth,
         Table::AuthUsers,
         Table::AuthRoles,
+        Table::Quotas,
+        Table::RateLimits,
     ];
 
     /// Returns the table with the stored number `number`.

@@ -1,5 +1,6 @@
 //! The content of the index, which its lock protects.
 
+use super::meters::Meters;
 use super::{KeyRange, Previous, RangeEnd};
 use crate::error::{Error, Result};
 use crate::key_index::{KeyIndex, KeyState};
@@ -14,6 +15,7 @@ pub(crate) struct IndexContent {
     pub(super) current: i64,
     pub(super) compacted: i64,
     pub(super) digest: u64,
+    pub(super) meters: Meters,
 }
 
 impl Default for IndexContent {
@@ -23,6 +25,7 @@ impl Default for IndexContent {
             current: 1,
             compacted: -1,
             digest: 0,
+            meters: Meters::default(),
         }
     }
 }
@@ -76,6 +79,7 @@ impl IndexContent {
     /// Sets the compacted revision.
     pub(crate) fn set_compacted(&mut self, revision: i64) {
         self.compacted = revision;
+        self.meters.compact(revision);
     }
 
     /// The newest revision.
@@ -114,9 +118,12 @@ impl IndexContent {
         previous
     }
 
-    /// Updates the digest after a change of `key`.
+    /// Updates the digest and the meters after a change of `key`.
     pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
         self.digest = self.digest.wrapping_add(key_change(key, before, after));
+        if !self.meters.is_empty() {
+            self.meters.note(key, before, after);
+        }
     }
 
     /// Visits up to `most` entries of `range` after `resume`, until `each` returns false. Returns the

@@ -89,10 +89,12 @@ fn hash(store: &Store) -> Result<u64> {
         Table::Auth,
         Table::AuthUsers,
         Table::AuthRoles,
+        Table::Quotas,
+        Table::RateLimits,
     ] {
         for (key, value) in store.table_scan(table) {
             // The members of an etcd differ in the remaining times of leases and in the salts of passwords.
-            let is_same_everywhere = matches!(table, Table::Auth | Table::AuthRoles);
+            let is_same_everywhere = !matches!(table, Table::Lease | Table::AuthUsers);
             let value = if is_same_everywhere { &value[..] } else { &[] };
             for bytes in [&[table as u8], &key[..], value] {
                 hash.update((bytes.len() as u64).to_be_bytes());

@@ -7,6 +7,7 @@
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
 use kvd_api::error::WireError;
+use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use kvd_api::pb::kvdcommandpb::command;
@@ -14,7 +15,7 @@ use kvd_raft::Role;
 
 use super::context::MemberContext;
 use crate::datadir::space::Room;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::state::apply::Reply;
 use crate::state::apply::commands::{self, Scope};
 use crate::state::auth::{Caller, View};
@@ -52,8 +53,29 @@ impl MemberContext {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
-            _ => self.propose_as(caller, request).await,
+            _ => {
+                let reply = self.propose_as(caller.clone(), request).await;
+                reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
+            }
         }
+    }
+
+    /// Takes the prefix and its usage out of a refusal, unless the caller may read all keys of the prefix.
+    fn hide_quota(&self, caller: Option<&Caller>, mut error: Error) -> Error {
+        if let Error::OverQuota { prefix, reason } = &mut error
+            && !self.may_read_prefix(caller, prefix)
+        {
+            "a quota of keys that this user may not read is full".clone_into(reason);
+        }
+        error
+    }
+
+    /// Returns true if the caller may read all keys of `prefix`, and so may see its quota.
+    pub(crate) fn may_read_prefix(&self, caller: Option<&Caller>, prefix: &[u8]) -> bool {
+        let caller = caller.map(|caller| Caller::lasting(caller.user.clone()));
+        let view = self.auth.view();
+        view.read(caller.as_ref(), prefix, &prefix_end(prefix))
+            .is_ok()
     }
 
     /// Refuses a request that would add `cost` bytes to a full store or disk, and raises the

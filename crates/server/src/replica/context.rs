@@ -33,6 +33,7 @@ use crate::state::apply::commands::{self, Durations, Row, Scope};
 use crate::state::apply::{Alarms, Reply};
 use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
 use crate::state::leases::Leases;
+use crate::state::rate_limits::RateLimits;
 use crate::telemetry::audit::Audit;
 use crate::telemetry::busiest::Busiest;
 use crate::telemetry::metrics::Metrics;
@@ -56,6 +57,8 @@ pub struct MemberContext {
     pub leases: Arc<Leases>,
     /// Users, roles and tokens.
     pub auth: Arc<Auth>,
+    /// The rate limits of clients.
+    pub rate_limits: Arc<RateLimits>,
     /// The audit log.
     pub audit: Audit,
     /// The memory for long answers.

@@ -63,6 +63,11 @@ impl MemberContext {
         metrics
             .protocol_level
             .set(apply::protocol_level(&self.store).into());
+        if let Ok(quotas) = apply::quotas(&self.store) {
+            let levels = quotas.iter().flat_map(|quota| quota.levels());
+            let fullest = levels.map(|level| level.percent()).max();
+            metrics.quota_usage_max.set(gauge(fullest.unwrap_or(0)));
+        }
         for reporter in self.reporters.all() {
             reporter.collect_metrics();
         }

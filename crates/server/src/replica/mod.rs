@@ -22,5 +22,6 @@ pub(crate) mod protocol;
 pub mod scans;
 pub(crate) mod standings;
 pub(crate) mod status;
+mod throttle;
 pub(crate) mod upstream;
 pub mod waiters;

@@ -16,6 +16,7 @@ mod head;
 mod port;
 mod rpcs;
 mod streams;
+mod throttle;
 mod unary;
 
 pub use port::{ClientPort, UnaryCalls};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::head::{On, Rpc};
 use super::{streams, unary};
 use crate::services::{
-    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, relay,
-    snapshot, watch,
+    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, quota,
+    rate_limit, relay, snapshot, watch,
 };
 use crate::state::auth::Rule;
 use crate::telemetry::metrics::Metrics;
@@ -130,6 +130,12 @@ rpcs! {
         unary::handler "TakeOver" Admin Voters operations::take_over;
         unary::handler "GiveBack" Admin Voters operations::give_back;
         unary::handler "FinishFollow" Admin Voters operations::finish_follow;
+        unary::handler "SetQuota" Admin Voters quota::set;
+        unary::handler "DeleteQuota" Admin Voters quota::delete;
+        unary::handler "ListQuotas" User All quota::list;
+        unary::handler "SetRateLimit" Admin Voters rate_limit::set;
+        unary::handler "DeleteRateLimit" Admin Voters rate_limit::delete;
+        unary::handler "ListRateLimits" Admin All rate_limit::list;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {

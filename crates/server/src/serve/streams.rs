@@ -158,6 +158,9 @@ impl Opening {
             let request = request.await?;
             let admitted = head.admit(&host, peer, &mut count).await;
             let call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
+            if host.member.rate_limits.is_any() {
+                Box::pin(head.throttle(&call, &[], &mut count)).await?;
+            }
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =
                 count.trace(opening).await.map_err(Into::into);

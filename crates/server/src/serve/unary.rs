@@ -175,6 +175,9 @@ impl Route {
                         return Err(refusal);
                     }
                 };
+                if host.member.rate_limits.is_any() {
+                    Box::pin(head.throttle(&call, &message, &mut count)).await?;
+                }
                 if call.caller.is_some() {
                     return Box::pin(self.answer_user(call, message, &mut count)).await;
                 }

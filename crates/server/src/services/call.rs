@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
 use crate::state::auth::{Caller, Credentials, Rule};
+use crate::state::rate_limits::Sender;
 use crate::telemetry::audit::{About, Pending};
 
 /// A call that was admitted.
@@ -98,6 +99,15 @@ impl Call {
             return Ok(self.caller.clone());
         }
         Ok(auth.identify(&self.credentials, self.member.applied_index())?)
+    }
+
+    /// Returns the names under which the client may have rate limits.
+    pub(crate) fn sender(&self) -> Sender {
+        let user = self.caller.as_ref().map(|caller| Arc::clone(&caller.user));
+        Sender {
+            user: user.or_else(|| Credentials::name(&self.peer, true)),
+            address: self.peer.address.map(|address| address.ip()),
+        }
     }
 
     /// Begins the line of one message of a stream in the audit log, if there is one.

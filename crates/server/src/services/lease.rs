@@ -165,6 +165,8 @@ pub(crate) async fn keep_alive(
 /// revision at which the lease was revoked already.
 async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     let Call { member, caller, .. } = &call;
+    // A delay would cost the client its lease, so renewals are free.
+    member.check_not_shut_out(|| call.sender())?;
     let header = header(member);
     let check = |view: &View| {
         view.somebody(caller.as_ref())?;

@@ -34,6 +34,7 @@ use tonic::{Code, Status};
 use super::call::{Call, Requests};
 use super::fragments::fragments;
 use super::leader_check::{LeaderCheck, Replies, every};
+use super::rate_limit;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
@@ -56,6 +57,7 @@ pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<Replies<WatchResponse>> {
+    let requests = rate_limit::pace_watchers(&call, requests);
     let session = Session::new(call, requests);
     Ok(Box::pin(Responses::Idle(Box::new(session))))
 }

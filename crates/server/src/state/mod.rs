@@ -2,7 +2,7 @@
 //!
 //! [`apply`] carries out committed commands, one after the other. It is the only writer of the
 //! store, of [`leases`] and of the users and roles in [`auth`]. [`quota`] computes how much a
-//! command may add to the store.
+//! command may add to the store. [`rate_limits`] has the rates that clients may use.
 //!
 //! Applying an entry reads no clock and draws no random number. The proposer chooses such values
 //! and puts them into the command. [`leases`] and [`auth`] also keep what belongs to this member
@@ -12,3 +12,4 @@ pub mod apply;
 pub mod auth;
 pub mod leases;
 pub mod quota;
+pub mod rate_limits;

@@ -180,3 +180,27 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_has_the_quotas_and_rate_limits_of_its_revision() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster = start(&bucket, &[]).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    kvctl(member, &["quota", "set", "a/", "--keys=1"])?;
+    kvctl(member, &["limit", "set", "--user=batch", "--requests=5"])?;
+    let revision = put(member, "a/1", "x", 0).await?;
+    put(member, "b", "x", 0).await?;
+    kvctl(member, &["quota", "delete", "a/"])?;
+    wait_fresh(member).await?;
+    kvctl(member, &["backup", "verify"])?;
+    let mut restored = Cluster::prepare(1, &[])?;
+    let point = format!("--revision={revision}");
+    restore_member(&restored, 0, URL, &[&point], &bucket.variables())?;
+    restored.start_all().await?;
+    let member = &restored.members[0];
+    ensure!(kvctl(member, &["quota", "list"])? == "a/  1 of 1 keys\n");
+    ensure!(kvctl(member, &["limit", "list"])? == "user batch: 5 requests a second\n");
+    ensure!(put(member, "a/2", "x", 0).await.is_err());
+    Ok(())
+}

@@ -7,13 +7,15 @@ use std::cmp::Reverse;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::folders::{Folder, Folders, folder};
-use kvd_client::Client;
+use kvd_client::{Client, QuotaUsage};
 use prost::Message as _;
 use serde::Deserialize;
 use serde_json::json;
 
 use super::pages::Pages;
-use super::{Session, as_json, counted, excerpt, notify, prefix, size, wants_json};
+use super::{
+    Session, as_json, counted, excerpt, key_text, notify, prefix, quota, size, wants_json,
+};
 use crate::args::{Globals, TreeArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
@@ -71,10 +73,12 @@ pub(in super::super) async fn tree(
     }
     // What is left of deleted keys matters only for their size.
     folders.retain(|folder| folder.keys > 0 || with_sizes);
+    let quotas = quota::visible(&session.client).await?;
     match json {
-        true => write_json(&folders, with_sizes, to)?,
-        false => write_text(&folders, with_sizes, to)?,
+        true => write_json(&folders, &quotas, with_sizes, to)?,
+        false => write_text(&folders, &quotas, with_sizes, to)?,
     }
+    notify_of_other_quotas(&prefix, &folders, &quotas, to)?;
     let sum = |part: fn(&Folder) -> u64| folders.iter().map(part).sum::<u64>();
     let keys = counted(sum(|folder| folder.keys), "key");
     let bytes = if with_sizes {
@@ -87,6 +91,30 @@ pub(in super::super) async fn tree(
         String::new()
     };
     notify(to, &format!("{keys}{bytes} at revision {revision}"))
+}
+
+/// Names the quotas that limit keys below `prefix`, but have no line of their own.
+fn notify_of_other_quotas(
+    prefix: &[u8],
+    folders: &[Folder],
+    quotas: &[QuotaUsage],
+    to: &mut Streams<'_>,
+) -> Outcome {
+    for quota in quotas {
+        let name = quota.prefix();
+        let overlaps = name.starts_with(prefix) || prefix.starts_with(name);
+        if overlaps && folders.iter().all(|folder| folder.name != name) {
+            notify(
+                to,
+                &format!("quota of {}: {}", key_text(name), quota::describe(quota)),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn quota_of<'q>(folder: &Folder, quotas: &'q [QuotaUsage]) -> Option<&'q QuotaUsage> {
+    quotas.iter().find(|quota| quota.prefix() == folder.name)
 }
 
 /// A page of `/v1/folders`.
@@ -188,19 +216,32 @@ async fn read(client: &Client, scope: &Scope<'_>) -> Result<Folders, Failure> {
     })
 }
 
-fn write_json(folders: &[Folder], with_sizes: bool, to: &mut Streams<'_>) -> Outcome {
+fn write_json(
+    folders: &[Folder],
+    quotas: &[QuotaUsage],
+    with_sizes: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
     for folder in folders {
         let mut line = json!({ "name": as_json(&folder.name), "keys": folder.keys });
         if with_sizes {
             line["bytes"] = json!(folder.bytes);
             line["history_bytes"] = json!(folder.history_bytes);
         }
+        if let Some(quota) = quota_of(folder, quotas) {
+            line["quota"] = quota::quota_json(quota);
+        }
         writeln!(to.out, "{line}")?;
     }
     Ok(())
 }
 
-fn write_text(folders: &[Folder], with_sizes: bool, to: &mut Streams<'_>) -> Outcome {
+fn write_text(
+    folders: &[Folder],
+    quotas: &[QuotaUsage],
+    with_sizes: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let names: Vec<String> = folders.iter().map(|folder| excerpt(&folder.name)).collect();
     let width = names
         .iter()
@@ -221,6 +262,9 @@ fn write_text(folders: &[Folder], with_sizes: bool, to: &mut Streams<'_>) -> Out
                 false => String::new(),
             };
             line.push_str(&format!("  {:>10}  {history}", size(folder.bytes)));
+        }
+        if let Some(quota) = quota_of(folder, quotas) {
+            line = format!("{}  quota: {}", line.trim_end(), quota::describe(quota));
         }
         writeln!(to.out, "{}", line.trim_end())?;
     }

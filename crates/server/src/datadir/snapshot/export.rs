@@ -25,6 +25,9 @@ type Pairs = Vec<(Bytes, Bytes)>;
 pub fn export<W: Write + Seek>(mut content: Content, file: W) -> Result<(W, u64)> {
     let mut writer = kvd_bbolt::Writer::new(file)?;
     for bucket in BUCKETS {
+        if bucket.starts_with("kvd") && pairs(bucket, &content)?.is_empty() {
+            continue;
+        }
         writer.bucket(bucket.as_bytes())?;
         if bucket == "key" {
             loop {
@@ -60,6 +63,8 @@ fn pairs(bucket: &str, content: &Content) -> Result<Pairs> {
         "authRoles" => table(Table::AuthRoles),
         "authUsers" => table(Table::AuthUsers),
         "cluster" => table(Table::Cluster),
+        "kvdQuotas" => table(Table::Quotas),
+        "kvdRateLimits" => table(Table::RateLimits),
         "lease" => table(Table::Lease),
         "members" => members(&table(Table::Members))?,
         "members_removed" => removed(&table(Table::MembersRemoved))?,

@@ -10,6 +10,8 @@
 //! authUsers        name → encoded authpb.User                      Table::AuthUsers, the same
 //! cluster          clusterVersion, downgrade                       Table::Cluster, the same
 //! key              revision → encoded mvccpb.KeyValue              the records, the same
+//! kvdQuotas        kvd's own, if not empty; etcd ignores it        Table::Quotas
+//! kvdRateLimits    likewise                                        Table::RateLimits
 //! lease            ID, 8 bytes → encoded leasepb.Lease             Table::Lease, the same
 //! members          ID in hex → JSON                                Table::Members, translated
 //! members_removed  ID in hex → "removed"                           Table::MembersRemoved, translated
@@ -32,14 +34,16 @@ pub use export::export;
 pub use restore::{Copied, Entries, Import, Restore, Source};
 pub(crate) use restore::{RESTORED_FROM, check, decode_pair};
 
-/// etcd's buckets in the order of a database.
-pub const BUCKETS: [&str; 10] = [
+/// The buckets in the order of a database. Those that begin with `kvd` exist only if they have entries.
+pub const BUCKETS: [&str; 12] = [
     "alarm",
     "auth",
     "authRoles",
     "authUsers",
     "cluster",
     "key",
+    "kvdQuotas",
+    "kvdRateLimits",
     "lease",
     "members",
     "members_removed",

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{AlarmMember, Member};
-use kvd_api::pb::kvdcommandpb::LeaseRecord;
+use kvd_api::pb::kvdcommandpb::{LeaseRecord, QuotaRecord};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_mvcc::{Builder, EngineKind, Position, RevKey, Revision, Table};
@@ -17,6 +17,7 @@ use crate::datadir::identity;
 use crate::datadir::log_location;
 use crate::datadir::origin;
 use crate::error::{Error, Result};
+use crate::state::apply::level_entry;
 
 /// Cache of the engine while the store is filled.
 const CACHE_BYTES: usize = 32 << 20;
@@ -25,13 +26,17 @@ const FINISHED: &str = "finishedCompactRev";
 /// Prefix of the keys in [`Table::Meta`] that name the backup histories from which the store was restored.
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 /// The buckets that need no conversion.
-const TABLES: [(&str, Table); 5] = [
+const TABLES: [(&str, Table); 7] = [
     ("alarm", Table::Alarm),
     ("auth", Table::Auth),
     ("authRoles", Table::AuthRoles),
     ("authUsers", Table::AuthUsers),
+    ("kvdQuotas", Table::Quotas),
+    ("kvdRateLimits", Table::RateLimits),
     ("lease", Table::Lease),
 ];
+/// The protocol level that a store with quotas or rate limits needs.
+const LIMITS_LEVEL: u32 = 3;
 
 /// Entries of small tables.
 pub type Entries = Vec<(Table, Bytes, Bytes)>;
@@ -232,6 +237,10 @@ impl Import {
                 entries.push((Table::Meta, name.into(), value));
             }
         }
+        if (entries.iter()).any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
+            // An older member would apply writes that the others refuse.
+            entries.push(level_entry(LIMITS_LEVEL));
+        }
         Ok(builder.finish(&entries, position)?)
     }
 }
@@ -318,6 +327,8 @@ pub(crate) fn check(table: Table, key: &Bytes, value: &Bytes) -> Result<()> {
         Table::Lease => LeaseRecord::decode(value.clone()).map(drop),
         Table::AuthUsers => kvd_api::pb::authpb::User::decode(value.clone()).map(drop),
         Table::AuthRoles => kvd_api::pb::authpb::Role::decode(value.clone()).map(drop),
+        Table::Quotas => QuotaRecord::decode(value.clone()).map(drop),
+        Table::RateLimits => kvd_api::pb::kvdpb::RateLimit::decode(value.clone()).map(drop),
         _ => Ok(()),
     };
     checked.map_err(|error| damaged(&format!("an entry of {table:?}"), &error))

@@ -24,12 +24,14 @@ const ATTEMPTS: usize = 3;
 /// The folder in the member's directory. It exists only during a verification.
 const FOLDER: &str = "proof";
 /// The tables that are compared.
-const TABLES: [Table; 5] = [
+const TABLES: [Table; 7] = [
     Table::Alarm,
     Table::Lease,
     Table::Auth,
     Table::AuthUsers,
     Table::AuthRoles,
+    Table::Quotas,
+    Table::RateLimits,
 ];
 /// The bytes and the number of old segments that a scheduled verification reads, unless the window would
 /// then need more than [`SHARES_MAX`] verifications.

@@ -20,6 +20,7 @@ use super::{auth, cluster, protocol};
 use crate::error::Error;
 use crate::state::auth::{Auth, Verdict};
 use crate::state::leases::Leases;
+use crate::state::rate_limits::{self, RateLimits};
 use crate::telemetry::metrics::{Metrics, Stopwatch};
 
 /// Receives the results of commands.
@@ -52,6 +53,8 @@ pub struct ApplierParts {
     pub leases: Arc<Leases>,
     /// Users and roles. Only the applier changes them.
     pub auth: Arc<Auth>,
+    /// The rate limits. Only the applier changes them.
+    pub rate_limits: Arc<RateLimits>,
     /// The receiver of the results.
     pub answers: Arc<dyn Answers>,
     /// Called with the last applied log index, once readers can see everything up to it.
@@ -218,6 +221,7 @@ impl StateMachine for Applier {
             following,
             leases,
             auth,
+            rate_limits,
             on_applied,
             ..
         } = &mut self.parts;
@@ -239,6 +243,9 @@ impl StateMachine for Applier {
             .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
         protocol::check_supported(store)
             .map_err(|error| Fault::with_source("an installed snapshot cannot be used", error))?;
+        let limits = rate_limits::stored(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        rate_limits.replace(&limits);
         on_applied(index);
         Ok(())
     }
@@ -271,6 +278,8 @@ fn count(metrics: &Metrics, applied: &Applied) {
         | Applied::ClusterVersionSet
         | Applied::BackupNoted { .. }
         | Applied::DowngradeSet
+        | Applied::PrefixCounted
+        | Applied::LimitChanged { .. }
         | Applied::Followed { .. }
         | Applied::V2(_) => {}
     }

@@ -25,7 +25,10 @@ use kvd_raft::Committed;
 
 use super::applier::ApplierParts;
 use super::outcome::{Applied, Failure, Outcome};
-use super::{auth, backup, cluster, downgrade, follow, kv, lease, protocol, size, txn, v2};
+use super::{
+    auth, backup, cluster, downgrade, follow, kv, lease, protocol, quotas, rate_limit, size, txn,
+    v2,
+};
 use crate::state::auth::{Caller, LeaseKeys, Verdict, View};
 use crate::state::leases::Leases;
 use crate::state::quota;
@@ -131,7 +134,7 @@ commands! {
         cost: quota::put_cost(message), small: true, permit: view.put(caller, message, leases),
         apply: {
             let prev_kv = message.prev_kv && is_awaited;
-            kv::put(writer, store, leases, PutRequest { prev_kv, ..message })
+            kv::put(writer, store, leases, &state.metrics, PutRequest { prev_kv, ..message })
         },
     }
     DeleteRange {
@@ -147,11 +150,11 @@ commands! {
         name: "Txn", level: 0, scope: Data, timed: true,
         cost: quota::txn_cost(message), small: size::txn_is_small(store, message),
         permit: view.txn(caller, message, leases),
-        apply: txn::txn(writer, store, leases, message, is_awaited),
+        apply: txn::txn(writer, store, leases, &state.metrics, message, is_awaited),
     }
     Compaction {
         name: "Compaction", level: 0, scope: Data, timed: false,
-        cost: 0, small: true, permit: admin_or_member(view, caller),
+        cost: 0, small: !store.is_metered(), permit: admin_or_member(view, caller),
         apply: kv::compact(writer, store, &message),
     }
 
@@ -298,6 +301,27 @@ commands! {
         name: "BackupStateSet", level: 1, scope: Cluster, timed: false,
         cost: 0, small: true, permit: Ok(()),
         apply: backup::set(writer, store, &message),
+    }
+
+    CountPrefix {
+        name: "PrefixCount", level: 3, scope: Cluster, timed: false,
+        cost: 0, small: false, permit: view.admin(caller),
+        apply: Ok(quotas::count(writer, &message.prefix)),
+    }
+    SetQuota {
+        name: "QuotaSet", level: 3, scope: Cluster, timed: false,
+        cost: 0, small: store.usage(&message.prefix).is_some(), permit: view.admin(caller),
+        apply: Ok(quotas::set(writer, store, message)),
+    }
+    DeleteQuota {
+        name: "QuotaDelete", level: 3, scope: Cluster, timed: false,
+        cost: 0, small: false, permit: view.admin(caller),
+        apply: Ok(quotas::delete(writer, store, &message.prefix)),
+    }
+    SetRateLimit {
+        name: "RateLimitSet", level: 3, scope: Cluster, timed: false,
+        cost: 0, small: true, permit: view.admin(caller),
+        apply: rate_limit::change(writer, store, &state.rate_limits, &message),
     }
 }
 

@@ -11,21 +11,30 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Store, Table, WriteTxn, Writer};
 
 use super::outcome::{Applied, Failure, Outcome};
+use super::quotas::{self, Write};
 use super::range::decode;
 use super::v2;
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::Metrics;
 
 /// Writes one pair at a revision of its own.
 ///
 /// Answers: [`WireError::RequestedLeaseNotFound`]; [`WireError::KeyNotFound`] if the request keeps
-/// the value or the lease of a key that does not exist.
+/// the value or the lease of a key that does not exist; those of [`quotas::admit`].
 pub(super) fn put(
     writer: &mut Writer,
     store: &Store,
     leases: &Leases,
+    metrics: &Metrics,
     request: PutRequest,
 ) -> Outcome<Applied> {
     check_lease(store, &request)?;
+    if store.is_metered() {
+        if keeps_something(&request) && writer.txn().head(&request.key).is_none() {
+            return Err(WireError::KeyNotFound.into());
+        }
+        quotas::admit(writer, store, metrics, &[Write::Put(&request)])?;
+    }
     let mut txn = writer.txn();
     let previous = previous(&txn, &request)?;
     if keeps_something(&request) && previous.is_none() {

@@ -69,6 +69,13 @@ pub enum Applied {
         /// False if it came too late and had no effect.
         accepted: bool,
     },
+    /// More keys of a prefix were counted.
+    PrefixCounted,
+    /// A quota or a rate limit was set or deleted.
+    LimitChanged {
+        /// True if there was one before.
+        existed: bool,
+    },
     /// The v2 tree answered, perhaps with a refusal.
     V2(V2Reply),
 }

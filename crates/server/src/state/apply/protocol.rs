@@ -25,6 +25,12 @@ pub fn protocol_level(store: &Store) -> u32 {
     })
 }
 
+/// Returns the entry that gives a new store this level.
+pub(crate) fn level_entry(level: u32) -> (Table, Bytes, Bytes) {
+    let record = Bytes::copy_from_slice(&level.to_be_bytes());
+    (Table::Cluster, Bytes::from_static(KEY), record)
+}
+
 /// Refuses a store whose cluster uses a level that this version does not support.
 ///
 /// Errors: [`Error::Config`].
@@ -49,8 +55,8 @@ pub(super) fn set(
         .iter()
         .all(|member| request.members.contains(&member.id));
     if all_support && request.level > protocol_level(store) {
-        let record = Bytes::copy_from_slice(&request.level.to_be_bytes());
-        writer.table_put(Table::Cluster, Bytes::from_static(KEY), record);
+        let (table, key, record) = level_entry(request.level);
+        writer.table_put(table, key, record);
     }
     check_supported(store).map_err(Failure::fault)?;
     Ok(Applied::ClusterVersionSet)

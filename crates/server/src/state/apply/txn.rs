@@ -34,9 +34,11 @@ use super::kv::{
     check_lease, delete_range_in, header, keeps_something, previous, put_in, revision_in,
 };
 use super::outcome::{Applied, Failure, Outcome};
+use super::quotas::{self, Write};
 use super::range::{Pinned, View, decode, range};
 use super::v2;
 use crate::state::leases::Leases;
+use crate::telemetry::metrics::Metrics;
 
 /// Most revisions that a read-only transaction tries, because a compaction may overtake a pinned
 /// one.
@@ -132,11 +134,12 @@ fn read_at(pinned: &Pinned<'_>, store: &Store, request: &TxnRequest) -> Result<T
 /// not fetched.
 ///
 /// Answers: [`Error::Compacted`] and [`Error::FutureRevision`] of ranges;
-/// [`WireError::RequestedLeaseNotFound`] and [`WireError::KeyNotFound`] of puts.
+/// [`WireError::RequestedLeaseNotFound`] and [`WireError::KeyNotFound`] of puts; those of [`quotas::admit`].
 pub(super) fn txn(
     writer: &mut Writer,
     store: &Store,
     leases: &Leases,
+    metrics: &Metrics,
     request: TxnRequest,
     is_awaited: bool,
 ) -> Outcome<Applied> {
@@ -147,8 +150,12 @@ pub(super) fn txn(
         revision: store.current_revision(),
         compacted: store.compacted_revision(),
         deleted: Vec::new(),
+        writes: store.is_metered().then(Vec::new),
     };
     check.txn(&request, &mut choices.iter())?;
+    if let Some(writes) = check.writes {
+        quotas::admit(writer, store, metrics, &writes)?;
+    }
     let mut run = Run {
         txn: writer.txn(),
         is_awaited,
@@ -191,6 +198,8 @@ struct Check<'a> {
     compacted: i64,
     /// Ranges that earlier operations delete.
     deleted: Vec<(&'a [u8], &'a [u8])>,
+    /// The writes so far. `None` if there is no quota.
+    writes: Option<Vec<Write<'a>>>,
 }
 
 impl<'a> Check<'a> {
@@ -205,15 +214,25 @@ impl<'a> Check<'a> {
                 Some(Request::RequestRange(range)) => {
                     check_range(range, self.revision, self.compacted)?;
                 }
-                Some(Request::RequestPut(put)) => self.put(put)?,
+                Some(Request::RequestPut(put)) => {
+                    self.put(put)?;
+                    self.note(Write::Put(put));
+                }
                 Some(Request::RequestDeleteRange(delete)) => {
                     self.deleted.push((&delete.key, &delete.range_end));
+                    self.note(Write::Delete(delete));
                 }
                 Some(Request::RequestTxn(nested)) => self.txn(nested, choices)?,
                 None => {}
             }
         }
         Ok(())
+    }
+
+    fn note(&mut self, write: Write<'a>) {
+        if let Some(writes) = &mut self.writes {
+            writes.push(write);
+        }
     }
 
     /// Checks a put.
@@ -250,7 +269,7 @@ fn without_v2(request: &RangeRequest) -> RangeRequest {
 }
 
 /// Returns true if `[begin, end)` contains `key`. `end` follows etcd's rules for `range_end`.
-fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
+pub(super) fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
         [] => key == begin,
         [0] => key >= begin,

@@ -5,7 +5,8 @@ use kvd_api::pb::etcdserverpb::request_op::Request as OpRequest;
 use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::healthpb::{HealthCheckRequest, HealthListRequest};
 use kvd_api::pb::kvdpb::{
-    CheckFollowRequest, InspectRequest, RelayRequest, ReportRequest, TakeOverRequest,
+    CheckFollowRequest, InspectRequest, ListLimitsRequest, Prefix, Quota, RateLimit, RelayRequest,
+    ReportRequest, TakeOverRequest,
 };
 use kvd_api::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
@@ -158,7 +159,7 @@ describe_nothing! {
     AuthUserListRequest AuthRoleListRequest MemberListRequest MemberAddRequest MemberRemoveRequest
     MemberUpdateRequest MemberPromoteRequest AlarmRequest StatusRequest DefragmentRequest HashRequest
     HashKvRequest SnapshotRequest MoveLeaderRequest DowngradeRequest HealthCheckRequest HealthListRequest
-    ReportRequest TakeOverRequest InspectRequest RelayRequest CheckFollowRequest
+    ReportRequest TakeOverRequest InspectRequest RelayRequest CheckFollowRequest ListLimitsRequest
 }
 
 macro_rules! describe {
@@ -188,6 +189,9 @@ describe! {
     ProclaimRequest(r) => About::default().leader("proclaim", r.leader.as_ref());
     LeaderRequest(r) => About::default().op("leader", &r.name, &Bytes::new());
     ResignRequest(r) => About::default().leader("resign", r.leader.as_ref());
+    Quota(r) => About::of_key("quota", &r.prefix);
+    Prefix(r) => About::of_key("quota", &r.prefix);
+    RateLimit(r) => About::names([if r.user.is_empty() { &r.address } else { &r.user }]);
     AuthenticateRequest(r) => About::names([&r.name]);
     AuthUserAddRequest(r) => About::names([&r.name]);
     AuthUserGetRequest(r) => About::names([&r.name]);

@@ -303,6 +303,16 @@ metrics! {
     health_condition: IntGaugeVec = "kvd_health_condition" ["condition", "state"];
     /// The protocol level that the cluster uses.
     protocol_level: IntGauge = "kvd_protocol_level";
+    /// The highest usage of any limit of any quota, in percent.
+    quota_usage_max: IntGauge = "kvd_quota_max_usage_percent";
+    /// Writes that a quota has refused.
+    quota_refusals: IntCounter = "kvd_quota_refusals_total";
+    /// Writes that a quota would have refused, if it did not only warn.
+    quota_warnings: IntCounter = "kvd_quota_warnings_total";
+    /// Requests that a rate limit has delayed.
+    rate_limit_delays: IntCounter = "kvd_rate_limit_delays_total";
+    /// Requests that a rate limit has refused.
+    rate_limit_refusals: IntCounter = "kvd_rate_limit_refusals_total";
     /// Restarts of a feature's task after it panicked or ended.
     task_restarts: IntCounterVec = "kvd_task_restarts_total" ["task"];
     /// The end of the last scrub that found no damage, in seconds since 1970. 0 if there was none.

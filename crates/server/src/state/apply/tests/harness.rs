@@ -85,6 +85,7 @@ impl Harness {
             following: Arc::new(Following::restore(&store, false).expect("follows nobody")),
             leases: Arc::clone(&leases),
             auth: Arc::clone(&auth),
+            rate_limits: Arc::default(),
             answers,
             on_applied: Arc::new(move |index| on_applied.store(index, Ordering::Relaxed)),
             metrics: Arc::new(Metrics::new(Level::Basic, "test")),

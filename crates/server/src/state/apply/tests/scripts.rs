@@ -118,6 +118,8 @@ impl Runner {
             | Applied::LeaseRevoked
             | Applied::LeasesCheckpointed
             | Applied::AuthChanged
+            | Applied::PrefixCounted
+            | Applied::LimitChanged { .. }
             | Applied::Followed { .. }
             | Applied::TokenAssigned { .. }) => writeln!(out, "{other:?}")?,
             Applied::Published

@@ -1,0 +1,85 @@
+//! Writes the usage of a quota for people and programs.
+
+use crate::go;
+use crate::pb::kvdpb::QuotaUsage;
+
+/// An amount that a quota limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    /// The size of the existing keys and their values.
+    Bytes,
+    /// The number of existing keys.
+    Keys,
+    /// The size of the revisions after the last compaction.
+    History,
+}
+
+/// One limit of a quota, with its usage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Level {
+    /// The limited amount.
+    pub resource: Resource,
+    /// The usage.
+    pub used: u64,
+    /// The limit.
+    pub limit: u64,
+}
+
+impl Level {
+    /// Returns the usage in percent of the limit, rounded down. A limit of 0 is full.
+    pub fn percent(&self) -> u64 {
+        let percent = self.used.saturating_mul(100).checked_div(self.limit);
+        percent.unwrap_or(100)
+    }
+}
+
+/// Writes `200 MB of 200 MB`, `7 of 10 keys` or `1.0 GB of 1.0 GB of history`.
+impl std::fmt::Display for Level {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (used, limit) = (go::size(self.used), go::size(self.limit));
+        match self.resource {
+            Resource::Bytes => write!(f, "{used} of {limit}"),
+            Resource::Keys => write!(f, "{} of {} keys", self.used, self.limit),
+            Resource::History => write!(f, "{used} of {limit} of history"),
+        }
+    }
+}
+
+impl QuotaUsage {
+    /// Returns the prefix of the quota.
+    pub fn prefix(&self) -> &[u8] {
+        self.quota.as_ref().map_or(&[], |quota| &quota.prefix)
+    }
+
+    /// Returns true if the quota refuses nothing.
+    pub fn is_warn_only(&self) -> bool {
+        self.quota.as_ref().is_some_and(|quota| quota.warn_only)
+    }
+
+    /// Returns the limits that are set.
+    pub fn levels(&self) -> Vec<Level> {
+        let all = self.quota.iter().flat_map(|quota| {
+            [
+                (Resource::Bytes, self.bytes, quota.bytes),
+                (Resource::Keys, self.keys, quota.keys),
+                (Resource::History, self.history_bytes, quota.history_bytes),
+            ]
+        });
+        let level = |(resource, used, limit): (_, _, Option<u64>)| {
+            limit.map(|limit| Level {
+                resource,
+                used,
+                limit,
+            })
+        };
+        all.filter_map(level).collect()
+    }
+}
+
+/// Returns a prefix in quotes, with escapes for everything but visible text.
+pub fn quoted(prefix: &[u8]) -> String {
+    match std::str::from_utf8(prefix) {
+        Ok(text) => format!("{text:?}"),
+        Err(_) => format!("\"{}\"", prefix.escape_ascii()),
+    }
+}

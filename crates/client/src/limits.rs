@@ -1,0 +1,73 @@
+//! Quotas and rate limits, which only kvd has. An etcd answers [`Code::Unimplemented`](crate::Code).
+//!
+//! The prefix of a quota is a whole key: a client's namespace is not added to it.
+
+use bytes::Bytes;
+use kvd_api::pb::kvdpb::operations_client::OperationsClient;
+use kvd_api::pb::kvdpb::{ListLimitsRequest, Prefix, Quota, QuotaUsage, RateLimit};
+
+use crate::client::Client;
+use crate::error::Result;
+use crate::retry::Rule;
+
+impl Client {
+    /// Sets the quota of a prefix, or replaces it. Returns it with its usage. Needs the role root.
+    pub async fn quota_set(&self, quota: Quota) -> Result<QuotaUsage> {
+        self.unary(Rule::AtMostOnce, quota, |channel, request| async {
+            OperationsClient::new(channel).set_quota(request).await
+        })
+        .await
+    }
+
+    /// Deletes the quota of a prefix. Returns false if it had none. Needs the role root.
+    pub async fn quota_delete(&self, prefix: impl AsRef<[u8]>) -> Result<bool> {
+        let prefix = Bytes::copy_from_slice(prefix.as_ref());
+        let reply = self.unary(
+            Rule::AtMostOnce,
+            Prefix { prefix },
+            |channel, request| async { OperationsClient::new(channel).delete_quota(request).await },
+        );
+        Ok(reply.await?.existed)
+    }
+
+    /// Returns the quotas of the prefixes that the user may read, with their usage. With `serializable` the
+    /// member needs no quorum, but may be stale.
+    pub async fn quota_list(&self, serializable: bool) -> Result<Vec<QuotaUsage>> {
+        let request = ListLimitsRequest { serializable };
+        let reply = self.unary(Rule::Repeatable, request, |channel, request| async {
+            OperationsClient::new(channel).list_quotas(request).await
+        });
+        Ok(reply.await?.quotas)
+    }
+
+    /// Sets the rate limit of a user or an address, or replaces it. Returns it as it is stored. Needs the
+    /// role root.
+    pub async fn rate_limit_set(&self, limit: RateLimit) -> Result<RateLimit> {
+        self.unary(Rule::AtMostOnce, limit, |channel, request| async {
+            OperationsClient::new(channel).set_rate_limit(request).await
+        })
+        .await
+    }
+
+    /// Deletes the rate limit of the user or the address in `limit`. Returns false if there was none. Needs
+    /// the role root.
+    pub async fn rate_limit_delete(&self, limit: RateLimit) -> Result<bool> {
+        let reply = self.unary(Rule::AtMostOnce, limit, |channel, request| async {
+            OperationsClient::new(channel)
+                .delete_rate_limit(request)
+                .await
+        });
+        Ok(reply.await?.existed)
+    }
+
+    /// Returns all rate limits. `serializable` is as in [`Client::quota_list`]. Needs the role root.
+    pub async fn rate_limit_list(&self, serializable: bool) -> Result<Vec<RateLimit>> {
+        let request = ListLimitsRequest { serializable };
+        let reply = self.unary(Rule::Repeatable, request, |channel, request| async {
+            OperationsClient::new(channel)
+                .list_rate_limits(request)
+                .await
+        });
+        Ok(reply.await?.limits)
+    }
+}

@@ -1,0 +1,195 @@
+//! Arguments of `quota` and `limit`.
+
+use std::ffi::OsString;
+
+use clap::{Args, Subcommand};
+
+use super::common::Ignored;
+
+/// The name by which clap knows the `--user` of `limit`, because the login has that name already.
+pub(super) const LIMITED_USER: &str = "limited-user";
+
+pub(super) const QUOTA_LONG: &str = "Limits the keys below a prefix. At the limit new keys are refused, and \
+    existing ones may grow to 110 %.\n\n\
+    $ kvctl quota set /tenant-a/ --bytes=200MB --keys=100000\n\
+    $ kvctl quota list\n$ kvctl quota delete /tenant-a/\n";
+
+pub(super) const LIMIT_LONG: &str = "Limits the requests of a user or an address, a second and on each \
+    member. They are delayed first, and then refused.\n\
+    Give the login before the word limit: kvctl --user=root limit set --user=batch\n\n\
+    $ kvctl limit set --user=batch --requests=100 --bytes=5MB\n\
+    $ kvctl limit set --address=10.0.0.7 --requests=0\n\
+    $ kvctl limit list\n$ kvctl limit delete --user=batch\n";
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum QuotaCommand {
+    /// Sets the quota of a prefix, or replaces it
+    Set(QuotaSetArgs),
+    /// Lists the quotas with their usage
+    List(Ignored),
+    /// Deletes the quota of a prefix
+    #[command(override_usage = "delete <prefix>")]
+    Delete(Ignored),
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "set [options] <prefix>")]
+pub(crate) struct QuotaSetArgs {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// Size of the existing keys and values, such as 200MB or 1GiB
+    #[arg(long, value_name = "size", value_parser = size)]
+    pub(crate) bytes: Option<u64>,
+    /// Number of existing keys
+    #[arg(long, value_name = "int", value_parser = count)]
+    pub(crate) keys: Option<u64>,
+    /// Size of the revisions since the last compaction (default 4 times --bytes, and at least 1MB)
+    #[arg(long, value_name = "size", value_parser = size)]
+    pub(crate) history_bytes: Option<u64>,
+    /// Log and count the writes above the limits, but do not refuse them
+    #[arg(long)]
+    pub(crate) warn_only: bool,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum LimitCommand {
+    /// Sets the rate limit of a user or an address, or replaces it
+    Set(LimitSetArgs),
+    /// Lists the rate limits
+    List(Ignored),
+    /// Deletes the rate limit of a user or an address
+    #[command(override_usage = "delete --user=<name>|--address=<ip>")]
+    Delete(Limited),
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Limited {
+    #[arg(hide = true)]
+    pub(crate) words: Vec<OsString>,
+    /// The limited user, or the name in its certificate
+    #[arg(long = LIMITED_USER, value_name = "string")]
+    pub(crate) limited_user: Option<String>,
+    /// The limited IP address
+    #[arg(long, value_name = "string")]
+    pub(crate) address: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+#[command(override_usage = "set --user=<name>|--address=<ip> [options]")]
+pub(crate) struct LimitSetArgs {
+    #[command(flatten)]
+    pub(crate) limited: Limited,
+    /// Requests a second; 0 shuts the client out
+    #[arg(long, value_name = "int", value_parser = count)]
+    pub(crate) requests: Option<u64>,
+    /// Size of requests and answers a second, such as 5MB
+    #[arg(long, value_name = "size", value_parser = size)]
+    pub(crate) bytes: Option<u64>,
+}
+
+fn count(text: &str) -> Result<u64, String> {
+    text.parse()
+        .map_err(|_| "give a whole number, 0 or more".to_owned())
+}
+
+/// Reads bytes, or a number with a unit.
+fn size(text: &str) -> Result<u64, String> {
+    let wrong = || "give a size such as 4096, 500kB, 200MB or 1.5GiB".to_owned();
+    let end = text.find(|it: char| !it.is_ascii_digit() && it != '.');
+    let (number, unit) = text.split_at(end.unwrap_or(text.len()));
+    let unit = unit.trim_start().to_ascii_lowercase();
+    let unit = unit.strip_suffix('b').unwrap_or(&unit);
+    let (letter, base) = match unit.strip_suffix('i') {
+        Some(letter) if !letter.is_empty() => (letter, 1024_f64),
+        _ => (unit, 1000.0),
+    };
+    let power = (0..)
+        .zip(["", "k", "m", "g", "t"])
+        .find(|(_, it)| *it == letter);
+    let bytes = number.parse::<f64>().map_err(|_| wrong())? * base.powi(power.ok_or_else(wrong)?.0);
+    let is_valid = (bytes == 0.0 || bytes >= 1.0) && bytes < i64::MAX as f64;
+    is_valid.then_some(bytes.round() as u64).ok_or_else(wrong)
+}
+
+/// Renames the `--user` that names the limited user of `limit set` or `limit delete`. `sorted` has the names
+/// of commands first, and `given` the order of the command line.
+///
+/// A `--user` before the word `limit` is the login. So is one with a password or `root`, if another flag
+/// names the limited client.
+pub(super) fn rename_user(given: &[OsString], mut sorted: Vec<OsString>) -> Vec<OsString> {
+    if !matches!(&sorted[..], [limit, verb, ..] if limit == "limit" && verb != "list") {
+        return sorted;
+    }
+    // The words before the first command keep their order behind the two names.
+    let moved = given.iter().zip(&sorted[2..]).take_while(|(a, b)| a == b);
+    let first = 2 + moved.count();
+    let word = |at: usize| sorted.get(at).and_then(|it| it.to_str());
+    let users = (first..sorted.len()).filter_map(|at| {
+        let name = match word(at)? {
+            "--user" => word(at + 1)?,
+            flag => flag.strip_prefix("--user=")?,
+        };
+        Some((name.contains(':'), name == "root", at))
+    });
+    let has_address = (0..sorted.len())
+        .filter_map(word)
+        .any(|it| it.starts_with("--address"));
+    if let Some((has_colon, is_root, at)) = users.min()
+        && !(has_address && (has_colon || is_root))
+    {
+        let flag = word(at)
+            .unwrap_or_default()
+            .replacen("user", LIMITED_USER, 1);
+        sorted[at] = flag.into();
+    }
+    sorted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{command, help};
+
+    #[test]
+    fn sizes_have_decimal_and_binary_units() {
+        let sizes = ["0", "12", "200MB", "5m", "1.5 KiB", "2Gi"].map(|it| size(it).unwrap());
+        assert_eq!(sizes, [0, 12, 200_000_000, 5_000_000, 1536, 2 << 30]);
+        for wrong in ["", "MB", "-1", "0.1", "5XB", "5iB", "1e3", "99999999TB"] {
+            assert!(size(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_limited_user_is_told_from_the_login() {
+        let renamed = |line: &str| {
+            let given: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let sorted = help::move_commands_first(&command(), &given).1;
+            rename_user(&given, sorted)
+                .join(" ".as_ref())
+                .into_string()
+                .unwrap()
+        };
+        for (line, expected) in [
+            ("limit set --user=a", "limit set --limited-user=a"),
+            (
+                "--user b limit delete --user a:x",
+                "limit delete --user b --limited-user a:x",
+            ),
+            (
+                "limit set --user=root:pw --user=a",
+                "limit set --user=root:pw --limited-user=a",
+            ),
+            (
+                "limit set --user=root --user=root:pw",
+                "limit set --limited-user=root --user=root:pw",
+            ),
+            (
+                "limit set --address=::1 --user=root",
+                "limit set --address=::1 --user=root",
+            ),
+            ("limit list --user=a", "limit list --user=a"),
+        ] {
+            assert_eq!(renamed(line), expected);
+        }
+    }
+}

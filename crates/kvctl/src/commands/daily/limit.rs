@@ -1,0 +1,104 @@
+//! limit set, limit list, limit delete.
+
+use kvd_api::go;
+use kvd_client::RateLimit;
+use serde_json::json;
+
+use super::quota::needs_newer;
+use super::{Session, counted, key_text, notify, wants_json};
+use crate::args::{Globals, LimitCommand, Limited};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(in super::super) async fn limit(
+    globals: &Globals,
+    command: &LimitCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let json = wants_json(globals)?;
+    let limits = match command {
+        LimitCommand::Set(args) => {
+            let (requests, bytes) = (args.requests, args.bytes);
+            let limit = RateLimit {
+                requests,
+                bytes,
+                ..named(&args.limited)?
+            };
+            if requests.or(bytes).is_none() {
+                return Err(Failure::bad_args("give a rate with --requests or --bytes"));
+            }
+            let client = Session::open(globals, to).await?.client;
+            vec![client.rate_limit_set(limit).await.map_err(needs_newer)?]
+        }
+        LimitCommand::List(_) => {
+            let client = Session::open(globals, to).await?.client;
+            client.rate_limit_list(false).await.map_err(needs_newer)?
+        }
+        LimitCommand::Delete(args) => {
+            let limit = named(args)?;
+            let (name, client) = (name(&limit), Session::open(globals, to).await?.client);
+            return match client.rate_limit_delete(limit).await.map_err(needs_newer)? {
+                true => notify(to, &format!("deleted the rate limit of {name}")),
+                false => Err(Failure::error(format!(
+                    "{name} has no rate limit: see `kvctl limit list`"
+                ))),
+            };
+        }
+    };
+    for limit in &limits {
+        match json {
+            true => {
+                let RateLimit {
+                    user,
+                    address,
+                    requests,
+                    bytes,
+                } = limit;
+                let mut line = json!({ "requests": requests, "bytes": bytes });
+                match user.is_empty() {
+                    true => line["address"] = json!(address),
+                    false => line["user"] = json!(user),
+                }
+                writeln!(to.out, "{line}")?;
+            }
+            false => writeln!(to.out, "{}", describe(limit))?,
+        }
+    }
+    match limits.is_empty() {
+        true => notify(to, "no rate limits"),
+        false => Ok(()),
+    }
+}
+
+/// Returns a limit without rates for the client that the flags name.
+fn named(args: &Limited) -> Result<RateLimit, Failure> {
+    if args.limited_user.is_some() == args.address.is_some() {
+        return Err(Failure::bad_args(
+            "name the client with either --user or --address; a --user before the word limit is the login",
+        ));
+    }
+    Ok(RateLimit {
+        user: args.limited_user.clone().unwrap_or_default(),
+        address: args.address.clone().unwrap_or_default(),
+        ..RateLimit::default()
+    })
+}
+
+fn name(limit: &RateLimit) -> String {
+    match limit.user.is_empty() {
+        true => format!("address {}", key_text(limit.address.as_bytes())),
+        false => format!("user {}", key_text(limit.user.as_bytes())),
+    }
+}
+
+/// Returns `user batch: 100 requests and 5.0 MB a second`.
+pub(super) fn describe(limit: &RateLimit) -> String {
+    let requests = limit.requests.map(|rate| counted(rate, "request"));
+    let rates: Vec<String> = requests
+        .into_iter()
+        .chain(limit.bytes.map(go::size))
+        .collect();
+    let is_shut_out = [limit.requests, limit.bytes].contains(&Some(0));
+    let note = if is_shut_out { " (shut out)" } else { "" };
+    format!("{}: {} a second{note}", name(limit), rates.join(" and "))
+}

@@ -1,0 +1,118 @@
+//! quota set, quota list, quota delete.
+
+use std::ffi::OsString;
+
+use kvd_client::{Client, Code, Error, Quota, QuotaUsage};
+use serde_json::{Value, json};
+
+use super::{Session, as_json, bytes, key_text, notify, wants_json};
+use crate::args::{Globals, QuotaCommand};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(in super::super) async fn quota(
+    globals: &Globals,
+    command: &QuotaCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let json = wants_json(globals)?;
+    let quotas = match command {
+        QuotaCommand::Set(args) => {
+            let quota = Quota {
+                prefix: only_prefix(&args.words)?.into(),
+                bytes: args.bytes,
+                keys: args.keys,
+                history_bytes: args.history_bytes,
+                warn_only: args.warn_only,
+            };
+            if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
+                return Err(Failure::bad_args(
+                    "give a limit with --bytes, --keys or --history-bytes",
+                ));
+            }
+            let client = Session::open(globals, to).await?.client;
+            let client = client.with_timeout(globals.given_command_timeout().unwrap_or(PATIENCE));
+            vec![client.quota_set(quota).await.map_err(needs_newer)?]
+        }
+        QuotaCommand::List(_) => {
+            let client = Session::open(globals, to).await?.client;
+            client.quota_list(false).await.map_err(needs_newer)?
+        }
+        QuotaCommand::Delete(args) => {
+            let prefix = only_prefix(&args.words)?;
+            let (name, client) = (key_text(&prefix), Session::open(globals, to).await?.client);
+            return match client.quota_delete(&prefix).await.map_err(needs_newer)? {
+                true => notify(to, &format!("deleted the quota of {name}")),
+                false => Err(Failure::error(format!(
+                    "{name} has no quota: see `kvctl quota list`"
+                ))),
+            };
+        }
+    };
+    let names: Vec<String> = quotas.iter().map(|it| key_text(it.prefix())).collect();
+    let width = names
+        .iter()
+        .map(|name| name.chars().count())
+        .max()
+        .unwrap_or(0);
+    for (quota, name) in quotas.iter().zip(names) {
+        match json {
+            true => writeln!(to.out, "{}", quota_json(quota))?,
+            false => writeln!(to.out, "{name:width$}  {}", describe(quota))?,
+        }
+    }
+    match quotas.is_empty() {
+        true => notify(to, "no quotas"),
+        false => Ok(()),
+    }
+}
+
+/// Time limit of `quota set` unless one is given. The members count the keys in steps.
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+
+fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
+    match words {
+        [prefix] => Ok(bytes(prefix)),
+        _ => Err(Failure::bad_args("give one prefix, such as /tenant-a/")),
+    }
+}
+
+/// Returns the quotas that the user may see, as the member knows them. An etcd and an older kvd have none.
+pub(super) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
+    match client.quota_list(true).await {
+        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Vec::new()),
+        quotas => quotas,
+    }
+}
+
+/// Explains the error of a member that has no quotas and rate limits.
+pub(super) fn needs_newer(error: Error) -> Failure {
+    match error.code() {
+        Some(Code::Unimplemented) => {
+            Failure::error("this server has no quotas and rate limits: it needs a newer kvd")
+        }
+        _ => error.into(),
+    }
+}
+
+/// Returns `12 MB of 200 MB, 7 of 10 keys`.
+pub(super) fn describe(quota: &QuotaUsage) -> String {
+    let levels: Vec<String> = quota.levels().iter().map(ToString::to_string).collect();
+    let note = if quota.is_warn_only() {
+        " (warn only)"
+    } else {
+        ""
+    };
+    format!("{}{note}", levels.join(", "))
+}
+
+pub(super) fn quota_json(usage: &QuotaUsage) -> Value {
+    let quota = usage.quota.clone().unwrap_or_default();
+    json!({
+        "prefix": as_json(&quota.prefix),
+        "warn_only": quota.warn_only,
+        "bytes": { "used": usage.bytes, "limit": quota.bytes },
+        "keys": { "used": usage.keys, "limit": quota.keys },
+        "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
+    })
+}

@@ -1,0 +1,180 @@
+//! Meters keep the [usage](crate::usage) of prefixes while keys change.
+//!
+//! A new meter counts the keys of its prefix in slices, and writes go on between them. It follows the changes
+//! of the keys that it has counted. It finds the changes of the other keys when it reaches them.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use kvd_api::folders::prefix_end;
+
+use super::{Index, IndexContent, KeyRange, Previous, SLICE};
+use crate::key_index::KeyIndex;
+use crate::key_tree::Key;
+use crate::usage::Usage;
+
+/// The meters by prefix.
+#[derive(Debug, Default)]
+pub(super) struct Meters(BTreeMap<Bytes, Meter>);
+
+#[derive(Debug, Default)]
+struct Meter {
+    usage: Usage,
+    /// The parts of `usage.history_bytes` by revision.
+    history: BTreeMap<i64, u64>,
+    counted: Counted,
+}
+
+/// The keys that a meter has counted.
+#[derive(Debug, Default)]
+enum Counted {
+    #[default]
+    None,
+    UpTo(Key),
+    All,
+}
+
+impl Meter {
+    fn has_counted(&self, key: &[u8]) -> bool {
+        match &self.counted {
+            Counted::None => false,
+            Counted::UpTo(last) => key <= &**last,
+            Counted::All => true,
+        }
+    }
+
+    /// Returns `None` until all keys are counted.
+    fn usage(&self) -> Option<Usage> {
+        matches!(self.counted, Counted::All).then_some(self.usage)
+    }
+
+    fn change(&mut self, key: &[u8], before: Previous, after: Previous) {
+        let usage = &mut self.usage;
+        usage.keys = usage.keys + u64::from(after.is_some()) - u64::from(before.is_some());
+        usage.bytes = usage.bytes + size(key, after) - size(key, before);
+    }
+
+    fn add_history(&mut self, revision: i64, length: u32) {
+        if length > 0 {
+            self.usage.history_bytes += u64::from(length);
+            *self.history.entry(revision).or_default() += u64::from(length);
+        }
+    }
+}
+
+/// Returns the length of a key and its value, or 0 if it does not exist.
+fn size(key: &[u8], latest: Previous) -> u64 {
+    latest.map_or(0, |(state, lease)| {
+        key.len() as u64 + state.value_length(key, lease)
+    })
+}
+
+impl Meters {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Follows a change of `key`.
+    pub(super) fn note(&mut self, key: &[u8], before: Previous, after: Previous) {
+        let mut rest = key;
+        while let Some((prefix, _)) = self.longest_prefix(rest) {
+            let prefix = &key[..prefix.len()];
+            if let Some(meter) = self.0.get_mut(prefix).filter(|it| it.has_counted(key)) {
+                meter.change(key, before, after);
+                if let Some((state, _)) = after {
+                    meter.add_history(state.modified.main, state.length);
+                }
+            }
+            rest = &prefix[..prefix.len() - 1];
+        }
+    }
+
+    /// Takes the revisions up to `revision` out of the history.
+    pub(super) fn compact(&mut self, revision: i64) {
+        for meter in self.0.values_mut() {
+            let kept = meter.history.split_off(&revision.saturating_add(1));
+            let removed = std::mem::replace(&mut meter.history, kept);
+            meter.usage.history_bytes -= removed.into_values().sum::<u64>();
+        }
+    }
+
+    /// Returns the meter with the longest prefix of `key`. It never returns an empty prefix.
+    fn longest_prefix(&self, mut key: &[u8]) -> Option<(&Bytes, &Meter)> {
+        while !key.is_empty() {
+            let up_to_key = (Bound::Unbounded, Bound::Included(key));
+            let (prefix, meter) = self.0.range::<[u8], _>(up_to_key).next_back()?;
+            let common = prefix.iter().zip(key).take_while(|(a, b)| a == b).count();
+            if common > 0 && common == prefix.len() {
+                return Some((prefix, meter));
+            }
+            key = &key[..common];
+        }
+        None
+    }
+}
+
+impl IndexContent {
+    /// Counts the next slice of the keys of `prefix`. Returns true if all are counted.
+    pub(crate) fn count_prefix(&mut self, prefix: &[u8]) -> bool {
+        let mut meter = self.meters.0.remove(prefix).unwrap_or_default();
+        if meter.usage().is_none() {
+            let resume = match std::mem::take(&mut meter.counted) {
+                Counted::UpTo(last) => Some(last),
+                Counted::None | Counted::All => None,
+            };
+            let (end, mut changes) = (prefix_end(prefix), 0);
+            let range = KeyRange::new(prefix, &end);
+            let last = self.slice(range, resume.as_deref(), SLICE, |key, entry| {
+                meter.change(key, None, entry.latest());
+                entry.changes_after(self.compacted, |revision, length| {
+                    meter.add_history(revision, length);
+                    changes += 1;
+                });
+                changes < SLICE
+            });
+            meter.counted = last.map_or(Counted::All, Counted::UpTo);
+        }
+        let is_done = meter.usage().is_some();
+        self.meters.0.insert(Bytes::copy_from_slice(prefix), meter);
+        is_done
+    }
+}
+
+impl Index {
+    /// See [`IndexContent::count_prefix`].
+    pub(crate) fn count_prefix(&self, prefix: &[u8]) -> bool {
+        self.state.write().count_prefix(prefix)
+    }
+
+    /// Removes the meters for whose prefix `keep` returns false.
+    pub(crate) fn retain_meters(&self, keep: impl Fn(&Bytes) -> bool) {
+        self.state.write().meters.0.retain(|prefix, _| keep(prefix));
+    }
+
+    pub(crate) fn has_meters(&self) -> bool {
+        !self.state.read().meters.is_empty()
+    }
+
+    /// Returns the usage of `prefix`, or `None` unless it is counted.
+    pub(crate) fn usage(&self, prefix: &[u8]) -> Option<Usage> {
+        self.state.read().meters.0.get(prefix)?.usage()
+    }
+
+    /// Returns the counted prefixes of `key` with their usage, longest first.
+    pub(crate) fn usages_over(&self, mut key: &[u8]) -> Vec<(Bytes, Usage)> {
+        let (state, mut usages) = (self.state.read(), Vec::new());
+        while let Some((prefix, meter)) = state.meters.longest_prefix(key) {
+            usages.extend(meter.usage().map(|usage| (prefix.clone(), usage)));
+            key = &key[..prefix.len() - 1];
+        }
+        usages
+    }
+
+    /// Returns the version of `key` at `revision`, or 0 if it did not exist.
+    pub(crate) fn version_at(&self, key: &[u8], revision: i64) -> i64 {
+        let state = self.state.read();
+        let version = |entry: &KeyIndex| Some(entry.get(revision)?.version);
+        state.keys.get(key).and_then(version).unwrap_or(0)
+    }
+}

@@ -1,0 +1,80 @@
+//! Delays and refuses requests by the [rate limits](crate::state::rate_limits) of their sender.
+
+use std::time::Duration;
+
+use kvd_api::error::WireError;
+use tokio::time::{Instant, sleep};
+
+use super::context::MemberContext;
+use crate::error::Result;
+use crate::limits::RATE_WAIT_MAX;
+use crate::state::rate_limits::Sender;
+
+/// ResourceExhausted with etcd's `too many requests`. Clients would repeat a request after Unavailable.
+const REFUSAL: WireError = WireError::NoMemory;
+/// Time between two tries of a request that is never refused.
+const RETRY: Duration = Duration::from_millis(500);
+
+impl MemberContext {
+    /// Waits until a request of `bytes` fits into the rates of its sender.
+    ///
+    /// Errors: `too many requests` at once, if the wait would pass `deadline` or [`RATE_WAIT_MAX`].
+    pub async fn throttle(
+        &self,
+        sender: &Sender,
+        bytes: u64,
+        deadline: Option<Instant>,
+    ) -> Result<()> {
+        let now = Instant::now();
+        let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(now));
+        match self
+            .rate_limits
+            .reserve(sender, bytes, now, left.min(RATE_WAIT_MAX))
+        {
+            Some(delay) => {
+                self.delay(delay).await;
+                Ok(())
+            }
+            None => self.refuse_for_rate(),
+        }
+    }
+
+    /// Waits until a request fits into the rates of its sender, however long that takes.
+    pub(crate) async fn throttle_patiently(&self, sender: &Sender, bytes: u64) {
+        // With the same limit as other requests, a flood of them would leave no place for this one.
+        let (limits, delay_max) = (&self.rate_limits, 2 * RATE_WAIT_MAX);
+        loop {
+            match limits.reserve(sender, bytes, Instant::now(), delay_max) {
+                Some(delay) => return self.delay(delay).await,
+                None => sleep(RETRY).await,
+            }
+        }
+    }
+
+    /// Charges the bytes of an answer to its receiver.
+    pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
+        self.rate_limits.charge(receiver, bytes, Instant::now());
+    }
+
+    /// Refuses a sender that is shut out. It is for requests that are free otherwise.
+    ///
+    /// Errors: `too many requests`.
+    pub(crate) fn check_not_shut_out(&self, sender: impl FnOnce() -> Sender) -> Result<()> {
+        match self.rate_limits.is_any() && self.rate_limits.shuts_out(&sender()) {
+            true => self.refuse_for_rate(),
+            false => Ok(()),
+        }
+    }
+
+    async fn delay(&self, delay: Duration) {
+        if !delay.is_zero() {
+            self.metrics.rate_limit_delays.inc();
+            sleep(delay).await;
+        }
+    }
+
+    fn refuse_for_rate(&self) -> Result<()> {
+        self.metrics.rate_limit_refusals.inc();
+        Err(REFUSAL.into())
+    }
+}

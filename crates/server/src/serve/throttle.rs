@@ -1,0 +1,52 @@
+//! Applies the [rate limits](crate::state::rate_limits) to a call that was admitted.
+//!
+//! These calls are free:
+//! - health checks;
+//! - the calls of `kvctl limit` and the login of an administrator, so that a wrong limit can be undone;
+//! - the opening of a stream of watches or renewals. Their services look at each message.
+
+use kvd_api::pb::etcdserverpb::AuthenticateRequest;
+use prost::Message;
+
+use super::count::Count;
+use super::head::Head;
+use crate::error::Result;
+use crate::services::call::Call;
+use crate::state::auth::{Caller, Rule};
+
+const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+impl Head {
+    /// Waits until a call with this message fits into the rates of its client. Has `count` charge the answer.
+    ///
+    /// Errors: those of [`throttle`](crate::replica::context::MemberContext::throttle).
+    pub(super) async fn throttle(
+        &self,
+        call: &Call,
+        message: &[u8],
+        count: &mut Count,
+    ) -> Result<()> {
+        if is_free(call, message) {
+            return Ok(());
+        }
+        let (sender, bytes) = (call.sender(), message.len() as u64);
+        call.member
+            .throttle(&sender, bytes, self.deadline())
+            .await?;
+        count.charge_answers_to(&call.member, sender);
+        Ok(())
+    }
+}
+
+fn is_free(call: &Call, message: &[u8]) -> bool {
+    match call.rpc {
+        "/kvdpb.Operations/SetRateLimit"
+        | "/kvdpb.Operations/DeleteRateLimit"
+        | "/kvdpb.Operations/ListRateLimits" => true,
+        LOGIN => AuthenticateRequest::decode(message).is_ok_and(|login| {
+            let user = Caller::lasting(login.name.into());
+            call.member.auth.view().admin(Some(&user)).is_ok()
+        }),
+        _ => matches!(call.rule, Rule::Public | Rule::Messages),
+    }
+}

@@ -1,0 +1,95 @@
+//! Sets, deletes and lists quotas.
+
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage, Quotas};
+use kvd_mvcc::Usage;
+
+use super::call::Call;
+use crate::error::{Error, Result};
+use crate::limits::LIMIT_NAME_BYTES_MAX;
+use crate::state::apply::{self, Applied, v2};
+
+/// The default limit of history, as a multiple of the limit of bytes.
+const HISTORY_FACTOR: u64 = 4;
+/// The smallest default limit of history, in bytes.
+const HISTORY_BYTES_MIN: u64 = 1_000_000;
+
+/// Answers SetQuota.
+pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
+    let Call { member, caller, .. } = call;
+    let prefix = quota.prefix.clone();
+    check_prefix(&prefix)?;
+    if quota.bytes.or(quota.keys).or(quota.history_bytes).is_none() {
+        return Err(Error::Invalid(
+            "a quota needs a limit of bytes, keys or history".into(),
+        ));
+    }
+    let history_for = |bytes: u64| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN);
+    quota.history_bytes = quota.history_bytes.or(quota.bytes.map(history_for));
+    while member.store.usage(&prefix).is_none() {
+        let count = Request::CountPrefix(Prefix {
+            prefix: prefix.clone(),
+        });
+        member.submit(caller.clone(), count, Ok(())).await?;
+    }
+    member
+        .submit(caller, Request::SetQuota(quota.clone()), Ok(()))
+        .await?;
+    let Usage {
+        keys,
+        bytes,
+        history_bytes,
+    } = member.store.usage(&prefix).ok_or_else(|| {
+        Error::Refused("kvd: the quota was set, but another client has deleted it".into())
+    })?;
+    Ok(QuotaUsage {
+        quota: Some(quota),
+        bytes,
+        keys,
+        history_bytes,
+    })
+}
+
+/// Answers DeleteQuota.
+pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
+    check_prefix(&prefix.prefix)?;
+    // A proposal would raise the protocol level for nothing.
+    call.member.read_barrier().await?;
+    if call.member.store.usage(&prefix.prefix).is_none() {
+        return Ok(Deletion { existed: false });
+    }
+    let reply = call
+        .member
+        .submit(call.caller, Request::DeleteQuota(prefix), Ok(()))
+        .await?;
+    let existed = reply.applied == Applied::LimitChanged { existed: true };
+    Ok(Deletion { existed })
+}
+
+/// Answers ListQuotas.
+pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quotas> {
+    if !request.serializable {
+        call.member.read_barrier().await?;
+    }
+    let (member, caller) = (&call.member, call.current_caller()?);
+    let reading = member
+        .auth
+        .reading(caller.clone(), |view, caller| view.somebody(caller))?;
+    let mut quotas = apply::quotas(&member.store)?;
+    quotas.retain(|quota| member.may_read_prefix(caller.as_ref(), quota.prefix()));
+    reading.finish(&member.auth)?;
+    Ok(Quotas { quotas })
+}
+
+fn check_prefix(prefix: &[u8]) -> Result<()> {
+    let fault = if prefix.is_empty() {
+        "a quota needs a prefix; --quota-backend-bytes limits the whole store".to_owned()
+    } else if prefix.len() > LIMIT_NAME_BYTES_MAX {
+        format!("the prefix of a quota may have {LIMIT_NAME_BYTES_MAX} bytes at most")
+    } else if v2::PREFIX.starts_with(prefix) || v2::is_reserved(prefix) {
+        "the prefix covers the keys of the v2 API, which cannot have a quota".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(Error::Invalid(fault))
+}

@@ -1,0 +1,341 @@
+//! Quotas by prefix: what they refuse, and that all members count alike.
+
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvd_client::{Client, Code, DeleteOptions, Op, PutOptions, QuotaUsage, Txn};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::{Member, binary};
+use kvd_tests::{http, programs, wait};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+pub(super) const SOON: Duration = Duration::from_secs(60);
+const FULL: &str = "etcdserver: mvcc: database space exceeded: ";
+
+pub(super) fn client(member: &Member) -> Result<Client> {
+    Ok(Client::builder([member.client_url()])
+        .request_timeout(SOON)
+        .build()?)
+}
+
+fn run(member: &Member, line: &str) -> Result<std::process::Output> {
+    let words = ["--command-timeout=60s"].into_iter().chain(line.split(' '));
+    member.kvctl(&words.collect::<Vec<_>>())
+}
+
+/// Runs a command that must succeed. Returns its output.
+pub(super) fn kvctl(member: &Member, line: &str) -> Result<String> {
+    let output = run(member, line)?;
+    ensure!(output.status.success(), "{line}: {output:?}");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Runs a command that must fail. Returns its error.
+pub(super) fn fails(member: &Member, line: &str) -> Result<String> {
+    let output = run(member, line)?;
+    ensure!(!output.status.success(), "{line}: {output:?}");
+    Ok(String::from_utf8(output.stderr)?)
+}
+
+/// Turns authentication on. Returns clients of root, and of a user who may use `prefix`.
+pub(super) fn enable_users(member: &Member, user: &str, prefix: &str) -> Result<(Client, Client)> {
+    for name in ["root", user] {
+        kvctl(member, &format!("user add {name}:pw"))?;
+        kvctl(member, &format!("role add {name}"))?;
+        kvctl(member, &format!("user grant-role {name} {name}"))?;
+    }
+    kvctl(
+        member,
+        &format!("role grant-permission {user} --prefix readwrite {prefix}"),
+    )?;
+    kvctl(member, "auth enable")?;
+    let login = |name| {
+        Client::builder([member.client_url()])
+            .request_timeout(SOON)
+            .user(name, "pw")
+            .build()
+    };
+    Ok((login("root")?, login(user)?))
+}
+
+/// Returns the reason of a quota's refusal.
+fn refusal<T>(result: kvd_client::Result<T>) -> Result<String> {
+    let error = result.err().context("the write has passed")?;
+    ensure!(error.code() == Some(Code::ResourceExhausted), "{error:?}");
+    let text = error.to_string();
+    Ok(text.split_once(FULL).context(text.clone())?.1.to_owned())
+}
+
+/// Returns a put whose key and value have `size` bytes together.
+fn put(key: &str, size: usize) -> Op {
+    Op::put(key, vec![b'x'; size - key.len()], PutOptions::new())
+}
+
+fn delete(prefix: &str) -> Op {
+    Op::delete(prefix, DeleteOptions::new().prefix())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
+    let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    let member = &cluster.members[0];
+    let client = client(member)?;
+    let txn = |ops: Vec<Op>| client.txn(Txn::new().and_then(ops));
+    client.run(put("a/1", 600)).await?;
+    let usage = kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
+    ensure!(
+        usage.starts_with("a/  600 B of 1.0 kB, 1 of 3 keys, "),
+        "{usage}"
+    );
+    client.run(put("a/2", 400)).await?;
+    ensure!(refusal(client.run(put("a/3", 3)).await)? == r#""a/" has 1.0 kB of 1.0 kB"#);
+    refusal(
+        txn(vec![
+            put("b", 9),
+            Op::txn(Txn::new().and_then([put("a/3", 3)])),
+        ])
+        .await,
+    )?;
+    ensure!(client.value("b").await?.is_none());
+
+    client.run(put("a/2", 500)).await?;
+    refusal(client.run(put("a/2", 501)).await)?;
+    client.run(put("a/2", 500)).await?;
+    client
+        .put("a/2", "", PutOptions::new().ignore_value())
+        .await?;
+    txn(vec![put("a/3", 500), delete("a/2"), delete("a/2")]).await?;
+    refusal(txn(vec![delete("a/3"), delete("a/3"), put("a/4", 501)]).await)?;
+    txn(vec![put("a/1", 3), put("a/b/1", 10)]).await?;
+    ensure!(refusal(client.run(put("a/5", 3)).await)? == r#""a/" has 3 of 3 keys"#);
+
+    // The end of a lease frees its keys.
+    let lease = client.lease_grant(600, 0).await?.id;
+    client
+        .put("a/3", "", PutOptions::new().lease(lease))
+        .await?;
+    client.lease_revoke(lease).await?;
+    kvctl(member, "quota set a/b/ --keys=1")?;
+    ensure!(refusal(client.run(put("a/b/2", 5)).await)? == r#""a/b/" has 1 of 1 keys"#);
+    kvctl(member, "quota set a/b/ --keys=1 --warn-only")?;
+    client.run(put("a/b/2", 5)).await?;
+    ensure!(member.metric("kvd_quota_warnings_total")? == 1.0);
+    ensure!(member.metric("kvd_quota_max_usage_percent")? == 200.0);
+    ensure!(client.alarm_list().await?.alarms.is_empty());
+    ensure!(kvctl(member, "tree a/")?.contains("2 keys  quota: 2 of 1 keys (warn only)"));
+    let page = http::get(&member.client_address(), "/v1/quotas")?.json()?;
+    ensure!(page["quotas"][0]["bytes"]["used"] == 18, "{page}");
+
+    let (root, tenant) = enable_users(member, "tenant", "a/b/")?;
+    let hidden = refusal(tenant.run(put("a/b/3", 5)).await)?;
+    ensure!(hidden == "a quota of keys that this user may not read is full");
+    ensure!(kvctl(member, "--user=tenant:pw quota list")? == "a/b/  2 of 1 keys (warn only)\n");
+    ensure!(
+        tenant
+            .quota_delete("a/b/")
+            .await
+            .is_err_and(|it| it.is_permission_denied())
+    );
+    ensure!(root.quota_delete("a/").await? && !root.quota_delete("a/").await?);
+    tenant.run(put("a/b/3", 5000)).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_history_stops_a_flood_but_not_a_leader_until_a_compaction() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let client = client(member)?;
+    let flood = || Txn::new().and_then((0..8).map(|key| put(&format!("a/{key}"), 4000)));
+    client.run(put("a/leader", 400)).await?;
+    client.txn(flood()).await?;
+    // The history from before the quota counts.
+    kvctl(member, "quota set a/ --bytes=1MB --history-bytes=30kB")?;
+    ensure!(refusal(client.run(put("a/0", 5000)).await)?.ends_with(" of 30 kB of history"));
+    refusal(client.run(put("a/new", 10)).await)?;
+    let mut passed = 0;
+    while client.txn(flood()).await.is_ok() {
+        passed += 1;
+        ensure!(passed < 17, "the allowance has no end");
+    }
+    refusal(client.txn(flood()).await)?;
+    for _ in 0..20 {
+        client.run(put("a/leader", 400)).await?;
+    }
+    client.run(delete("a/7")).await?;
+    kvctl(member, "compaction now")?;
+    ensure!(client.quota_list(false).await?[0].history_bytes == 0);
+    client.run(put("a/new", 5000)).await?;
+    Ok(())
+}
+
+/// Makes random changes below nested quotas. Returns the number of refusals.
+async fn churn(client: &Client, random: &mut StdRng) -> Result<usize> {
+    let mut refusals = 0;
+    for _ in 0..60 {
+        let key = format!(
+            "t/{}/{}",
+            random.random_range(0..2),
+            random.random_range(0..15)
+        );
+        let size = random.random_range(10..3000);
+        let result = match random.random_range(0..20) {
+            0 => client.run(delete(&key)).await.map(drop),
+            1 => {
+                let revision = client
+                    .put("tick", "", PutOptions::new())
+                    .await?
+                    .header
+                    .context("a header")?
+                    .revision;
+                client.compact(revision, false).await.map(drop)
+            }
+            2..=4 => client
+                .txn(Txn::new().and_then([delete("t/2/"), put(&key, size)]))
+                .await
+                .map(drop),
+            5 => {
+                let lease = client.lease_grant(1, 0).await?.id;
+                client
+                    .put("t/2/", "x", PutOptions::new().lease(lease))
+                    .await
+                    .map(drop)
+            }
+            _ => client.run(put(&key, size)).await.map(drop),
+        };
+        // Leases and elections make other errors possible, but all members must agree on each outcome.
+        refusals += usize::from(result.is_err_and(|it| it.to_string().contains(FULL)));
+    }
+    Ok(refusals)
+}
+
+/// Waits until all members have the same usage, which must be that of the keys. Returns it.
+async fn equal_usage(cluster: &Cluster) -> Result<Vec<QuotaUsage>> {
+    wait::until("equal usage", SOON, || async {
+        let first = client(&cluster.members[0])?;
+        let expected = first.quota_list(false).await?;
+        for quota in &expected {
+            let options = kvd_client::GetOptions::new().prefix();
+            let pairs = first.get(quota.prefix(), options).await?.kvs;
+            let bytes: usize = pairs.iter().map(|it| it.key.len() + it.value.len()).sum();
+            ensure!(
+                (quota.keys, quota.bytes) == (pairs.len() as u64, bytes as u64),
+                "{quota:?}"
+            );
+        }
+        for member in &cluster.members {
+            let usage = client(member)?.quota_list(false).await?;
+            ensure!(
+                usage == expected,
+                "{} has {usage:?}, not {expected:?}",
+                member.name()
+            );
+            ensure!(client(member)?.rate_limit_list(false).await?.len() == 1);
+        }
+        Ok(expected)
+    })
+    .await
+}
+
+/// Runs a command until it succeeds, because a leader may be elected.
+async fn eventually(member: &Member, line: &str) -> Result<String> {
+    wait::until(line, SOON, || async { kvctl(member, line) }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> Result<()> {
+    let seed = std::env::var("KVD_SEED").map_or(Ok(1), |seed| seed.parse())?;
+    println!("KVD_SEED={seed}");
+    let mut random = StdRng::seed_from_u64(seed);
+    let short_log = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
+    let mut cluster = Cluster::start(3, &short_log).await?;
+    eventually(
+        &cluster.members[0],
+        "quota set t/0/ --keys=8 --history-bytes=9kB",
+    )
+    .await?;
+    let mut refusals = 0;
+    for round in 0..2 {
+        let leader = cluster.leader().await?;
+        // In the first round a follower misses the new limits, and gets them with the store.
+        let (victim, writer) = ((leader + 1 - round) % 3, (leader + 2) % 3);
+        let writing = client(&cluster.members[writer])?;
+        refusals += churn(&writing, &mut random).await?;
+        cluster.members[victim].kill()?;
+        cluster.leader().await?;
+        let writer = &cluster.members[writer];
+        eventually(
+            writer,
+            &format!("quota set t/ --bytes={}kB", 20 - 5 * round),
+        )
+        .await?;
+        eventually(writer, "limit set --user=batch --requests=1").await?;
+        refusals += churn(&writing, &mut random).await?;
+        if round == 0 {
+            cluster.members[leader].cut_log(SOON).await?;
+        }
+        cluster.restart(victim).await?;
+    }
+    let usage = equal_usage(&cluster).await?;
+    ensure!(refusals > 0 && usage.len() == 2, "{refusals} {usage:?}");
+    // A member that had decided otherwise would have other revisions.
+    cluster.equal_hashes(SOON).await.map(drop)
+}
+
+/// Saves a snapshot with limits, and restores it by `restore` for a new member that runs `program`.
+async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Result<Cluster> {
+    let source = Cluster::start(1, &[]).await?;
+    let file = source.folder().join("snapshot.db");
+    let save = format!("snapshot save {}", file.display());
+    for line in [
+        "put a/1 x",
+        "quota set a/ --keys=1",
+        "limit set --user=b --requests=0",
+        &save,
+    ] {
+        kvctl(&source.members[0], line)?;
+    }
+    let mut cluster = Cluster::prepare(1, &[])?;
+    let member = &cluster.members[0];
+    restore
+        .args([
+            "snapshot",
+            "restore",
+            "--name=m0",
+            "--initial-cluster-token=test",
+        ])
+        .arg(file);
+    restore.args(["--initial-cluster", cluster.initial_cluster()]);
+    restore.args(["--initial-advertise-peer-urls", &member.peer_url()]);
+    let output = restore.arg("--data-dir").arg(member.data_dir()).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    cluster.members[0].set_program(program);
+    cluster.start_all().await?;
+    ensure!(kvctl(&cluster.members[0], "get a/1")? == "a/1\nx\n");
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_keeps_the_limits() -> Result<()> {
+    let cluster = restored(Command::new(binary("kvutl")?), None).await?;
+    let member = &cluster.members[0];
+    ensure!(fails(member, "put a/2 x")?.contains("has 1 of 1 keys"));
+    ensure!(kvctl(member, "limit list")?.starts_with("user b: 0 requests"));
+    ensure!(member.metric("kvd_protocol_level")? == 3.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
+    let etcd = programs::etcd()?;
+    let beside = ["etcdutl", "etcdctl"].map(|name| etcd.with_file_name(name));
+    let tool = beside
+        .iter()
+        .find(|it| it.exists())
+        .context("etcdutl or etcdctl")?;
+    let cluster = restored(Command::new(tool), Some(&etcd)).await?;
+    kvctl(&cluster.members[0], "put a/2 x").map(drop)
+}

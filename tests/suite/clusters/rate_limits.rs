@@ -1,0 +1,150 @@
+//! Rate limits delay and refuse their own client, end no watch, and can always be undone.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kvd_client::{Client, Code, WatchOptions};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{http, programs, wait};
+
+use super::quotas::{SOON, client, enable_users, fails, kvctl};
+
+const TOO_MANY: &str = "etcdserver: too many requests";
+
+/// Checks that a result is the refusal of a rate limit.
+fn is_refused<T>(result: kvd_client::Result<T>) -> Result<()> {
+    let error = result.err().context("the request has passed")?;
+    let is_exact = error.wire().is_some_and(|it| it.message() == TOO_MANY);
+    ensure!(
+        is_exact && error.code() == Some(Code::ResourceExhausted),
+        "{error:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
+    let cluster = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    let member = &cluster.members[0];
+    let (root, batch) = enable_users(member, "batch", "a/")?;
+    let limit = |line: &str| kvctl(member, &format!("--user=root:pw limit {line}"));
+    let mut watch = batch.watch("a/", WatchOptions::new().prefix()).await?;
+    let lease = batch.lease_grant(600, 0).await?.id;
+    ensure!(
+        fails(member, "--user=batch:pw limit delete --user=batch")?.contains("permission denied")
+    );
+
+    // A second of requests passes at once. The others cannot be faster than the rate.
+    let started = Instant::now();
+    ensure!(limit("set --user=batch --requests=20")? == "user batch: 20 requests a second\n");
+    for _ in 0..31 {
+        batch.value("a/1").await?;
+    }
+    ensure!(started.elapsed() >= Duration::from_millis(500));
+
+    // An answer counts, and this one takes 1,000 s of the rate.
+    root.set("a/large", vec![0; 100_000]).await?;
+    limit("set --user=batch --bytes=100")?;
+    batch.value("a/large").await?;
+    is_refused(batch.set("a/refused", "").await)?;
+    ensure!(root.value("a/refused").await?.is_none());
+    batch.lease_keep_alive_once(lease).await?;
+
+    limit("set --user=batch --requests=0")?;
+    is_refused(batch.value("a/1").await)?;
+    is_refused(batch.lease_keep_alive_once(lease).await)?;
+    let waiting = batch.clone();
+    let later = tokio::spawn(async move { waiting.watch("a/2", WatchOptions::new()).await });
+    root.set("a/1", "").await?;
+    let mut keys = Vec::new();
+    while keys.len() < 2 {
+        let events = tokio::time::timeout(SOON, watch.next()).await??.events;
+        keys.extend(events.into_iter().filter_map(|it| Some(it.kv?.key)));
+    }
+    ensure!(keys == ["a/large", "a/1"] && !later.is_finished());
+    limit("delete --user=batch")?;
+    drop(later.await??);
+    batch.set("a/2", "").await?;
+
+    // Root shuts itself out by both names, and comes back.
+    limit("set --address=::ffff:127.0.0.1 --requests=0")?;
+    limit("set --user=root --requests=0")?;
+    is_refused(root.value("a/1").await)?;
+    ensure!(
+        limit("list")?.starts_with("address 127.0.0.1: 0 requests a second (shut out)\nuser root:")
+    );
+    limit("delete --address=127.0.0.1")?;
+    limit("delete --user=root")?;
+    root.set("a/1", "").await?;
+    ensure!(member.metric("kvd_rate_limit_refusals_total")? >= 4.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    for (line, error) in [
+        ("set --address=10.0.0.0/8 --requests=1", "is no IP address"),
+        ("set --address=10.0.0.7", "give a rate"),
+        ("set --requests=1", "either --user or --address"),
+        (
+            "set --user=a --address=10.0.0.7 --requests=1",
+            "either --user or --address",
+        ),
+        ("set --user=a --bytes=5XB", "give a size"),
+        ("delete --user=a", "user a has no rate limit"),
+    ] {
+        let text = fails(member, &format!("limit {line}"))?;
+        ensure!(text.contains(error), "{line}: {text}");
+    }
+    ensure!(member.metric("kvd_protocol_level")? == 0.0);
+    kvctl(member, "limit set --address=127.0.0.1 --requests=0")?;
+    cluster.members[0].kill()?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[0].start(&initial_cluster)?;
+    let member = &cluster.members[0];
+    let address = member.client_address();
+    wait::until("a health check, which is free", SOON, || async {
+        ensure!(http::get(&address, "/readyz")?.status == 200);
+        Ok(())
+    })
+    .await?;
+    is_refused(client(member)?.value("a").await)?;
+    for reply in [
+        http::request(&address, "POST", "/v3/kv/range", r#"{"key":"YQ=="}"#)?,
+        http::form(&address, "PUT", "/v2/keys/a", "value=1")?,
+    ] {
+        ensure!(
+            reply.status == 429 && reply.body.contains(TOO_MANY),
+            "{}",
+            reply.body
+        );
+    }
+    kvctl(member, "limit delete --address=127.0.0.1")?;
+    Ok(client(member)?.set("a", "1").await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &[])?;
+    cluster.members[2].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.start_all().await?;
+    let (new, old) = (&cluster.members[0], &cluster.members[2]);
+    ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));
+    wait::until("the name of the old member", SOON, || async {
+        let refusal = fails(new, "quota set a/ --keys=0")?;
+        ensure!(
+            refusal.contains("member \"m2\" supports level"),
+            "{refusal}"
+        );
+        Ok(())
+    })
+    .await?;
+    Ok(Client::builder([old.client_url()])
+        .request_timeout(SOON)
+        .build()?
+        .set("a/1", "")
+        .await?)
+}
