@@ -247,16 +247,26 @@ fn a_first_start_that_saved_only_its_vote_is_repeated() {
 #[test]
 fn a_leader_stops_instead_of_sending_a_damaged_entry() {
     let mut cluster = Cluster::start(3, Setup::default());
-    let ([leader, _, third], _) = acknowledge(&mut cluster);
-    // These push the command out of the leader's memory.
-    let mut commands = vec![1, VICTIM];
-    for id in 1000..1006 {
-        cluster.members[leader].propose(id, &vec![0; 900_000]);
-        eventually("it is applied", || {
-            cluster.members[leader].state.has(id).then_some(())
-        });
-        commands.push(id);
+    cluster.members[0].write(1);
+    cluster.converge(1);
+    let third = cluster.follower();
+    cluster.members[third].kill();
+    // The leader keeps the next entries for the third member ready, and the last ones in memory. The victim
+    // lies between them.
+    let commands: Vec<u64> = (1000..1006).chain([VICTIM]).chain(1006..1012).collect();
+    let writer = &cluster.members[(third + 1) % 3];
+    for id in commands.iter().copied() {
+        let mut command = format!("command {id}").into_bytes();
+        command.resize(900_000, 0);
+        writer.propose(id, &command);
+        eventually("it is applied", || writer.state.has(id).then_some(()));
     }
+    let commands = [&[1], &commands[..]].concat();
+    cluster.converge(commands.len());
+    // Without the follower, only this member can lead.
+    let leader = cluster.leader();
+    let follower = 3 - leader - third;
+    cluster.members[follower].kill();
     flip(&cluster.members[leader]);
     let scrubbed = cluster.members[leader].node().scrub_log(&mut |_| true);
     assert!(scrubbed.is_err(), "{scrubbed:?}");
@@ -267,6 +277,7 @@ fn a_leader_stops_instead_of_sending_a_damaged_entry() {
     assert_eq!(status.damage, Some(Damage::Log), "{status:?}");
     cluster.members[leader].kill();
     cluster.members[leader].start(None);
+    cluster.members[follower].start(None);
     assert_recovers(&cluster, &commands);
 }
 
