@@ -1,24 +1,30 @@
-//! The logs of the members. A committed entry must be the same in all of them, forever.
+//! The logs of the members. A committed entry must be the same in all of them, forever, and each command is
+//! in one entry.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use kvd_raft::Payload;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::wal::{self, Entry, Record};
 
 /// The IDs of the cluster and the member that a log belongs to.
 pub type Ids = (u64, u64);
 
-/// Committed entries of all logs that were read, by index.
+/// Committed entries of all logs that were read.
 #[derive(Default)]
-pub struct Committed(HashMap<u64, Entry>);
+pub struct Committed {
+    entries: HashMap<u64, Entry>,
+    /// The index of the entry that has each request ID.
+    requests: HashMap<u64, u64>,
+}
 
 impl Committed {
     /// Reads the log on `disk`. Copies it to files in `folder` for that.
     ///
-    /// Errors: a log that cannot be read, or a committed entry that differs from the one in another
-    /// log.
+    /// Errors: a log that cannot be read, a committed entry that differs from the one in another
+    /// log, or a command that was committed twice.
     pub fn read(&mut self, disk: &SimDisk, (cluster, member): Ids, folder: &Path) -> Result<()> {
         std::fs::create_dir(folder)?;
         for (path, content) in disk.files() {
@@ -41,17 +47,26 @@ impl Committed {
         std::fs::remove_dir_all(folder)?;
         let committed = read?.committed.map_or(0, |last| last.index);
         for (index, entry) in entries.range(..=committed) {
-            let agreed = self.0.entry(*index).or_insert_with(|| entry.clone());
+            let agreed = self.entries.entry(*index).or_insert_with(|| entry.clone());
             ensure!(
                 agreed == entry,
                 "member {member:x} has committed {entry:?}, and another one {agreed:?}"
             );
+            if let Payload::Commands(commands) = kvd_raft::read_entry(entry.clone())? {
+                for id in commands.request_ids() {
+                    let first = *self.requests.entry(id).or_insert(*index);
+                    ensure!(
+                        first == *index,
+                        "request {id:x} is applied twice, in the entries {first} and {index}"
+                    );
+                }
+            }
         }
         Ok(())
     }
 
     /// Returns the number of known entries.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.entries.len()
     }
 }

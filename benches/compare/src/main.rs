@@ -7,6 +7,7 @@
 
 mod control_plane;
 mod disk;
+mod failover;
 mod follow;
 mod growth;
 mod kubernetes;
@@ -34,7 +35,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 16] = [
+const WORKLOADS: [&str; 17] = [
     "put",
     "range",
     "range1000",
@@ -51,6 +52,7 @@ const WORKLOADS: [&str; 16] = [
     "disk",
     "passed-on",
     "take-over",
+    "failover",
 ];
 
 /// Compares kvd with etcd on this machine.
@@ -165,8 +167,9 @@ async fn one_workload(
     let plain = !start.security.tls() && start.security.auth == Auth::None;
     match workload {
         "store" | "growth" | "disk" if start.members != 1 => {}
+        "failover" if start.members < 3 => {}
         // The tables of these workloads have no column for security, and a restart logs users out.
-        "store" | "growth" | "disk" | "passed-on" | "take-over" if !plain => {
+        "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" if !plain => {
             eprintln!("{workload} is not measured with TLS or users");
         }
         "store" => {
@@ -193,12 +196,23 @@ async fn one_workload(
                 .take_overs
                 .push(follow::measure(&old, &kvd, start, arguments.keys, length).await?);
         }
+        "failover" => failovers(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
         "keepalive" => keep_alives(arguments, start, report).await?,
         "idle" => idle(arguments, start, report).await?,
         "control-plane" => control_plane(arguments, start, report).await?,
         name => loads(arguments, name, start, report).await?,
+    }
+    Ok(())
+}
+
+async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    for fault in failover::FAULTS {
+        for kind in kinds(arguments, false) {
+            let failover = failover::measure(&kind, start, fault, arguments.rounds).await?;
+            report.failovers.push(failover);
+        }
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 
 use crate::disk::Disk;
+use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::usage::Measured;
@@ -52,6 +53,8 @@ pub struct Report {
     pub disks: Vec<Disk>,
     /// The take-overs from large clusters.
     pub take_overs: Vec<TakeOver>,
+    /// The pauses after the end of a leader.
+    pub failovers: Vec<Failover>,
 }
 
 fn version(program: &Path) -> Result<String> {
@@ -90,6 +93,7 @@ impl Report {
             growth: Vec::new(),
             disks: Vec::new(),
             take_overs: Vec::new(),
+            failovers: Vec::new(),
         })
     }
 
@@ -180,6 +184,7 @@ impl Report {
                 .iter()
                 .map(|take_over| format!("\n{take_over}\n")),
         );
+        text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text
     }
 

@@ -24,6 +24,7 @@ use crate::state_machine::{Committed, Fault, Payload, Position, StateMachine};
 use crate::status::Status;
 use crate::transport::codec::{self, PositionEncoder};
 use crate::type_config::{EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::verdicts::Verdicts;
 
 /// Maximum number of entries in one call of the state machine.
 const ENTRIES_MAX: usize = 64;
@@ -64,6 +65,7 @@ pub(crate) struct Applier {
     encoder: PositionEncoder,
     status: Arc<watch::Sender<Status>>,
     progress: Arc<Progress>,
+    verdicts: Arc<Verdicts>,
     /// The index after the last committed entry, which the log keeps.
     commit_end: Arc<AtomicU64>,
     events: Arc<dyn Events>,
@@ -93,6 +95,7 @@ impl Applier {
             encoder,
             status,
             progress,
+            verdicts: Arc::default(),
             commit_end,
             events,
             serving: false,
@@ -126,6 +129,11 @@ impl Applier {
     /// The last entry that the state machine has.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied
+    }
+
+    /// The verdicts that follow from the entries that this applies.
+    pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
+        Arc::clone(&self.verdicts)
     }
 
     /// The membership at that entry.
@@ -167,6 +175,7 @@ impl Applier {
         applied.map_err(|fault| self.fault(&fault))?;
         self.applied = Some(last);
         self.publish();
+        self.verdicts.note_applied(&run.entries);
         for responder in run.responders.drain(..) {
             responder.send(());
         }
@@ -330,6 +339,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         self.applied = Some(last);
         self.membership = meta.last_membership.clone();
         self.encoder = encoder;
+        self.verdicts.note_snapshot();
         self.publish();
         Ok(())
     }

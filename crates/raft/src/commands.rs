@@ -60,6 +60,11 @@ impl Commands {
         commands.next().is_some() && commands.next().is_none()
     }
 
+    /// Returns the first request ID, which identifies the batch, or `None` if there is no command.
+    pub(crate) fn first_id(&self) -> Option<u64> {
+        self.framed.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
     /// The request IDs, in order.
     pub fn request_ids(&self) -> Vec<u64> {
         self.iter().map(|(request_id, _)| request_id).collect()

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use crate::apply::{Applier, Progress};
 use crate::error::Error;
+use crate::failover::Failover;
 use crate::limits::Limits;
 use crate::log_store::LogStore;
 use crate::options::{Options, ProposeFailure};
@@ -19,6 +20,7 @@ use crate::transport::client::{Peer, Peers};
 use crate::transport::contact::Contact;
 use crate::transport::identity::LogLimit;
 use crate::type_config::TypeConfig;
+use crate::verdicts::Verdicts;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 
@@ -48,9 +50,13 @@ pub(crate) struct NodeContext {
     pub(crate) status: Arc<watch::Sender<Status>>,
     /// The apply task writes it.
     pub(crate) progress: Arc<Progress>,
+    /// The batcher asks for verdicts, and the apply task gives them.
+    pub(crate) verdicts: Arc<Verdicts>,
     pub(crate) peers: Arc<Peers>,
     /// Time of the leader's last message. The peer service writes it.
     pub(crate) contact: Arc<Contact>,
+    /// The peer service and the prober wake it.
+    pub(crate) failover: Failover,
     /// True while this member leads without a quorum and sends no heartbeats; see `quorum.rs`.
     pub(crate) is_silent: AtomicBool,
     /// True while the disk under the log stalls. The log's watchdog writes it.
@@ -88,13 +94,16 @@ impl NodeContext {
         before
     }
 
-    /// Lets this member start elections, unless its disk stalls or its log may lack entries.
+    /// Returns true unless the disk of a member with `status` stalls or its log may lack entries.
+    pub(crate) fn may_lead(&self, status: &Status) -> bool {
+        status.doubt.is_none() && status.outdated.is_none() && !*self.stalled.borrow()
+    }
+
+    /// Lets this member start elections if it [may lead](Self::may_lead).
     pub(crate) fn allow_elections(&self) {
         // Under the status's lock, so that the last of two callers decides.
         self.status.send_if_modified(|status| {
-            let is_whole = status.doubt.is_none() && status.outdated.is_none();
-            let may_lead = is_whole && !*self.stalled.borrow();
-            self.raft().runtime_config().elect(may_lead);
+            self.raft().runtime_config().elect(self.may_lead(status));
             false
         });
     }

@@ -47,10 +47,14 @@ pub(crate) async fn propose(
     from: u64,
     request: pb::ProposeRequest,
 ) -> Result<pb::ProposeReply, Status> {
-    let commands = Commands::decode(request.commands)
+    let (framed, term) = match request.term {
+        0 => (request.commands, None),
+        term => (request.commands_in_term, Some(term)),
+    };
+    let commands = Commands::decode(framed)
         .ok_or_else(|| peer_malformed(Malformed("commands").to_string()))?;
     let outcome = match context.log.has_room() {
-        true => commit(context, from, commands).await?,
+        true => commit(context, from, commands, term).await?,
         false => ProposeRefused,
     };
     Ok(pb::ProposeReply {
@@ -63,6 +67,7 @@ async fn commit(
     context: &NodeContext,
     from: u64,
     commands: Commands,
+    term: Option<u64>,
 ) -> Result<pb::ProposeOutcome, Status> {
     let follower = context.peer(from);
     let (sender, outcome) = oneshot::channel();
@@ -82,7 +87,10 @@ async fn commit(
         }
         send_once(&on_commit, ProposeCommitted);
     });
-    let writing = context.raft().client_write_ff(commands, Some(callback));
+    let mut writing = context.raft().write(commands).responder(callback);
+    if let Some(term) = term {
+        writing = writing.with_leader(term);
+    }
     writing
         .await
         .map_err(|error| peer_unavailable(error.to_string()))?;

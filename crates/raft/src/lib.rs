@@ -69,10 +69,12 @@ pub mod disk;
 mod doubt;
 mod error;
 mod events;
+mod failover;
 mod force;
 mod forwarded;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
+mod in_flight;
 mod leadership;
 mod limits;
 mod log_store;
@@ -98,6 +100,7 @@ pub mod ticks;
 mod transfer;
 mod transport;
 mod type_config;
+mod verdicts;
 pub mod wal;
 mod watcher;
 

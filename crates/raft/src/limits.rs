@@ -65,6 +65,18 @@ impl Limits {
         self.election
     }
 
+    /// A follower that has heard nothing from the leader for this long asks the others to
+    /// [fail over](crate::failover). That cuts off the longer random waits.
+    pub(crate) fn failover(self) -> Duration {
+        self.election * 5 / 4
+    }
+
+    /// Limit for the [verdict](crate::verdicts) on a batch whose leader is deposed. It leaves time for an
+    /// election that must be repeated.
+    pub(crate) fn verdict(self) -> Duration {
+        self.election * 2
+    }
+
     /// Limit for the answer to a read index. The leader first waits for a heartbeat that is in
     /// flight, and then for its own question to a quorum.
     pub(crate) fn read(self) -> Duration {

@@ -24,6 +24,7 @@ use crate::change::{self, Basis, Change};
 use crate::config::config;
 use crate::context::{NodeContext, Raft};
 use crate::error::{Error, Result};
+use crate::failover::{self, Failover};
 use crate::limits::Limits;
 use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
@@ -107,7 +108,7 @@ impl Node {
         applier.replay(&mut log).await?;
         let peers = Arc::new(peers(&options, status.clone()));
         let network = NetworkFactory::new(peers.clone(), log.clone());
-        let config = Arc::new(config(&options)?);
+        let (config, verdicts) = (Arc::new(config(&options)?), applier.verdicts());
         let raft = Raft::new(options.member_id, config, network, log.clone(), applier)
             .await
             .map_err(|fatal| Error::Stopped {
@@ -125,8 +126,10 @@ impl Node {
             raft,
             status,
             progress,
+            verdicts,
             peers,
             contact: Arc::new(Contact::new()),
+            failover: Failover::default(),
             refusals: LogLimit::default(),
             is_silent: AtomicBool::new(false),
             stalled: stalled.subscribe(),
@@ -197,7 +200,7 @@ impl Node {
     /// member leads and returns its ID. Writes wait during the transfer.
     ///
     /// Errors: [`Error::NotLeader`], [`Error::Membership`] if no other member can lead, and
-    /// [`Error::Timeout`] after two election timeouts.
+    /// [`Error::Timeout`] after two election timeouts, or at once if `to` is down.
     pub fn transfer_leadership(&self, to: Option<u64>) -> BoxFuture<'_, Result<u64>> {
         Box::pin(transfer::transfer_leadership(&self.parts.context, to))
     }
@@ -346,6 +349,8 @@ impl NodeParts {
         spawn("stalls", until_stop(stalls.boxed()));
         spawn("doubt", until_stop(doubt::run(context.clone()).boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));
+        let failover = failover::run(context.clone());
+        spawn("failover", until_stop(failover.boxed()));
         let stopping = stop.clone();
         // Once openraft has stopped, proposals are pointless.
         let watcher = watcher::watch(context.clone()).map(move |()| stopping.cancel());

@@ -93,7 +93,7 @@ pub enum ProposeFailure {
     /// There was no leader, so the proposal was not appended. The node itself never reports this: a
     /// proposal without a leader waits until its deadline.
     NoLeader,
-    /// It was appended by a leader that was deposed. It may or may not be applied.
+    /// Its leader was deposed, and this member cannot tell what became of it. It may or may not be applied.
     LeaderChanged,
     /// The connection to the leader broke before the answer. The proposal may or may not be
     /// applied.

@@ -18,6 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::NodeContext;
+use crate::failover;
 use crate::forwarded;
 use crate::log_store::{id_in, id_out};
 use crate::prober;
@@ -159,7 +160,7 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::VoteReply>, Status> {
         let from = self.sender(&request)?;
         let request = request.into_inner();
-        let pre_vote = request.pre_vote;
+        let (pre_vote, leader_is_gone) = (request.pre_vote, request.leader_is_gone);
         let request = codec::vote_request_in(request).map_err(malformed)?;
         // A candidate stores its own vote before it asks others.
         if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
@@ -168,6 +169,13 @@ impl Peer for PeerService {
         let doubt = self.context.log.doubt();
         let last = request.last_log_id.map(id_out);
         let may_grant = doubt.is_none_or(|doubt| last >= Some(doubt.bound));
+        if leader_is_gone {
+            let granted = may_grant && failover::grants(&self.context, &request).await;
+            return Ok(Response::new(pb::VoteReply {
+                granted,
+                ..pb::VoteReply::default()
+            }));
+        }
         // A pre-vote changes nothing, and has the same reply.
         let vote = match pre_vote || !may_grant {
             true => self.context.raft().pre_vote(request).await,
@@ -293,6 +301,7 @@ impl Peer for PeerService {
         Ok(Response::new(pb::ProbeReply {
             process: self.context.process,
             evidence: evidence.and_then(|evidence| evidence.message()),
+            checks_terms: true,
         }))
     }
 }
@@ -349,6 +358,12 @@ impl Replies {
             }
         }
         Ok(())
+    }
+}
+
+impl Drop for Replies {
+    fn drop(&mut self) {
+        failover::note_close(&self.context, self.from);
     }
 }
 

@@ -17,12 +17,15 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
 
 use crate::context::NodeContext;
+use crate::failover;
 use crate::limits::Purpose;
 use crate::quorum::Quorum;
 use crate::ticks::ticks;
+use crate::transport::channel::was_refused;
 use crate::transport::client::Peer;
 use crate::transport::codec;
 
@@ -39,6 +42,51 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// Time limit for telling a peer why this member must end.
 const FAREWELL: Duration = Duration::from_secs(1);
 
+/// Number of probes that [`reach`] sends. A process that exits closes its sockets one after the other, so a
+/// probe can still get a connection, which then breaks.
+const TRIES: u32 = 5;
+
+/// Pause after the first of those probes. It doubles with each.
+const TRY_PAUSE: Duration = Duration::from_millis(2);
+
+/// The result of [`reach`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Answers,
+    /// No process listens at the peer's address.
+    Refuses,
+    /// The peer is silent, or fails in another way.
+    Unknown,
+}
+
+/// Probes a peer now, for at most `limit`.
+pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -> Reach {
+    let probing = async {
+        for attempt in 0..TRIES {
+            match ask(context, peer).await {
+                Ok(reply) => {
+                    context.peers.note_process(peer.id, reply.process);
+                    return Reach::Answers;
+                }
+                Err(status) if was_refused(&status) => return Reach::Refuses,
+                Err(_) => sleep(TRY_PAUSE * (1 << attempt)).await,
+            }
+        }
+        Reach::Unknown
+    };
+    timeout(limit, probing).await.unwrap_or(Reach::Unknown)
+}
+
+/// Sends one probe, without a time limit.
+async fn ask(context: &NodeContext, peer: &Peer) -> Result<pb::ProbeReply, Status> {
+    let request = peer.request(pb::ProbeRequest {
+        process: context.process,
+        ..pb::ProbeRequest::default()
+    });
+    let reply = peer.client(Purpose::Control).probe(request).await?;
+    Ok(reply.into_inner())
+}
+
 /// Runs until it is cancelled.
 pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut ticks = ticks(INTERVAL_LOST.min(context.options.heartbeat));
@@ -51,6 +99,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             _ = ticks.tick() => {
                 let peers = peers(&context);
                 quorum.check(&context);
+                failover::check_leader(&context);
                 last_probes.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
                 for peer in peers {
                     let interval = if peer.is_connected() { INTERVAL } else { INTERVAL_LOST };
@@ -87,17 +136,12 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
 }
 
 async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
-    let mut client = peer.client(Purpose::Control);
     let started = Instant::now();
-    let request = pb::ProbeRequest {
-        process: context.process,
-        ..pb::ProbeRequest::default()
-    };
-    let probing = client.probe(peer.request(request));
-    match timeout(context.limits.answer().max(PATIENCE), probing).await {
+    match timeout(context.limits.answer().max(PATIENCE), ask(&context, &peer)).await {
         Ok(Ok(reply)) => {
-            let (reply, took) = (reply.into_inner(), started.elapsed());
+            let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
+            peer.set_checks_terms(reply.checks_terms);
             check_own_log(&context, &peer, reply.evidence).await;
             peer.answered();
             peer.measured(took);
@@ -149,14 +193,8 @@ pub(crate) async fn report_loss(
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    let request = pb::ProbeRequest {
-        process: context.process,
-        ..pb::ProbeRequest::default()
-    };
-    let mut client = peer.client(Purpose::Control);
-    let probing = client.probe(peer.request(request));
-    match timeout(context.limits.answer().max(PATIENCE), probing).await {
-        Ok(Ok(reply)) if reply.get_ref().process != notice.process => peer.has_clone(sender),
+    match timeout(context.limits.answer().max(PATIENCE), ask(&context, &peer)).await {
+        Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
         _ => peer.has_lost(&notice.lost, sender),
     }
 }

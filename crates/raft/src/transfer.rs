@@ -1,13 +1,17 @@
 //! Hands leadership from this member to another one.
+//!
+//! A leader that has begun to hand over takes no more writes, and openraft cannot undo that. So the
+//! successor must answer a probe first.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::context::NodeContext;
 use crate::error::{Error, Result};
+use crate::prober::{self, Reach};
 use crate::watcher;
 
 /// Time for a member to be elected before another one is asked to take over. The round trips for
@@ -27,14 +31,30 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
     if leader != Some(me) {
         return Err(Error::NotLeader { leader });
     }
-    let mut tried = BTreeSet::new();
+    let (mut tried, mut down) = (BTreeSet::new(), BTreeSet::new());
     let mut take_over = TAKE_OVER + 3 * context.peers.round_trip();
     loop {
         let target = match to {
             Some(to) => to,
-            None => most_caught_up(context, &mut tried)?,
+            None => most_caught_up(context, &mut tried, &down)?,
         };
         check_target(context, target)?;
+        let peer = context.peer(target).ok_or(Error::Timeout)?;
+        let try_end = deadline.min(Instant::now() + take_over);
+        match prober::reach(context, &peer, take_over).await {
+            Reach::Answers => {}
+            Reach::Refuses if to.is_some() => return Err(Error::Timeout),
+            Reach::Refuses => {
+                down.insert(target);
+                continue;
+            }
+            Reach::Unknown if try_end == deadline => return Err(Error::Timeout),
+            Reach::Unknown => {
+                sleep_until(try_end).await;
+                take_over *= 2;
+                continue;
+            }
+        }
         context
             .raft()
             .trigger()
@@ -69,20 +89,26 @@ fn check_target(context: &NodeContext, target: u64) -> Result<()> {
     }
 }
 
-/// Returns the other voter that has most of the log. Each is tried once before any is tried again.
-fn most_caught_up(context: &NodeContext, tried: &mut BTreeSet<u64>) -> Result<u64> {
+/// Returns the other voter that has most of the log and is not `down`. Each is tried once before any is tried
+/// again.
+fn most_caught_up(
+    context: &NodeContext,
+    tried: &mut BTreeSet<u64>,
+    down: &BTreeSet<u64>,
+) -> Result<u64> {
     let receiver = context.raft().metrics();
     let metrics = receiver.borrow_watched();
     let progress = metrics.replication.clone().unwrap_or_default();
     let me = context.options.member_id;
-    let voters = || metrics.membership_config.voter_ids().filter(|id| *id != me);
+    let is_successor = |id: &u64| *id != me && !down.contains(id);
+    let voters = || metrics.membership_config.voter_ids().filter(is_successor);
     if voters().all(|id| tried.contains(&id)) {
         tried.clear();
     }
     let best = voters()
         .filter(|id| !tried.contains(id))
         .max_by_key(|id| progress.get(id).and_then(|matched| *matched))
-        .ok_or_else(|| Error::Membership("there is no other voter".into()))?;
+        .ok_or_else(|| Error::Membership("no other voter is running".into()))?;
     tried.insert(best);
     Ok(best)
 }

@@ -4,6 +4,7 @@
 mod backup;
 mod damage;
 mod disks;
+mod failover;
 mod logs;
 mod paused;
 mod phases;

@@ -139,14 +139,17 @@ struct NotConnected(io::Error);
 
 /// Returns true if a failed call certainly never reached the peer.
 pub fn was_not_sent(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<NotConnected>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    connect_error(status).is_some()
+}
+
+/// Returns true if a call failed because no process listens at the peer's address.
+pub(crate) fn was_refused(status: &Status) -> bool {
+    connect_error(status).is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+fn connect_error(status: &Status) -> Option<&io::Error> {
+    std::iter::successors(status.source(), |error| (*error).source())
+        .find_map(|error| Some(&error.downcast_ref::<NotConnected>()?.0))
 }
 
 /// Returns the message of the innermost error of a failed call.

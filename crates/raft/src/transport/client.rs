@@ -100,6 +100,7 @@ impl Peers {
             *peer.connected_since.lock() = *old.connected_since.lock();
             peer.processes.lock().clone_from(&old.processes.lock());
             *peer.last_answer.lock() = *old.last_answer.lock();
+            peer.set_checks_terms(old.checks_terms());
             peer.round_trips.lock().clone_from(&old.round_trips.lock());
         }
         by_id.insert(id, peer.clone());
@@ -184,6 +185,8 @@ pub(crate) struct Peer {
     limits: Limits,
     /// True once the peer is removed from the cluster. Late answers are then ignored.
     gone: AtomicBool,
+    /// True if the peer appends a batch only in the term that it is proposed for. Written by the probes.
+    checks_terms: AtomicBool,
     /// The processes that have spoken for the member.
     processes: Mutex<Processes>,
     /// Evidence of the data that the peer has had on disk.
@@ -202,6 +205,8 @@ struct Processes {
     current: Option<u64>,
     /// Earlier processes, the most recent one last.
     past: Vec<u64>,
+    /// The time at which the current process was noticed to have replaced another.
+    replaced: Option<Instant>,
 }
 
 impl Processes {
@@ -222,6 +227,7 @@ impl Processes {
             self.past.remove(0);
         }
         self.past.push(before);
+        self.replaced = Some(Instant::now());
         true
     }
 }
@@ -261,6 +267,7 @@ impl Peer {
             round_trips: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
+            checks_terms: AtomicBool::new(false),
             evidence,
             hurry: NoticeWanted::default(),
             generation,
@@ -361,6 +368,20 @@ impl Peer {
                 channel.disconnect();
             }
         }
+    }
+
+    /// Returns true if a new process of the peer was noticed within the last `time`.
+    pub(crate) fn has_restarted_within(&self, time: Duration) -> bool {
+        let replaced = self.processes.lock().replaced;
+        replaced.is_some_and(|replaced| replaced.elapsed() < time)
+    }
+
+    pub(crate) fn checks_terms(&self) -> bool {
+        self.checks_terms.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_checks_terms(&self, checks_terms: bool) {
+        self.checks_terms.store(checks_terms, Ordering::Relaxed);
     }
 
     /// Returns true if the peer is reachable.

@@ -188,6 +188,7 @@ pub(crate) fn vote_request_out(
         last_log_id: request.last_log_id.as_ref().map(log_id_out),
         pre_vote,
         leadership_transfer: request.leadership_transfer,
+        leader_is_gone: false,
     }
 }
 

@@ -66,12 +66,19 @@ impl Forwards {
         Forwards { route, period }
     }
 
-    /// Proposes framed commands through the peer.
-    pub(crate) async fn propose(&self, commands: Bytes) -> Result<pb::ProposeReply, Status> {
-        let request = pb::ProposeRequest { commands };
-        if request.commands.len() <= STREAMED_BYTES_MAX
-            && let Some(reply) = self.send(Request::Propose(request.clone()))
-        {
+    /// Proposes framed commands through the peer. With a `term`, the peer appends them in no other.
+    pub(crate) async fn propose(
+        &self,
+        commands: Bytes,
+        term: Option<u64>,
+    ) -> Result<pb::ProposeReply, Status> {
+        let is_small = commands.len() <= STREAMED_BYTES_MAX;
+        let mut request = pb::ProposeRequest::default();
+        match term {
+            Some(term) => (request.term, request.commands_in_term) = (term, commands),
+            None => request.commands = commands,
+        }
+        if is_small && let Some(reply) = self.send(Request::Propose(request.clone())) {
             let Ok(Reply::Propose(reply)) = reply.await else {
                 return Err(lost());
             };

@@ -41,6 +41,7 @@ pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>
 #[derive(Clone)]
 pub(crate) struct Setup {
     pub(crate) cluster_id: u64,
+    pub(crate) election: Duration,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
     pub(crate) queue_max: usize,
@@ -51,6 +52,7 @@ impl Default for Setup {
     fn default() -> Setup {
         Setup {
             cluster_id: CLUSTER_ID,
+            election: ELECTION,
             snapshot_count: 10_000,
             catchup_entries: 5_000,
             queue_max: 10_000,
@@ -95,7 +97,7 @@ impl TestMember {
             has_begun: self.dir.join("snapshots").exists(),
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
-            election: ELECTION,
+            election: self.setup.election,
             pre_vote: true,
             snapshot_count: self.setup.snapshot_count,
             catchup_entries: self.setup.catchup_entries,

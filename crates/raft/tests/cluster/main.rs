@@ -1,6 +1,7 @@
 //! Whole nodes: clusters of one and three members over loopback, killed, cut off and brought back.
 
 mod doubt;
+mod failover;
 mod failures;
 mod harness;
 mod members;

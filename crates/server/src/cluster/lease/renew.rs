@@ -46,7 +46,7 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
                     Some(Here::NotLeader) | None => {}
                 }
             }
-            tokio::time::sleep(RETRY).await;
+            pause(member).await;
         }
     };
     let renewed = tokio::time::timeout(member.request_timeout(), renewing).await;
@@ -79,7 +79,7 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
             if remaining != TimeToLive::NotPrimary {
                 return Ok(remaining);
             }
-            tokio::time::sleep(RETRY).await;
+            pause(member).await;
         }
     };
     let asked = tokio::time::timeout(member.request_timeout(), asking).await;
@@ -91,6 +91,14 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
         return Ok(left);
     }
     Ok(remaining)
+}
+
+/// Waits before the next try, at most until the leader changes.
+async fn pause(member: &MemberContext) {
+    let (leader, mut status) = (member.leader(), member.subscribe_raft_status());
+    let changed = status.wait_for(|status| status.leader.unwrap_or(0) != leader);
+    // The pause ends either way.
+    drop(tokio::time::timeout(RETRY, changed).await);
 }
 
 /// Returns the upstream if it owns the data by now. The leader then knows no lease, although they all live.
