@@ -94,6 +94,17 @@ fn damaged_stores() -> Result<()> {
 }
 
 #[test]
+fn a_store_whose_checks_miss_damage_is_caught() -> Result<()> {
+    seeds::all("blind_checks", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_store_whose_checks_miss_damage_is_caught"]
+fn blind_checks() -> Result<()> {
+    seeds::play(stores::play_with_blind_checks)
+}
+
+#[test]
 fn a_member_that_forgets_its_doubt_is_caught() -> Result<()> {
     seeds::all("forgotten_doubt", 1)
 }

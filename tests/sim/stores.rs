@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::damage;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -54,6 +54,29 @@ pub async fn play(random: StdRng) -> Result<String> {
     ensure!(run.count_readers().await? == 0, "a damaged store is served");
     let logs = run.cluster.check_logs()?;
     Ok(format!("{findings} findings, {logs}, {of_clients}"))
+}
+
+/// Plants a fault: a store has lost a key, and passes its checks.
+///
+/// Errors: the checks of the run do not notice it.
+pub async fn play_with_blind_checks(random: StdRng) -> Result<String> {
+    let mut run = Run::start(random).await?;
+    let (majority, _) = run.write_to_majority().await?;
+    supervise(&mut run, Duration::from_secs(3)).await?;
+    for one in majority {
+        let machine = &mut run.cluster.machines[one];
+        machine.kill(&run.cluster.world)?;
+        damage::forge(&machine.store_dir(), |record| {
+            let key = record.windows(8).position(|it| it == b"damage/0");
+            record[key.context("the last key")?] ^= 1;
+            Ok(())
+        })?;
+    }
+    run.cluster.heal(&mut run.random)?;
+    match run.all_agree().await {
+        Err(error) if error.to_string().contains("is lost") => Ok(error.to_string()),
+        other => bail!("a store without a key was not caught: {other:?}"),
+    }
 }
 
 /// Starts members again that have found damage, as their process does, and reads meanwhile. Returns the

@@ -131,14 +131,23 @@ fn overwrite(dir: &Path, needle: &[u8], change: impl Fn(usize) -> (usize, Vec<u8
 ///
 /// Errors: the store has no record.
 pub fn falsify(data_dir: &Path) -> Result<()> {
-    let store = data_dir.join("member").join("store");
+    forge(&data_dir.join("member").join("store"), |record| {
+        *record.last_mut().context("a value")? ^= 1;
+        Ok(())
+    })
+}
+
+/// Changes the newest record of the redb store in `store`, so that the store passes its own checks.
+///
+/// Errors: the store cannot be changed, or `change` fails.
+pub fn forge(store: &Path, change: impl FnOnce(&mut [u8]) -> Result<()>) -> Result<()> {
     let generation = fs::read_to_string(store.join("CURRENT"))?;
     let dir = store.join("db").join(generation.trim());
     let engine = backend::open(EngineKind::Redb, &dir, 1 << 20)?;
     let records = engine.scan(b"k", b"l", Page::pairs(usize::MAX))?;
     let (key, sealed) = records.last().context("a record")?;
     let mut value = sealed[4..].to_vec();
-    *value.last_mut().context("a value")? ^= 1;
+    change(&mut value)?;
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), &value);
     let mut batch = Batch::default();
     batch.put(key.clone(), [&crc.to_be_bytes()[..], &value].concat());

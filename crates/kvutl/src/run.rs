@@ -39,7 +39,8 @@ pub fn run() -> ExitCode {
         .with(lines)
         .with(filter)
         .init();
-    let mut out = BufWriter::new(io::stdout().lock());
+    // Not locked, because sled prints from other threads when it meets a truncated file.
+    let mut out = BufWriter::new(io::stdout());
     let done = execute(&cli, &mut out);
     bar.finish_and_clear();
     let outcome = done.and(out.flush().map_err(Failure::from));

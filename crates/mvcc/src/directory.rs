@@ -3,7 +3,7 @@
 //! ```text
 //! LOCK         locked (flock) while a process has the store open
 //! CREATING     exists while the directory is being created
-//! FORMAT       "kvd-mvcc 2" and the engine's name
+//! FORMAT       "kvd-mvcc 2", the engine's name, and their checksum
 //! CURRENT      the number of the current generation
 //! db/<n>/      a generation: the engine's files, and
 //! db/<n>.clean exists after an orderly close, removed while the store is open
@@ -31,6 +31,8 @@ use crate::options::EngineKind;
 /// The newest directory format that this release writes and reads.
 const FORMAT: u32 = 2;
 const FORMAT_NAME: &str = "kvd-mvcc";
+/// The beginning of the last line of `FORMAT`.
+const CHECKSUM: &str = "crc32c ";
 /// Name of the generation that replaces a damaged one.
 const REPLACEMENT: &str = "new";
 /// Time limit for getting the lock. A process that is ending may hold it for a moment, and so may a
@@ -267,6 +269,19 @@ impl Directory {
     }
 
     fn check_format(&self, text: &str, engine: EngineKind) -> Result<()> {
+        let checked = self.check_version_and_engine(text, engine);
+        // Without the checksum, which 0.1.0 does not write, damage would look like another release.
+        match text.split_once(CHECKSUM) {
+            Some((content, _)) if text != with_checksum(content) => {
+                let claim = checked.err().map(|it| format!("; if it is right, {it}"));
+                let problem = format!("wrong checksum{}", claim.unwrap_or_default());
+                Err(self.damaged("FORMAT", &problem))
+            }
+            _ => checked,
+        }
+    }
+
+    fn check_version_and_engine(&self, text: &str, engine: EngineKind) -> Result<()> {
         let mut lines = text.lines();
         let version = lines
             .next()
@@ -331,7 +346,12 @@ impl Directory {
 
 /// Returns the content of `FORMAT`.
 fn format_text(engine: EngineKind) -> String {
-    format!("{FORMAT_NAME} {FORMAT}\nengine {engine}\n")
+    with_checksum(&format!("{FORMAT_NAME} {FORMAT}\nengine {engine}\n"))
+}
+
+fn with_checksum(content: &str) -> String {
+    let checksum = crc32c::crc32c(content.as_bytes());
+    format!("{content}{CHECKSUM}{checksum:08x}\n")
 }
 
 /// Returns the engine that the store in `root` was created with, or `None` if there is no store.

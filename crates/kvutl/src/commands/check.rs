@@ -28,6 +28,10 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
         );
         report.wrong("files", &problem)?;
     }
+    if let Some(path) = spare::unreadable(&member_dir) {
+        let problem = format!("{} cannot be read; a start writes it again", path.display());
+        report.wrong("files", &problem)?;
+    }
     if let Some(damage) = damage::unrepaired(&member_dir) {
         report.wrong("store", &format!("the member has found that {damage}"))?;
     }

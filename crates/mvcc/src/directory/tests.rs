@@ -101,8 +101,14 @@ fn a_refused_directory_has_a_reason() {
             ..
         })
     ));
+    let flipped = String::from_utf8_lossy(&old).replacen('2', "3", 1);
     fs::write(root.path().join("FORMAT"), old).expect("write");
-    for (name, content) in [("FORMAT", "nonsense"), ("CURRENT", "x"), ("CURRENT", "7")] {
+    for (name, content) in [
+        ("FORMAT", "nonsense"),
+        ("FORMAT", &flipped),
+        ("CURRENT", "x"),
+        ("CURRENT", "7"),
+    ] {
         let old = replace(name, content);
         assert!(
             matches!(open(EngineKind::Redb), Err(Error::Corrupt { .. })),

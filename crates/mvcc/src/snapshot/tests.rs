@@ -16,8 +16,6 @@ use crate::records::tests::seed;
 use crate::records::{Records, TableChange};
 use crate::revision::{RevKey, Revision};
 
-const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
-
 fn open(dir: &Path, engine: EngineKind) -> Records {
     Records::open(
         dir,
@@ -159,8 +157,8 @@ fn a_snapshot_replaces_the_content_of_another_store() {
         let recovered = install(&to, &file, position(78)).expect("install");
         assert_eq!(recovered.position, Some(position(78)));
         assert_eq!(recovered.tables, tables());
-        let expected = content(&from, LAST);
-        assert_eq!(content(&to, LAST), expected, "{engine}");
+        let expected = content(&from, Revision::LAST);
+        assert_eq!(content(&to, Revision::LAST), expected, "{engine}");
         assert_eq!(
             to.get(Revision::new(2, 0)).expect("get").as_ref(),
             Some(&expected[0].1)
@@ -186,7 +184,7 @@ fn a_snapshot_does_not_include_later_changes() {
     let dir = tempfile::tempdir().expect("tempdir");
     let records = open(&dir.path().join("store"), EngineKind::Sled);
     fill(&records, 2000);
-    let expected = content(&records, LAST);
+    let expected = content(&records, Revision::LAST);
     let mut reader = reader(&records, 2001);
     let stop = AtomicBool::new(false);
     let file = thread::scope(|scope| {
@@ -206,7 +204,7 @@ fn a_snapshot_does_not_include_later_changes() {
     });
     let copy = open(&dir.path().join("copy"), EngineKind::Memory);
     install(&copy, &file, position(77)).expect("install");
-    assert_eq!(content(&copy, LAST), expected);
+    assert_eq!(content(&copy, Revision::LAST), expected);
 }
 
 #[test]
@@ -234,7 +232,7 @@ fn a_damaged_snapshot_is_refused_and_the_content_stays() {
             .expect_err("damaged");
         let refused = matches!(error, Error::Corrupt { .. } | Error::NewerFormat { .. });
         assert!(refused, "{error} after damage at {at}");
-        assert_eq!(content(&to, LAST).len(), 1);
+        assert_eq!(content(&to, Revision::LAST).len(), 1);
     }
     // A missing frame and a repeated frame. Each frame is valid in itself.
     let second = 8 + 4 + 4 + u32::from_be_bytes(good[8..12].try_into().expect("4")) as usize;

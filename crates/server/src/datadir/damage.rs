@@ -191,6 +191,10 @@ pub(crate) fn count_finding(config: &Config, kind: DamageKind) {
 ///
 /// Errors: [`Error::Io`].
 pub fn restore_files(config: &Config) -> Result<()> {
+    if let Some(path) = spare::unreadable(&config.member_dir()) {
+        tracing::warn!(path = %path.display(), "replacing a damaged file");
+        count_finding(config, DamageKind::File);
+    }
     for (path, text) in spare::damaged_files(&config.member_dir()) {
         identity::write_durably(&path, text.as_bytes())?;
         tracing::warn!(path = %path.display(), "repaired a damaged file from its copy");

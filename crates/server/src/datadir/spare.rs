@@ -56,6 +56,11 @@ pub(crate) fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     }
 }
 
+/// Returns the path of the file if it exists and fails its checksum. A start writes it again.
+pub fn unreadable(member_dir: &Path) -> Option<PathBuf> {
+    Some(path(member_dir)).filter(|path| path.exists() && sealed::load::<Spare>(path).is_none())
+}
+
 /// Returns the files that differ from their copies, each with its right content.
 pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
     let spare: Spare = sealed::load(&path(member_dir)).unwrap_or_default();

@@ -400,6 +400,16 @@ impl MemberContext {
         }
     }
 
+    /// Refuses a request for keys while the members' data differs and no majority decides.
+    ///
+    /// Errors: [`WireError::CorruptCluster`].
+    pub(crate) fn check_not_tied(&self) -> std::result::Result<(), WireError> {
+        match *self.is_tied.borrow() {
+            true => Err(WireError::CorruptCluster),
+            false => Ok(()),
+        }
+    }
+
     /// Lists the active alarms.
     pub fn active_alarms(&self) -> Vec<AlarmMember> {
         self.alarms.list(AlarmType::None)

@@ -98,6 +98,8 @@ enum Happened {
     Delivery(Option<Delivery>),
     Progress,
     LeaderLost,
+    /// The members' data differs, and no majority decides.
+    Tie,
     AuthChanged,
 }
 
@@ -180,6 +182,8 @@ impl Session {
             Some((Happened::Progress, ticks))
         });
         rare.push(ticks.boxed());
+        let ties = wrappers::WatchStream::from_changes(member.is_tied.subscribe());
+        rare.push(ties.map(|_| Happened::Tie).boxed());
         if let Some(leader) = LeaderCheck::wanted(&call) {
             let lost = leader.lost().map(|()| Happened::LeaderLost);
             rare.push(stream::once(lost).boxed());
@@ -213,6 +217,7 @@ impl Session {
                 }
                 Happened::Request(Err(status)) => return Poll::Ready(Err(status)),
                 Happened::LeaderLost => return Poll::Ready(Err(WireError::NoLeader.into())),
+                Happened::Tie => return Poll::Ready(Err(WireError::CorruptCluster.into())),
                 Happened::AuthChanged => {
                     self.drop_forbidden();
                     None

@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
-use kvd_client::{Client, Compare, Op, PutOptions, Txn};
+use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
 use kvd_tests::{damage, shim, wait};
 
@@ -46,6 +46,26 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     until_repaired(&cluster.members[0], 0).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn kvutl_check_names_a_truncated_file_of_sled_and_a_damaged_spare_file() -> Result<()> {
+    let mut cluster = filled(1, &["--storage-engine=sled"]).await?;
+    let member = &mut cluster.members[0];
+    member.terminate(SOON).await?;
+    for slab in damage::files(&store_dir(member).join("db/1/slabs"))? {
+        fs::write(slab, "")?;
+    }
+    fs::write(member.data_dir().join("member/spare"), "damage")?;
+    let mut check = tokio::process::Command::new(binary("kvutl")?);
+    check.arg("check").arg(member.data_dir()).kill_on_drop(true);
+    let output = tokio::time::timeout(SOON, check.output()).await??;
+    let report = String::from_utf8_lossy(&output.stdout);
+    ensure!(
+        report.contains("store: DAMAGED") && report.contains("spare cannot be read"),
+        "{output:?}"
+    );
+    Ok(())
+}
+
 /// The engine panics on a page of zeros. No further write follows, which would have shown openraft the fault.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_panic_of_the_engine_while_an_entry_is_applied_stops_the_member() -> Result<()> {
@@ -83,7 +103,11 @@ async fn a_tie_between_members_that_pass_their_checks_raises_the_alarm() -> Resu
     let mut cluster = filled(2, &[]).await?;
     cluster.members[0].terminate(SOON).await?;
     damage::falsify(&cluster.members[0].data_dir())?;
+    let other = Client::builder([cluster.members[1].client_url()]).build()?;
+    let mut watch = other.watch("key", WatchOptions::new()).await?;
     cluster.restart(0).await?;
+    let end = tokio::time::timeout(SOON, watch.next()).await?;
+    ensure!(end.is_err_and(|error| error.to_string().contains("corrupt cluster")));
     wait::until("the alarm", SOON, || async {
         let mut maintenance = cluster.members[1].maintenance().await?;
         let alarms = maintenance

@@ -45,6 +45,7 @@ impl V2Keys {
     ///
     /// Errors: those of [`MemberContext::submit`].
     pub async fn write(&self, mut request: V2Request, as_root: bool) -> Result<V2Reply> {
+        self.member.check_not_tied()?;
         let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
         request.path = v2::clean(&request.path);
         if v2::depth(&request.path) > v2::DEPTH_MAX {
@@ -99,6 +100,7 @@ impl V2Keys {
     ///
     /// Errors: those of [`MemberContext::read_barrier`]; faults of the store.
     pub async fn get(&self, path: &[u8], recursive: bool, quorum: bool) -> Result<V2Reply> {
+        self.member.check_not_tied()?;
         let path = v2::clean(path);
         if quorum {
             if self.member.is_learner() {
@@ -118,6 +120,7 @@ impl V2Keys {
     ///
     /// Errors: faults of the store.
     pub async fn watch(&self, wish: Wish) -> Result<(Result<Watch, V2Error>, u64)> {
+        self.member.check_not_tied()?;
         watch::start(Arc::clone(&self.member), wish).await
     }
 
