@@ -17,8 +17,11 @@ use kvd_api::pb::etcdserverpb::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::watch;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use crate::history::{Input, Operation, Output};
 use crate::{linearizable, wait};
@@ -70,6 +73,25 @@ fn way_to(url: &str) -> Result<Way> {
     }))
 }
 
+/// The tokens of the logins of a user.
+pub type Tokens = watch::Receiver<AsciiMetadataValue>;
+
+type Kv = KvClient<InterceptedService<Channel, Login>>;
+
+/// Adds a token to each request, if there is one.
+#[derive(Clone)]
+struct Login(Option<Tokens>);
+
+impl Interceptor for Login {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(tokens) = &self.0 {
+            let token = tokens.borrow().clone();
+            request.metadata_mut().insert("token", token);
+        }
+        Ok(request)
+    }
+}
+
 /// The recorded history of each key.
 pub type Histories = BTreeMap<usize, Vec<Operation>>;
 
@@ -87,8 +109,20 @@ impl Workload {
         Ok(Workload::over(&ways?, options))
     }
 
+    /// Starts the clients against the member at `url`. They send the newest of `tokens`.
+    ///
+    /// Errors: when the URL is invalid.
+    pub fn with_tokens(url: &str, tokens: Tokens, options: &Options) -> Result<Workload> {
+        let login = Login(Some(tokens));
+        Ok(Workload::spawn(&[way_to(url)?], &login, options))
+    }
+
     /// Starts the clients. Each uses the members that `ways` lead to in turn.
     pub fn over(ways: &[Way], options: &Options) -> Workload {
+        Workload::spawn(ways, &Login(None), options)
+    }
+
+    fn spawn(ways: &[Way], login: &Login, options: &Options) -> Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let failures = watch::Sender::default();
@@ -103,6 +137,7 @@ impl Workload {
                     random: StdRng::seed_from_u64(options.seed ^ (number as u64) << 32),
                     ways: ways.to_vec(),
                     connected: None,
+                    login: login.clone(),
                     member: number % ways.len(),
                     values: Arc::clone(&values),
                     places: Arc::clone(&places),
@@ -133,7 +168,8 @@ impl Workload {
     pub async fn progress(&self, operations: u64) -> Result<()> {
         let goal = self.acknowledged() + operations;
         wait::until("progress", Duration::from_secs(60), || async {
-            ensure!(self.acknowledged() > goal, "clients are stuck");
+            let last = self.failures.borrow().last().cloned();
+            ensure!(self.acknowledged() > goal, "clients are stuck: {last:?}");
             Ok(())
         })
         .await
@@ -191,7 +227,7 @@ pub async fn read_back(histories: &mut Histories, url: &str) -> Result<()> {
 ///
 /// Errors: when a key cannot be read.
 pub async fn read_back_over(histories: &mut Histories, channel: Channel) -> Result<()> {
-    let mut kv = KvClient::new(channel);
+    let mut kv = KvClient::with_interceptor(channel, Login(None));
     for (key, history) in histories.iter_mut() {
         let request = RangeRequest {
             key: key_name(*key),
@@ -277,7 +313,8 @@ struct Client {
     options: Options,
     random: StdRng,
     ways: Vec<Way>,
-    connected: Option<KvClient<Channel>>,
+    connected: Option<Kv>,
+    login: Login,
     member: usize,
     values: Arc<AtomicU64>,
     /// Number of operations that were begun in the place of each key.
@@ -366,11 +403,13 @@ impl Client {
         }
     }
 
-    async fn connect(&mut self) -> Option<KvClient<Channel>> {
+    async fn connect(&mut self) -> Option<Kv> {
         if self.connected.is_none() {
             let connecting = self.ways[self.member]();
             match tokio::time::timeout(Duration::from_secs(1), connecting).await {
-                Ok(Ok(channel)) => self.connected = Some(KvClient::new(channel)),
+                Ok(Ok(channel)) => {
+                    self.connected = Some(KvClient::with_interceptor(channel, self.login.clone()));
+                }
                 _ => {
                     self.next_member();
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -401,11 +440,7 @@ fn certainly_not_done(status: &Status) -> bool {
     status.code() == Code::Unknown && status.message() == "etcdserver: too many requests"
 }
 
-async fn ask(
-    kv: &mut KvClient<Channel>,
-    key: usize,
-    input: &Input,
-) -> std::result::Result<Output, Status> {
+async fn ask(kv: &mut Kv, key: usize, input: &Input) -> std::result::Result<Output, Status> {
     let key = key_name(key);
     match input {
         Input::Get => {

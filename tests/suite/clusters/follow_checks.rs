@@ -5,7 +5,7 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvd_client::{Client, PutOptions};
+use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::ports::Port;
 use kvd_tests::programs::any_etcd;
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::follow::{SOON, TAKE_OVER, client, kvctl, options, revision, said};
 
 /// Starts one member that follows `endpoints`, and waits for its copy.
-async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
+pub(super) async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
     let follow = format!("--follow={endpoints}");
     let cluster = Cluster::start(1, &[&[follow.as_str()], arguments].concat()).await?;
     let new = client(&cluster)?;
@@ -26,7 +26,7 @@ async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn refusal(output: Output) -> Result<String> {
+pub(super) fn refusal(output: Output) -> Result<String> {
     ensure!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
 }
@@ -101,10 +101,15 @@ async fn a_write_above_the_limit_of_the_new_cluster_is_named() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let cluster = follower(
         &source.members[0].client_url(),
-        &["--max-request-bytes=10000"],
+        &["--max-request-bytes=10000", "--max-txn-ops=2"],
     )
     .await?;
     let (old, new) = (client(&source)?, client(&cluster)?);
+    let puts = (0..3).map(|number| Op::put(format!("many/{number}"), "", PutOptions::new()));
+    old.txn(Txn::new().and_then(puts)).await?;
+    let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
+    ensure!(reason.contains("3 keys to many/"), "{reason}");
+
     old.set("stored/value", [0; 20_000]).await?;
     let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
     ensure!(

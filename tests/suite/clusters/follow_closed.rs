@@ -11,7 +11,7 @@ use kvd_tests::{http, wait};
 
 use super::follow::{SOON, client, follow, kvctl, said, wait_phase};
 
-fn root(cluster: &Cluster) -> Result<Client> {
+pub(super) fn root(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls())
         .user("root", "secret")
         .build()?)
@@ -169,7 +169,7 @@ async fn a_copy_with_an_account_learns_that_etcd_turned_authentication_on() -> R
 }
 
 /// Starts a source cluster with authentication on, and a copy with root's account.
-async fn with_users(program: Option<&Path>) -> Result<(Cluster, Cluster)> {
+pub(super) async fn with_users(program: Option<&Path>) -> Result<(Cluster, Cluster)> {
     let source = Cluster::start_program(program, 1, &["--bcrypt-cost=4"]).await?;
     client(&source)?.set("secret", "1").await?;
     turn_authentication_on(&source).await?;

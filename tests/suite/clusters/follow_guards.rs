@@ -19,7 +19,7 @@ async fn pair() -> Result<(Cluster, Cluster)> {
     Ok((source, cluster))
 }
 
-async fn disarm(source: &Client) -> Result<()> {
+pub(super) async fn disarm(source: &Client) -> Result<()> {
     for alarm in source.alarm_list().await?.alarms {
         source.alarm_disarm(&alarm).await?;
     }

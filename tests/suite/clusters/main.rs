@@ -7,6 +7,7 @@ mod conditions;
 mod discovery;
 mod docker;
 mod follow;
+mod follow_changes;
 mod follow_checks;
 mod follow_closed;
 mod follow_faults;

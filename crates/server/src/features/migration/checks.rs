@@ -303,6 +303,6 @@ async fn request_size(migration: &Migration) -> Condition {
             .find(|it| !it.is_empty())
             .cloned()
     });
-    let remedy = "give all members the --max-request-bytes of the old cluster";
+    let remedy = "give all members the --max-request-bytes and --max-txn-ops of the old cluster";
     judge("request_size", cause, remedy)
 }

@@ -75,9 +75,10 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     ))
 }
 
-/// Compares, and notes the largest record.
+/// Compares, and notes the largest record and the largest transaction.
 fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<Verdict> {
     let mut pairs = snapshot::records(file)?;
+    let (mut revision, mut puts) = (0, 0);
     let original = History {
         compacted: snapshot::compacted(file)?,
         next_record: &mut || match pairs.next_pair()? {
@@ -85,6 +86,16 @@ fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<Verdict> 
                 // A damaged record differs from the copy.
                 let put = KeyValue::decode(pair.clone()).unwrap_or_default();
                 notes.add_write_size(put.key.len() + put.value.len(), || key_prefix(&put.key));
+                // A deletion has no version. One operation can make any number of them.
+                if put.version > 0 {
+                    puts = if put.mod_revision == revision {
+                        puts + 1
+                    } else {
+                        1
+                    };
+                    revision = put.mod_revision;
+                    notes.add_txn_size(puts, || key_prefix(&put.key));
+                }
                 Ok(Some((RevKey::decode(&key)?, pair)))
             }
             None => Ok(None),

@@ -130,7 +130,7 @@ pub(super) async fn record(migration: &Migration, proof: &str) -> Error {
         divergence.clone_into(&mut migration.notes.divergence.lock());
         let amendment = AmendFollowState {
             divergence: divergence.clone(),
-            finish: false,
+            ..AmendFollowState::default()
         };
         if let Err(error) = migration
             .member

@@ -21,7 +21,8 @@ use tokio::time::timeout;
 use super::notes::Notes;
 use super::source::SourceCluster;
 use super::{
-    checks, divergence, fence, held_leases, leases, reads, tokens, user_changes, users, writes,
+    checks, divergence, fence, guard, held_leases, leases, reads, tokens, user_changes, users,
+    writes,
 };
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
@@ -79,7 +80,7 @@ impl Migration {
     /// none.
     fn trouble(&self) -> String {
         let (lost_writes, obstacle) = (
-            self.notes.lost_writes.lock().clone(),
+            guard::lost_writes(self).unwrap_or_default(),
             self.notes.obstacle.lock().clone(),
         );
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
@@ -116,15 +117,20 @@ impl Migration {
     /// Describes the largest write at the source cluster if this member would refuse it, or is empty.
     fn oversized_write(&self) -> String {
         let config = &self.member.config;
-        let (bytes, prefix) = &*self.notes.largest_write.lock();
-        let (name, limit, prefix) = (&config.name, config.request_bytes_max, escape::line(prefix));
-        match *bytes > limit {
-            true => format!(
-                "the old cluster has accepted a write of {bytes} bytes to {prefix}, which would be too large \
+        let notes = &self.notes;
+        let sizes = [
+            (&notes.largest_write, "bytes", config.request_bytes_max),
+            (&notes.largest_txn, "keys", config.txn_ops_max),
+        ];
+        let oversized = sizes.into_iter().find_map(|(largest, unit, limit)| {
+            let (size, prefix) = &*largest.lock();
+            let (name, prefix) = (&config.name, escape::line(prefix));
+            (*size > limit).then(|| format!(
+                "the old cluster has accepted a write of {size} {unit} to {prefix}, which would be too large \
                  for the limit of {limit} on member {name}"
-            ),
-            false => String::new(),
-        }
+            ))
+        });
+        oversized.unwrap_or_default()
     }
 
     /// Refuses a request that needs the store while the copy is incomplete.
@@ -249,7 +255,7 @@ impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
         let condition = if !self.trouble().is_empty() {
-            let cause = match self.owns_data() || !self.notes.lost_writes.lock().is_empty() {
+            let cause = match self.owns_data() || guard::lost_writes(self).is_some() {
                 true => format!("{name} cannot copy the cluster in --follow, or the two differ"),
                 false => format!("{name} cannot make sure that only this cluster takes writes"),
             };

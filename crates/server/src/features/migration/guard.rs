@@ -32,12 +32,11 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
         let given_back = states.wait_for(|state| state.phase() != Phase::Open);
         if timeout(INTERVAL, given_back).await.is_ok() {
             notes.obstacle.lock().clear();
-            notes.lost_writes.lock().clear();
+            notes.slipped_revision.store(0, Ordering::Relaxed);
             return;
         }
         let state = migration.following.state();
         if state.is_finished {
-            notes.lost_writes.lock().clear();
             notes.obstacle.lock().clear();
             continue;
         }
@@ -71,10 +70,18 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     let Some((client, header)) = answer else {
         return Ok(());
     };
-    report_lost_writes(migration, last_copied(state), header.revision);
-    if !state.keeps_fence {
-        return Ok(());
-    }
+    let fenced = match state.keeps_fence {
+        true => keep_fence(migration, client, state).await,
+        false => Ok(()),
+    };
+    record_lost_writes(migration, state, header.revision).await;
+    fenced
+}
+
+/// Raises the fence if it is gone.
+///
+/// Errors: as [`check`].
+async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     let alarms = client.alarm_list().await.map_err(|error| {
         failed(format!(
             "the fence of the old cluster cannot be checked: {error}"
@@ -96,19 +103,37 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     }
 }
 
-fn report_lost_writes(migration: &Migration, cutover: i64, revision: i64) {
-    if revision <= cutover {
+/// Describes the writes that the source cluster took after the cutover, until the migration is finished.
+pub(super) fn lost_writes(migration: &Migration) -> Option<String> {
+    let state = migration.following.state();
+    let noted = migration.notes.slipped_revision.load(Ordering::Relaxed);
+    let (first, last) = (last_copied(&state) + 1, state.slipped_revision.max(noted));
+    (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
+        format!(
+            "the old cluster took writes after the take-over, which are not here (its revisions {first} to \
+             {last}): stop its members"
+        )
+    })
+}
+
+/// Logs the source cluster's `revision` if it has grown since the cutover, and replicates it.
+async fn record_lost_writes(migration: &Migration, state: &FollowState, revision: i64) {
+    let taken_over = last_copied(state);
+    if revision <= taken_over.max(state.slipped_revision) {
         return;
     }
-    let first = cutover + 1;
-    let loss = format!(
-        "the old cluster took writes after the take-over, which are not here (its revisions {first} to \
-         {revision}): stop its members"
-    );
-    let mut reported = migration.notes.lost_writes.lock();
-    if *reported != loss {
-        tracing::error!(revision, taken_over = cutover, "{loss}");
-        *reported = loss;
+    let noted = &migration.notes.slipped_revision;
+    if noted.fetch_max(revision, Ordering::Relaxed) < revision
+        && let Some(loss) = lost_writes(migration)
+    {
+        tracing::error!(revision, taken_over, "{loss}");
+    }
+    let amendment = Request::AmendFollowState(AmendFollowState {
+        slipped_revision: revision,
+        ..AmendFollowState::default()
+    });
+    if let Err(error) = migration.member.propose(amendment).await {
+        tracing::debug!(%error, "only this member knows of the lost writes; trying again");
     }
 }
 

@@ -3,6 +3,7 @@
 //! An endpoint of `--follow` may belong to another cluster, or be a load balancer that leads back to this
 //! one. So each connection must tell its cluster's ID before it is used. Clusters with default flags have
 //! equal IDs, so each request also carries the random ID of the migration, which this cluster refuses.
+//! [`twins`] tells other clusters with the same ID apart.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use tonic::{Code, Request, Status};
 use super::Migration;
 use super::source::{ANSWER_WAIT, header_of};
 use super::steps::failed;
+use super::twins;
 use crate::error::Result;
 
 /// Name of the metadata with the ID of the migration.
@@ -51,13 +53,19 @@ impl Identity {
         *self.states.lock() = Some(states);
     }
 
-    /// Makes the clients of `builder` verify their connections and mark their requests.
-    pub(super) fn guard(self: &Arc<Self>, builder: Builder) -> Builder {
+    /// Makes the clients of `builder` verify their connections and mark their requests. Without `witnesses`,
+    /// a client of each endpoint, they only compare the cluster's ID.
+    pub(super) fn guard(
+        self: &Arc<Self>,
+        builder: Builder,
+        witnesses: Option<Arc<[Client]>>,
+    ) -> Builder {
         let (marking, verifying) = (Arc::clone(self), Arc::clone(self));
         builder
             .metadata(move |metadata| marking.mark(metadata))
             .verify_connections(move |endpoint, channel| {
-                Arc::clone(&verifying).verify(endpoint.as_str().to_owned(), channel)
+                let endpoint = endpoint.as_str().to_owned();
+                Arc::clone(&verifying).verify(endpoint, channel, witnesses.clone())
             })
     }
 
@@ -83,16 +91,27 @@ impl Identity {
         }
     }
 
-    async fn verify(self: Arc<Self>, endpoint: String, channel: Channel) -> io::Result<()> {
+    async fn verify(
+        self: Arc<Self>,
+        endpoint: String,
+        channel: Channel,
+        witnesses: Option<Arc<[Client]>>,
+    ) -> io::Result<()> {
         let Some((expected, _)) = self.ids() else {
             return Err(io::Error::other("the copy has not begun"));
         };
         let reason = match self.ask_cluster_id(channel).await {
             // A proxy may hide the ID. Its answers are checked afterwards.
-            Ok(id) if id == expected || id == 0 => {
-                self.skipped.lock().remove(&endpoint);
-                return Ok(());
-            }
+            Ok(id) if id == expected || id == 0 => match witnesses {
+                Some(witnesses) if twins::is_twin(&witnesses, &endpoint).await => {
+                    "belongs to another cluster with the same ID: its revision differs".to_owned()
+                }
+                Some(_) => {
+                    self.skipped.lock().remove(&endpoint);
+                    return Ok(());
+                }
+                None => return Ok(()),
+            },
             Ok(id) => format!("belongs to another cluster, {id:x} instead of {expected:x}"),
             Err(status) if status.message() == LOOP => {
                 "leads back to this cluster, in a loop".to_owned()

@@ -43,6 +43,7 @@ mod source;
 mod status;
 mod steps;
 mod tokens;
+mod twins;
 mod user_changes;
 mod users;
 mod writes;

@@ -37,6 +37,8 @@ pub(super) struct Notes {
     pub(super) ledger: watch::Sender<Ledger>,
     /// The bytes and the key prefix of the largest write that the source cluster has accepted.
     pub(super) largest_write: Mutex<(usize, String)>,
+    /// The number of puts and the key prefix of the transaction with most puts in the source cluster's history.
+    pub(super) largest_txn: Mutex<(usize, String)>,
     /// Number of reads that have asked for the source cluster's revision.
     pub(super) reads: AtomicU64,
     /// The number of reads that the last answer is good for, and the answer.
@@ -45,8 +47,8 @@ pub(super) struct Notes {
     pub(super) obstacle: Mutex<String>,
     /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
     pub(super) divergence: Mutex<String>,
-    /// The writes that the source cluster took after the cutover, in words. Empty if there are none.
-    pub(super) lost_writes: Mutex<String>,
+    /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has it.
+    pub(super) slipped_revision: AtomicI64,
     /// The number of the state that the cutover made, and the time at which this member first saw it.
     pub(super) cutover: Mutex<Option<(u64, Instant)>>,
     /// The leases that are renewed at the fenced source cluster, with the latest deadline of each.
@@ -140,9 +142,17 @@ impl Notes {
 
     /// Records the size of a write that the source cluster has accepted.
     pub(super) fn add_write_size(&self, bytes: usize, prefix: impl FnOnce() -> String) {
-        let mut largest = self.largest_write.lock();
-        if bytes > largest.0 {
-            *largest = (bytes, prefix());
-        }
+        raise(&mut self.largest_write.lock(), bytes, prefix);
+    }
+
+    /// Records the number of puts in a transaction that the source cluster has accepted.
+    pub(super) fn add_txn_size(&self, puts: usize, prefix: impl FnOnce() -> String) {
+        raise(&mut self.largest_txn.lock(), puts, prefix);
+    }
+}
+
+fn raise(largest: &mut (usize, String), size: usize, prefix: impl FnOnce() -> String) {
+    if size > largest.0 {
+        *largest = (size, prefix());
     }
 }

@@ -29,6 +29,8 @@ pub struct SourceCluster {
     pub(super) members: Vec<Client>,
     /// A client of each endpoint that does not verify its connections. They choose the cluster to follow.
     pub(super) unverified: Vec<Client>,
+    /// A client of each endpoint that verifies only the cluster's ID. They find [twins](super::twins).
+    witnesses: Arc<[Client]>,
     /// Refuses the writes of clients instead of forwarding them.
     pub(super) is_read_only: bool,
     /// The account with a password, if there is one.
@@ -54,10 +56,14 @@ impl SourceCluster {
             .request_timeout(limits::REQUEST_TIMEOUT_BASE)
             .send_bytes_max(usize::MAX);
         let identity = Arc::<Identity>::default();
-        let client = identity.guard(builder.clone()).build()?;
+        let witnesses: Arc<[Client]> =
+            one_by_one(&identity.guard(builder.clone(), None).build()?)?.into();
+        let guarded = identity.guard(builder.clone(), Some(Arc::clone(&witnesses)));
+        let client = guarded.build()?;
         Ok(SourceCluster {
             members: one_by_one(&client)?,
             unverified: one_by_one(&builder.build()?)?,
+            witnesses,
             client,
             is_read_only,
             account: account.map(Arc::new),
@@ -70,6 +76,7 @@ impl SourceCluster {
         self.members
             .iter()
             .chain(&self.unverified)
+            .chain(&*self.witnesses)
             .chain([&self.client])
     }
 

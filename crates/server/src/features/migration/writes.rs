@@ -119,8 +119,11 @@ async fn forward(
     });
     let (header, applied) = sending.await.map_err(refusal)?;
     let revision = header.revision;
-    // Only a change proves that the answer has the newest revision.
-    let floor = if has_changed(&applied) { floor } else { 0 };
+    // A write to keys has the revision of its place in the log, also if it has changed nothing.
+    let floor = match applied {
+        Applied::Put(_) | Applied::DeleteRange(_) | Applied::Txn(_) => floor,
+        _ => 0,
+    };
     divergence::check_answer(migration, &header, floor).await?;
     migration
         .notes

@@ -311,6 +311,7 @@ impl Following {
                 let next = FollowState {
                     divergence: state.divergence,
                     has_leases: state.has_leases,
+                    slipped_revision: 0,
                     ..next
                 };
                 self.set(writer, next);
@@ -325,17 +326,21 @@ impl Following {
         Ok(Applied::Followed { accepted })
     }
 
-    /// Records a divergence while the source cluster owns the data, or finishes the migration afterwards.
+    /// Records a divergence while the source cluster owns the data. Afterwards records writes that slipped
+    /// through the fence, or finishes the migration.
     pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
         let mut state = self.state();
-        let accepted = match amendment.finish {
+        let accepted = match amendment.finish || amendment.slipped_revision > 0 {
             true => state.phase() == Phase::Open,
             false => self.takes_copy() && state.divergence.is_empty(),
         };
         if accepted {
-            match amendment.finish {
-                true => (state.is_finished, state.keeps_fence, state.changed) = (true, false, true),
-                false => state.divergence = amendment.divergence,
+            if amendment.finish {
+                (state.is_finished, state.keeps_fence, state.changed) = (true, false, true);
+            } else if amendment.slipped_revision > 0 {
+                state.slipped_revision = state.slipped_revision.max(amendment.slipped_revision);
+            } else {
+                state.divergence = amendment.divergence;
             }
             self.set(writer, state);
         }
