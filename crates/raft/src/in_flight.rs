@@ -175,7 +175,8 @@ impl InFlight {
         let is_reply_due = !has_reply && matches!(outcome, Outcome::Committed);
         self.end(leader, outcome);
         if is_reply_due {
-            // The entry has overtaken the reply. A server ends a connection on which many calls are cancelled.
+            // The entry has overtaken the reply. A server ends a connection on which many calls are
+            // cancelled.
             drop(timeout(context.limits.answer(), reply).await);
         }
     }

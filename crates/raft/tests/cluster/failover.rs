@@ -57,7 +57,8 @@ fn proposals_that_a_deposed_leader_has_appended_go_to_its_successor() {
     let cluster = start_without_timeouts(3);
     let (old, follower) = (&cluster.members[0], &cluster.members[1]);
     let last = old.status().last_index;
-    // The leader gets forwarded proposals, but cannot replicate. The followers' probes reach it, so they wait.
+    // The leader gets forwarded proposals, but cannot replicate. The followers' probes reach it, so they
+    // wait.
     cluster.net.mute(1, &[2, 3]);
     old.propose(10, b"its own");
     follower.propose(11, b"forwarded");

@@ -37,7 +37,8 @@ pub(super) struct Notes {
     pub(super) ledger: watch::Sender<Ledger>,
     /// The bytes and the key prefix of the largest write that the source cluster has accepted.
     pub(super) largest_write: Mutex<(usize, String)>,
-    /// The number of puts and the key prefix of the transaction with most puts in the source cluster's history.
+    /// The number of puts and the key prefix of the transaction with most puts in the source cluster's
+    /// history.
     pub(super) largest_txn: Mutex<(usize, String)>,
     /// Number of reads that have asked for the source cluster's revision.
     pub(super) reads: AtomicU64,
@@ -47,7 +48,8 @@ pub(super) struct Notes {
     pub(super) obstacle: Mutex<String>,
     /// The divergence that this member has found. It counts before the log has it. Empty if there is none.
     pub(super) divergence: Mutex<String>,
-    /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has it.
+    /// The source cluster's revision if it has grown since the cutover, or 0. It counts before the log has
+    /// it.
     pub(super) slipped_revision: AtomicI64,
     /// The number of the state that the cutover made, and the time at which this member first saw it.
     pub(super) cutover: Mutex<Option<(u64, Instant)>>,
