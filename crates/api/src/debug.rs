@@ -54,7 +54,7 @@ hide! {
         key, dir, modified_index, created_index, expiration, ttl, nodes, has_value; value
     }
     kvdcommandpb::V2Error { code; cause }
-    kvdpeerpb::ProposeRequest { ; commands }
+    kvdpeerpb::ProposeRequest { term; commands, commands_in_term }
 }
 
 impl fmt::Debug for etcdserverpb::Compare {
@@ -184,7 +184,7 @@ mod tests {
     /// Text fields with secrets.
     const SECRET_TEXTS: [&str; 3] = ["password", "hashedPassword", "token"];
     /// Fields whose messages have their `Debug` in this module.
-    const HIDDEN: [&str; 23] = [
+    const HIDDEN: [&str; 24] = [
         "authpb.User.password",
         "etcdserverpb.AuthUserAddRequest.hashedPassword",
         "etcdserverpb.AuthUserAddRequest.password",
@@ -204,6 +204,7 @@ mod tests {
         "kvdpeerpb.Entry.commands",
         "kvdpeerpb.FetchStoreReply.chunk",
         "kvdpeerpb.ProposeRequest.commands",
+        "kvdpeerpb.ProposeRequest.commands_in_term",
         "kvdpeerpb.SnapshotPart.chunk",
         "mvccpb.KeyValue.value",
         "v3electionpb.CampaignRequest.value",
@@ -360,7 +361,14 @@ mod tests {
                 }
             ),
             format!("{:?}", kvdpeerpb::SnapshotPart { part: Some(chunk) }),
-            format!("{:?}", kvdpeerpb::ProposeRequest { commands: bytes() }),
+            format!(
+                "{:?}",
+                kvdpeerpb::ProposeRequest {
+                    commands: bytes(),
+                    term: 1,
+                    commands_in_term: bytes()
+                }
+            ),
             format!(
                 "{:?}",
                 wire::RangeResponse {
