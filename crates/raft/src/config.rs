@@ -25,7 +25,7 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         election_timeout_max: millis(limits.lease()),
         enable_pre_vote: Some(options.pre_vote),
         max_payload_entries: APPEND_ENTRIES_MAX,
-        // The watcher (watcher.rs) decides when to take a snapshot and which entries to purge. A
+        // purge.rs decides when to take a snapshot and which entries to purge. A
         // follower gets a snapshot only if the entries that it needs are purged, not because it
         // lags.
         snapshot_policy: SnapshotPolicy::Never,

@@ -86,6 +86,7 @@ mod pace;
 mod peer_service;
 mod prober;
 mod promoter;
+mod purge;
 mod quorum;
 mod read_index;
 pub mod repair;

@@ -45,6 +45,8 @@ pub struct Options {
     pub catchup_entries: u64,
     /// Size of one log file.
     pub segment_bytes: u64,
+    /// Number of log files above which the older half is purged, however few entries they have.
+    pub segments_max: usize,
     /// Maximum number of commands in one entry.
     pub batch_commands_max: usize,
     /// Maximum size of an entry, unless a single command is larger.

@@ -1,10 +1,9 @@
-//! Housekeeping of a node: publishes its status, takes snapshots, purges the log.
+//! Publishes a node's status, and has its log [purged](crate::purge).
 //!
 //! openraft reports changes of leadership and membership at once. Everything else is read at
 //! intervals, so that writing an entry does not wake this task.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::Instant;
@@ -12,24 +11,16 @@ use openraft::RaftMetrics;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
-use openraft::metrics::RaftDataMetrics;
 
 use crate::context::NodeContext;
 use crate::membership;
+use crate::purge;
 use crate::status::{Damage, Role, Status};
 use crate::ticks::ticks;
 use crate::type_config::TypeConfig;
 
 /// Longest interval between two checks.
 const TICK: Duration = Duration::from_millis(100);
-
-/// The log is purged when more entries can go than the snapshot count divided by this. Fewer are
-/// not worth the work.
-const PURGE_FRACTION: u64 = 10;
-
-/// While a member receives a snapshot, the log keeps up to this many snapshot counts of entries for
-/// it.
-const TRANSFER_SNAPSHOTS: u64 = 10;
 
 /// Runs until openraft stops, or the task is cancelled.
 pub(crate) async fn watch(context: Arc<NodeContext>) {
@@ -40,7 +31,7 @@ pub(crate) async fn watch(context: Arc<NodeContext>) {
         let running = tokio::select! {
             changed = changes.changed() => changed.is_ok(),
             _ = ticks.tick() => {
-                housekeep(&context).await;
+                purge::check(&context).await;
                 true
             }
         };
@@ -171,48 +162,5 @@ fn is_live(
     match &metrics.last_quorum_acked {
         Some(at) => at.elapsed() < patience,
         None => true,
-    }
-}
-
-/// Takes a snapshot when enough entries were applied, and purges entries that no member needs.
-async fn housekeep(context: &NodeContext) {
-    let receiver = context.raft().data_metrics();
-    let metrics: RaftDataMetrics<TypeConfig> = receiver.borrow_watched().clone();
-    let Some(applied) = metrics.last_applied.map(|id| id.index) else {
-        return;
-    };
-    let snapshot = metrics.snapshot.map(|id| id.index);
-    let trigger = context.raft().trigger();
-    // On a disk that is getting full, whole files are deleted as soon as possible.
-    let saves_space =
-        context.options.space_is_tight.load(Ordering::Relaxed) && context.log.segment_count() > 1;
-    let count = if saves_space {
-        1
-    } else {
-        context.options.snapshot_count
-    };
-    if applied - snapshot.unwrap_or(0).min(applied) >= count {
-        // An error means that openraft has stopped, which the caller notices.
-        let _ = trigger.snapshot().await;
-    }
-    let Some(snapshot) = snapshot else { return };
-    let purged = metrics.purged.map_or(0, |id| id.index);
-    let durable = context.options.purgeable_index.load(Ordering::Acquire);
-    let mut catchup_entries = context.options.catchup_entries;
-    if saves_space {
-        catchup_entries = 0;
-    } else if context.peers.transfers().need_log() {
-        catchup_entries = catchup_entries.max(
-            context
-                .options
-                .snapshot_count
-                .saturating_mul(TRANSFER_SNAPSHOTS),
-        );
-    }
-    let up_to = snapshot
-        .min(durable)
-        .min(applied.saturating_sub(catchup_entries));
-    if up_to > purged && up_to - purged > count / PURGE_FRACTION {
-        let _ = trigger.purge_log(up_to).await;
     }
 }

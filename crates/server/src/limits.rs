@@ -16,6 +16,10 @@ pub const APPLY_GAP_MAX: u64 = 5_000;
 pub const PROPOSALS_MAX: usize = 65_536;
 /// Size of one file of the write-ahead log, in bytes.
 pub const WAL_SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
+/// Number of those files above which the log is purged, however few entries they have.
+pub const WAL_SEGMENTS_MAX: usize = 8;
+/// Bytes of its store for which a peer gets another second to answer with their hash.
+pub const HASHED_BYTES_PER_SECOND: u64 = 32 * 1024 * 1024;
 /// Most commands in one log entry.
 pub const BATCH_COMMANDS_MAX: usize = 1_024;
 /// Most bytes of commands in one log entry, unless one command alone is larger.

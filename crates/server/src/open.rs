@@ -235,6 +235,7 @@ fn raft_options(
         snapshot_count: config.snapshot_count,
         catchup_entries: config.catchup_entries,
         segment_bytes: config.wal_segment_bytes,
+        segments_max: limits::WAL_SEGMENTS_MAX,
         batch_commands_max: limits::BATCH_COMMANDS_MAX,
         batch_bytes_max: limits::BATCH_BYTES_MAX,
         inflight_max: limits::INFLIGHT_ENTRIES_MAX,

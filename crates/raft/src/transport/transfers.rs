@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Time for which the log is kept after a transfer, so that the member can catch up. Source: etcd
-/// `releaseDelayAfterSnapshot`.
+/// Time for which the log is kept after a transfer, and after each step of a member that catches up. Source:
+/// etcd `releaseDelayAfterSnapshot`.
 const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// Counts transfers.
@@ -20,7 +20,10 @@ pub(crate) struct Transfers(Mutex<TransferCounts>);
 #[derive(Debug, Default)]
 struct TransferCounts {
     under_way: usize,
-    last_install: Option<Instant>,
+    /// The time of the last installation, or of a later step of a member that lags.
+    last_progress: Option<Instant>,
+    /// The last value that [`Transfers::note_laggards`] got.
+    laggards: u64,
 }
 
 /// A transfer in progress. Dropping this ends it.
@@ -42,7 +45,18 @@ impl Transfers {
 
     /// Notes that the peer has installed a snapshot.
     pub(crate) fn installed(&self) {
-        self.0.lock().last_install = Some(Instant::now());
+        self.0.lock().last_progress = Some(Instant::now());
+    }
+
+    /// Keeps the log longer after an installation if `progress`, of the members that lag, has grown.
+    pub(crate) fn note_laggards(&self, progress: u64) {
+        let mut counts = self.0.lock();
+        if std::mem::replace(&mut counts.laggards, progress) < progress {
+            let recent = counts
+                .last_progress
+                .filter(|at| at.elapsed() < RELEASE_DELAY);
+            counts.last_progress = recent.map(|_| Instant::now());
+        }
     }
 
     /// Returns true if the log must be kept.
@@ -53,7 +67,7 @@ impl Transfers {
     fn need_log_at(&self, now: Instant) -> bool {
         let counts = self.0.lock();
         let recent = |at| now.saturating_duration_since(at) < RELEASE_DELAY;
-        counts.under_way > 0 || counts.last_install.is_some_and(recent)
+        counts.under_way > 0 || counts.last_progress.is_some_and(recent)
     }
 }
 
@@ -78,6 +92,7 @@ mod tests {
     fn the_log_is_not_kept_for_a_transfer_that_failed() {
         let transfers = Arc::new(Transfers::default());
         drop(transfers.begin());
+        transfers.note_laggards(7);
         assert!(!transfers.need_log());
     }
 }

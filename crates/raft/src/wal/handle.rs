@@ -354,6 +354,11 @@ impl Wal {
         (log.purged, log.last())
     }
 
+    /// Returns the index of the last entry before the newest `segments` files, or `None` if there is none.
+    pub(crate) fn last_before(&self, segments: usize) -> Option<u64> {
+        self.writer.context.log.lock().last_before(segments)
+    }
+
     /// Number of segment files.
     pub fn segment_count(&self) -> usize {
         self.writer.context.log.lock().segments.len()

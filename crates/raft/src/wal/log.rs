@@ -208,6 +208,15 @@ impl Log {
         }
     }
 
+    /// Returns the index of the last entry before the newest `segments` files, or `None` if there is none.
+    pub(crate) fn last_before(&self, segments: usize) -> Option<u64> {
+        let newer = self.segments.keys().rev();
+        let first = *newer.take(segments.max(1)).next_back()?;
+        let is_older = |slot: &Slot| slot.location.is_some_and(|at| at.segment < first);
+        let count = self.slots.partition_point(is_older) as u64;
+        count.checked_sub(1).map(|last| self.first + last)
+    }
+
     /// Returns the entries of `range` that are present, from its start, until it has found
     /// `bytes_max` bytes of data. Returns at least one entry if there is any.
     pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {

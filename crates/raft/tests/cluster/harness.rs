@@ -44,6 +44,7 @@ pub(crate) struct Setup {
     pub(crate) election: Duration,
     pub(crate) snapshot_count: u64,
     pub(crate) catchup_entries: u64,
+    pub(crate) segments_max: usize,
     pub(crate) queue_max: usize,
     pub(crate) force_new_cluster: bool,
 }
@@ -55,6 +56,7 @@ impl Default for Setup {
             election: ELECTION,
             snapshot_count: 10_000,
             catchup_entries: 5_000,
+            segments_max: usize::MAX,
             queue_max: 10_000,
             force_new_cluster: false,
         }
@@ -102,6 +104,7 @@ impl TestMember {
             snapshot_count: self.setup.snapshot_count,
             catchup_entries: self.setup.catchup_entries,
             segment_bytes: 1 << 20,
+            segments_max: self.setup.segments_max,
             batch_commands_max: 1_024,
             batch_bytes_max: 1 << 20,
             inflight_max: 16,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvd_raft::{Error, ProposeFailure, Role};
 
-use crate::harness::{Cluster, DEADLINE, ELECTION, Setup, eventually};
+use crate::harness::{Cluster, DEADLINE, ELECTION, Setup, TestMember, eventually};
 
 #[test]
 fn a_single_member_elects_itself_and_applies() {
@@ -343,4 +343,30 @@ fn proposals_that_wait_at_shutdown_are_reported() {
     assert_eq!(failures, (1..=3).map(stopped).collect::<Vec<_>>());
     let late = node.propose(4, Bytes::new(), Instant::now() + Duration::from_secs(1));
     assert!(matches!(late, Err(Error::Stopped { .. })), "{late:?}");
+}
+
+#[test]
+fn a_log_of_few_large_entries_is_purged_and_a_crash_loses_nothing() {
+    let setup = Setup {
+        segments_max: 4,
+        ..Setup::default()
+    };
+    let mut cluster = Cluster::start(3, setup);
+    let away = cluster.follower();
+    cluster.members[away].kill();
+    let leader = cluster.leader();
+    let writer = &cluster.members[leader];
+    for id in 1..=20 {
+        writer.propose(id, &vec![0; 500_000]);
+        eventually("it is applied", || writer.state.has(id).then_some(()));
+    }
+    eventually("the older files are purged", || {
+        let is_purged = |member: &TestMember| member.status().purged_index > 10;
+        cluster.running().all(is_purged).then_some(())
+    });
+    cluster.members[leader].kill();
+    cluster.members[leader].start(None);
+    cluster.members[away].start(None);
+    assert_eq!(cluster.converge(20), Vec::from_iter(1..=20));
+    assert!(cluster.members[away].state.installs.load(Ordering::SeqCst) > 0);
 }

@@ -1,6 +1,7 @@
 //! Asks other members for a hash of their data, and answers them, over the peer port.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::integrity_server::{Integrity, IntegrityServer};
@@ -13,6 +14,7 @@ use tonic::{Request, Response, Status};
 use super::tally::{PeerHash, Refusal};
 use crate::cluster::damage::{compare, supply};
 use crate::error::{Error, Result};
+use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 
@@ -23,8 +25,10 @@ pub(super) async fn hashes(member: &MemberContext, revision: i64) -> Result<Vec<
         .into_iter()
         .map(|member| member.id)
         .filter(|id| *id != member.member_id);
+    let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
+    let limit = member.request_timeout() + hashing;
     let asking = others.map(|id| async move {
-        let answer = tokio::time::timeout(member.request_timeout(), ask(member, id, revision))
+        let answer = tokio::time::timeout(limit, ask(member, id, revision))
             .await
             .unwrap_or_else(|_| {
                 let why = "no answer in time".to_owned();
