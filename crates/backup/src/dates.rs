@@ -1,8 +1,9 @@
 //! Reads and writes the dates of points in a history. Times are seconds since 1970.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
+use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
+use kvd_api::go::parse_duration;
 
 /// Writes a time as `2026-12-24T11:59:00Z`.
 pub fn time(seconds: i64) -> String {
@@ -11,7 +12,7 @@ pub fn time(seconds: i64) -> String {
 }
 
 /// Reads a date, with or without a time of day and seconds. It is in UTC unless it names another offset.
-pub fn read_date(text: &str) -> Option<i64> {
+fn read_date(text: &str) -> Option<i64> {
     let text = text
         .trim()
         .to_uppercase()
@@ -29,8 +30,14 @@ pub fn read_date(text: &str) -> Option<i64> {
     (seconds >= 0).then_some(seconds)
 }
 
-/// Reads a date, an age such as `10m ago`, or `@` and seconds since 1970.
+/// The forms that [`read_time`] takes, for errors.
+pub const TIME_FORMS: &str =
+    "10m or 3d ago, 07:00 by this machine's clock, or 2026-12-24 11:59 in UTC";
+
+/// Reads a time as all programs take it: `now`, an age such as `3d` or `10m ago`, a time of day such as
+/// `07:00`, a date, or `@` and seconds since 1970.
 pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
+    let text = text.trim();
     if let Some(seconds) = text.strip_prefix('@') {
         return seconds
             .parse()
@@ -38,11 +45,36 @@ pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
             .filter(|seconds| (0..1 << 40).contains(seconds));
     }
     let ago = || {
-        let age = text.trim_end().trim_end_matches("ago").trim_end();
-        let time = now.checked_sub(humantime::parse_duration(age).ok()?)?;
+        let time = now.checked_sub(read_age(text)?)?;
         i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
     };
-    read_date(text).or_else(ago)
+    read_date(text)
+        .or_else(|| read_time_of_day(text, now.into()))
+        .or_else(ago)
+}
+
+fn read_age(text: &str) -> Option<Duration> {
+    let age = match text.trim_end_matches("ago").trim_end() {
+        "now" => return Some(Duration::ZERO),
+        // That is a revision.
+        "0" => return None,
+        age => age,
+    };
+    match parse_duration(age) {
+        Ok(nanos) => u64::try_from(nanos).ok().map(Duration::from_nanos),
+        Err(_) => humantime::parse_duration(age).ok(),
+    }
+}
+
+/// Reads `07:00` or `07:00:30`, the last time that the clock of this machine showed it.
+fn read_time_of_day(text: &str, now: DateTime<Local>) -> Option<i64> {
+    let time = NaiveTime::parse_from_str(text, "%T")
+        .or_else(|_| NaiveTime::parse_from_str(text, "%R"))
+        .ok()?;
+    let days = [now.date_naive(), now.date_naive().pred_opt()?].into_iter();
+    days.filter_map(|day| day.and_time(time).and_local_timezone(Local).earliest())
+        .find(|moment| *moment <= now)
+        .map(|moment| moment.timestamp())
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ pub use ancestors::{Ancestors, IN_USE, last_notice};
 pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
-pub use dates::{read_date, read_time, time};
+pub use dates::{TIME_FORMS, read_time, time};
 pub use error::{Error, Result};
 pub use history::{Choice, History, Restored, Target, describe, newest_tables};
 pub use key::{KeyId, Keyring};

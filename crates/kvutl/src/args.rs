@@ -152,7 +152,7 @@ pub(crate) enum BackupCommand {
 pub(crate) struct FromBackup {
     /// The destination, as in kvd --backup-to: s3://BUCKET/PATH, gs://…, az://… or file:///FOLDER
     pub(crate) url: String,
-    /// Restore the state at this time, in UTC: 2026-12-24 11:59, or 10m ago
+    /// Restore the state at this time: 10m ago, 07:00 by this machine's clock, or 2026-12-24 11:59 in UTC
     #[arg(long, value_name = "TIME", conflicts_with = "revision")]
     pub(crate) at: Option<String>,
     /// Restore the state at this revision (default: the newest state)

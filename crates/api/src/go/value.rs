@@ -13,7 +13,7 @@ pub fn parse_bool(text: &[u8]) -> Option<bool> {
 
 /// Reads a duration such as `1h30m` or `-1.5s`, in nanoseconds. The error is Go's text.
 ///
-/// Source: Go `time.ParseDuration`.
+/// Source: Go `time.ParseDuration`. Differs from etcd: it also takes days, as in `3d`.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {text:?}");
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
@@ -54,6 +54,7 @@ fn unit_nanos(unit: &str) -> Option<i128> {
         "s" => 1_000_000_000,
         "m" => 60_000_000_000,
         "h" => 3_600_000_000_000,
+        "d" => 86_400_000_000_000,
         _ => return None,
     })
 }
@@ -89,6 +90,7 @@ mod tests {
             ("1.s", second),
             ("1.5s", second + second / 2),
             ("1h", 3600 * second),
+            ("3d", 3 * 86_400 * second),
             ("10us", 10_000),
             ("10µs", 10_000),
             ("1ns", 1),

@@ -21,7 +21,7 @@ pub(crate) fn revision(text: &str) -> Result<i64, String> {
 }
 
 /// Reads seconds, or a duration such as `10m` or `3d`.
-pub(super) fn time_to_live(text: &str) -> Result<i64, String> {
+pub(crate) fn time_to_live(text: &str) -> Result<i64, String> {
     let duration = || i64::try_from(humantime::parse_duration(text).ok()?.as_secs()).ok();
     let seconds = decimal(text)
         .ok()

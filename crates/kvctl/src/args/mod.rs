@@ -36,7 +36,7 @@ pub(crate) use cluster::{
     EndpointCommand, FollowCommand, HashKvArgs, MemberAddArgs, MemberCommand, MemberListArgs,
     MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs,
 };
-pub(crate) use common::revision;
+pub(crate) use common::{revision, time_to_live};
 pub(crate) use daily::{
     BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,

@@ -25,6 +25,7 @@ pub(super) async fn run(
 async fn grant(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let word = only(words, "lease grant command needs TTL argument")?;
     let ttl = number::parse_int(&word, 10)
+        .or_else(|why| crate::args::time_to_live(&word).map_err(|_| why))
         .map_err(|why| Failure::bad_args(format!("bad TTL ({why})")))?;
     let session = Session::open(globals, to).await?;
     let answer = session

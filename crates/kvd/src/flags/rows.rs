@@ -337,7 +337,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Continuous backup that a new cluster restores at its first start. Ignored afterwards. The same \
          for all members."),
     row(Own, "restore-at", Text, "", Works,
-        "Time of the state to restore, in UTC: 2026-12-24 11:59, or 10m ago. Empty for the newest state."),
+        "Time of the state to restore: 10m ago, 07:00 in local time, or 2026-12-24 11:59 in UTC. \
+         Empty for the newest state."),
     row(Own, "restore-revision", Uint, "0", Works,
         "Revision to restore (0 for the newest state)."),
     row(Own, "restore-history", Text, "", Works,

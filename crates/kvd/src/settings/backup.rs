@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use kvd_backup::{Keyring, Location, Repository, Target, read_time};
+use kvd_backup::{Keyring, Location, Repository, TIME_FORMS, Target, read_time};
 use kvd_server::Config;
 use kvd_server::features::backup::{Recovery, Settings};
 
@@ -57,7 +57,7 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         (None, revision) => Target::Revision(i64::try_from(revision).unwrap_or(i64::MAX)),
         (Some(text), 0) => Target::Time(read_time(&text, SystemTime::now()).ok_or_else(|| {
             unusable(format!(
-                "--restore-at {text:?} is no time: write 2026-12-24 11:59 (in UTC), or 10m ago"
+                "--restore-at {text:?} is no time: write {TIME_FORMS}"
             ))
         })?),
         (Some(_), _) => {

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use kvd_backup::{
-    Choice, History, Keyring, Location, Repository, Restored, Segment, Tables, Target, read_time,
-    time,
+    Choice, History, Keyring, Location, Repository, Restored, Segment, TIME_FORMS, Tables, Target,
+    read_time, time,
 };
 use kvd_server::datadir::snapshot::Restore;
 use kvd_server::features::backup;
@@ -122,7 +122,7 @@ fn print(
 /// Reads a date, a time before `now` such as `10m`, or `@` and seconds. Returns seconds since 1970.
 fn seconds(text: &str, now: SystemTime) -> Outcome<i64> {
     read_time(text, now).ok_or_else(|| {
-        let message = format!("--at {text:?} is no time: write 2026-12-24 11:59 (in UTC), or 10m");
+        let message = format!("--at {text:?} is no time: write {TIME_FORMS}");
         Failure::with_code(BAD_ARGS, message)
     })
 }
@@ -143,7 +143,10 @@ mod tests {
         assert_eq!(read("10m"), Ok(999_400));
         assert_eq!(read("10m ago"), Ok(999_400));
         assert_eq!(read("@77"), Ok(77));
-        for wrong in ["", "yesterday", "11:59", "1969-01-01", "100y"] {
+        assert_eq!(read("now"), Ok(1_000_000));
+        let morning = read("07:00").expect("a time of day");
+        assert!((0..86_400).contains(&(1_000_000 - morning)) && morning % 900 == 0);
+        for wrong in ["", "yesterday", "24:00", "1969-01-01", "100y"] {
             let error = read(wrong).expect_err(wrong);
             assert!(error.contains("2026-12-24 11:59"), "{error}");
         }

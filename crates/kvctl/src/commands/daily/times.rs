@@ -1,12 +1,12 @@
 //! Revisions by time: `--from=10m` is the state of ten minutes ago.
 
-use chrono::{DateTime, Days, Local, NaiveTime, TimeZone, Utc};
+use chrono::{DateTime, Local, Utc};
+use kvd_backup::TIME_FORMS;
 use kvd_client::{Client, Error, GetOptions};
 
 use super::replay::replay;
 use crate::args;
 use crate::failure::Failure;
-use crate::go_text::duration;
 
 /// The revision of a store without keys. The first write is the next one.
 const EMPTY: i64 = 1;
@@ -107,41 +107,17 @@ impl Point {
         if text.parse::<i64>().is_ok() {
             return args::revision(text).map(Point::Revision);
         }
-        let parsed = if text == "now" {
-            Some(now.to_utc())
-        } else if let Ok(ago) = duration::parse(text.trim_start_matches('-')) {
-            if text.starts_with('-') {
-                return Err("a duration is that long ago, and has no minus sign".to_owned());
-            }
-            now.checked_sub_signed(chrono::TimeDelta::from_std(ago).unwrap_or_default())
-                .map(|time| time.to_utc())
-        } else {
-            of_the_clock(text, now)
-                .or_else(|| DateTime::from_timestamp(kvd_backup::read_time(text, now.into())?, 0))
-        };
-        let time = parsed.ok_or(
-            "this is no revision, duration (10m, 3d ago), time of the clock (07:00) or time in \
-             UTC (2026-05-04T12:00:00)",
-        )?;
+        if text.starts_with('-') {
+            return Err("a duration is that long ago, and has no minus sign".to_owned());
+        }
+        let time = kvd_backup::read_time(text, now.into())
+            .and_then(|seconds| DateTime::from_timestamp(seconds, 0))
+            .ok_or_else(|| format!("this is no revision and no time: write {TIME_FORMS}"))?;
         match time > now {
             true => Err("this time is in the future".to_owned()),
             false => Ok(Point::Time(time)),
         }
     }
-}
-
-/// Reads `07:00` or `07:00:30`, the last time that the clock of this machine showed it.
-fn of_the_clock(text: &str, now: DateTime<Local>) -> Option<DateTime<Utc>> {
-    let time = NaiveTime::parse_from_str(text, "%H:%M:%S")
-        .or_else(|_| NaiveTime::parse_from_str(text, "%H:%M"))
-        .ok()?;
-    let today = now.date_naive();
-    let days = [today, today.checked_sub_days(Days::new(1))?];
-    let moments = days
-        .iter()
-        .filter_map(|day| Local.from_local_datetime(&day.and_time(time)).earliest());
-    let past = moments.into_iter().find(|moment| *moment <= now)?;
-    Some(past.to_utc())
 }
 
 /// Returns true if `text` is a time, and no revision.
@@ -255,6 +231,8 @@ async fn oldest(client: &Client, key: &[u8]) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use chrono::TimeZone;
+
     use super::*;
 
     #[test]
