@@ -284,6 +284,9 @@ async fn caught<T>(
 
 /// Describes an error with its causes, and without what the store repeats of the request.
 fn describe(error: &object_store::Error) -> String {
+    if let Some(text) = kvd_tls::explain_within(error) {
+        return text;
+    }
     let mut text = error.to_string();
     let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
     for cause in causes.map(ToString::to_string) {
@@ -309,7 +312,7 @@ fn describe(error: &object_store::Error) -> String {
 /// Adds a remedy for an unknown CA, and if the library has asked the machine for its identity, which is its
 /// last resort.
 fn with_remedy(url: &str, problem: String) -> String {
-    if problem.contains("UnknownIssuer") {
+    if problem.contains("unknown authority") {
         let variable = if url.starts_with("s3://") {
             "AWS_CA_BUNDLE"
         } else {

@@ -271,7 +271,7 @@ fn certificates(file: &Pem) -> Result<Vec<CertificateDer<'static>>> {
     let text = read(file)?;
     let all = CertificateDer::pem_slice_iter(&text)
         .collect::<std::result::Result<Vec<_>, _>>()
-        .map_err(|err| failed(format!("{file}: {err}")))?;
+        .map_err(|err| failed(format!("{file}: {}", kvd_tls::explain_pem(&err))))?;
     if all.is_empty() {
         return Err(failed(format!("{file} holds no certificate")));
     }
@@ -285,7 +285,8 @@ fn private_key(file: &Pem) -> Result<PrivateKeyDer<'static>> {
             "{file}: the key is encrypted: decrypt it with `openssl pkey -in OLDFILE -out NEWFILE`"
         )));
     }
-    PrivateKeyDer::from_pem_slice(&text).map_err(|err| failed(format!("{file}: {err}")))
+    PrivateKeyDer::from_pem_slice(&text)
+        .map_err(|err| failed(format!("{file}: {}", kvd_tls::explain_pem(&err))))
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@ use std::net::IpAddr;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
+/// The parser names only its own types in an error.
+const DAMAGED: &str = "its encoding is damaged: copy the file again, or issue a new one";
+
 /// The parts of a certificate that kvd's rules and log lines need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
@@ -39,7 +42,7 @@ impl Certificate {
     ///
     /// Errors: the malformed part.
     pub fn read(der: &[u8]) -> Result<Certificate, String> {
-        let (_, parsed) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
+        let (_, parsed) = X509Certificate::from_der(der).map_err(|_| DAMAGED)?;
         let names = parsed.subject().iter_common_name();
         let common_name = names.filter_map(|name| name.as_str().ok()).last();
         let mut certificate = Certificate {
@@ -50,7 +53,7 @@ impl Certificate {
             ..Certificate::default()
         };
         let alternatives = parsed.subject_alternative_name();
-        if let Some(names) = alternatives.map_err(|error| error.to_string())? {
+        if let Some(names) = alternatives.map_err(|_| "its subjectAltName is damaged")? {
             for name in &names.value.general_names {
                 match name {
                     GeneralName::DNSName(name) => certificate.dns_names.push((*name).to_owned()),
@@ -60,7 +63,7 @@ impl Certificate {
             }
         }
         let usage = parsed.extended_key_usage();
-        certificate.usable = match usage.map_err(|error| error.to_string())? {
+        certificate.usable = match usage.map_err(|_| "its extended key usage is damaged")? {
             None => Usable {
                 by_clients: true,
                 by_servers: true,
@@ -101,7 +104,7 @@ fn without_zeros(serial: &[u8]) -> Vec<u8> {
 ///
 /// Errors: the malformed part.
 pub fn read_revoked(der: &[u8], revoked: &mut HashSet<Vec<u8>>) -> Result<(), String> {
-    let (_, list) = CertificateRevocationList::from_der(der).map_err(|error| error.to_string())?;
+    let (_, list) = CertificateRevocationList::from_der(der).map_err(|_| DAMAGED)?;
     for certificate in list.iter_revoked_certificates() {
         revoked.insert(without_zeros(certificate.raw_serial()));
     }

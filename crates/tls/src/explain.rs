@@ -4,6 +4,7 @@
 
 use std::io;
 
+use rustls::pki_types::pem;
 use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
 
 /// Returns the cause of an error and what to change.
@@ -38,6 +39,35 @@ pub fn explain_io(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(inner) => io::Error::new(error.kind(), explain(inner)),
         None => error,
+    }
+}
+
+/// Explains an error of rustls among the causes of another library's error. Returns `None` if there is none.
+///
+/// The text names no flags, because they do not apply to that library's connections.
+pub fn explain_within(error: &(dyn std::error::Error + 'static)) -> Option<String> {
+    if let Some(error) = error.downcast_ref() {
+        let text = explain(error);
+        return Some(match text.split_once(": ") {
+            Some((cause, remedy)) if remedy.contains("--") => cause.to_owned(),
+            _ => text,
+        });
+    }
+    // The source of an `io::Error` is not the error that it wraps, but the source of that.
+    match error.downcast_ref().and_then(io::Error::get_ref) {
+        Some(wrapped) => explain_within(wrapped),
+        None => explain_within(error.source()?),
+    }
+}
+
+/// Describes the damage of a PEM file. The error's own text may quote parts of a key.
+pub fn explain_pem(error: &pem::Error) -> &'static str {
+    match error {
+        pem::Error::NoItemsFound => "it has no PEM section of the right kind",
+        pem::Error::MissingSectionEnd { .. } => "damaged PEM: a section has no end",
+        pem::Error::IllegalSectionStart { .. } => "damaged PEM: a section has an invalid beginning",
+        pem::Error::Base64Decode(_) => "damaged PEM: a section is not base64",
+        _ => "damaged PEM: it cannot be read",
     }
 }
 

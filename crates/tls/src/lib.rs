@@ -21,6 +21,6 @@ mod trust;
 
 pub use certificate::{Certificate, Usable, read_revoked};
 pub use direct::has_issued;
-pub use explain::{explain, explain_io};
+pub use explain::{explain, explain_io, explain_pem, explain_within};
 pub use identity::{identity, is_encrypted};
 pub use trust::{Roots, ServerTrust};

@@ -119,10 +119,11 @@ fn dial((host, port): (String, u16), authority: String) -> Dialing {
         let other = std::io::Error::other::<String>;
         let mut roots = rustls::RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-            let certificate = certificate.map_err(|error| other(format!("its CA: {error}")))?;
+            let certificate = certificate
+                .map_err(|error| other(format!("its CA: {}", kvd_tls::explain_pem(&error))))?;
             roots
                 .add(certificate)
-                .map_err(|error| other(format!("its CA: {error}")))?;
+                .map_err(|error| other(format!("its CA: {}", kvd_tls::explain(&error))))?;
         }
         let provider = kvd_tls::provider::shared();
         let config = rustls::ClientConfig::builder_with_provider(provider)
@@ -134,7 +135,8 @@ fn dial((host, port): (String, u16), authority: String) -> Dialing {
         let connection = TcpStream::connect((host.as_str(), port)).await?;
         let stream = TlsConnector::from(Arc::new(config))
             .connect(name, connection)
-            .await?;
+            .await
+            .map_err(|error| kvd_tls::explain_within(&error).map_or(error, other))?;
         Ok(Box::new(stream) as Box<dyn Connection>)
     })
 }

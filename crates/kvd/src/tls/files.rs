@@ -133,16 +133,8 @@ pub(super) fn revocation_lists(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>
     Ok(lists)
 }
 
-/// Describes damage without quoting the file, because the error's own text may contain parts of a
-/// key.
 fn damaged(path: &Path, error: &PemError) -> Error {
-    let why = match error {
-        PemError::MissingSectionEnd { .. } => "a section has no end",
-        PemError::IllegalSectionStart { .. } => "a section has an invalid beginning",
-        PemError::Base64Decode(_) => "a section is not base64",
-        _ => "it cannot be read",
-    };
-    bad_file(path, format!("damaged PEM: {why}"))
+    bad_file(path, kvd_tls::explain_pem(error))
 }
 
 /// Reports a revocation list that cannot be decoded.

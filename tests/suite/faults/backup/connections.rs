@@ -56,7 +56,7 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
     let dir = cluster.folder().join("secure");
     let error = refused(URL, &[], &dir, &with(std::slice::from_ref(&secure)))?;
     ensure!(
-        error.contains("UnknownIssuer") && error.contains("AWS_CA_BUNDLE"),
+        error.contains("signed by unknown authority") && error.contains("AWS_CA_BUNDLE"),
         "{error}"
     );
     restore(
