@@ -119,6 +119,16 @@ pub trait Member: Send + Sync + 'static {
     /// for the client.
     fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>>;
 
+    /// Returns the time since another member has last answered, or `None` if it has not since this one
+    /// started.
+    fn silence(&self, id: u64) -> Option<Duration>;
+
+    /// Returns this member's metrics of the last hour.
+    fn history(&self) -> serde_json::Value;
+
+    /// Asks every member for its metrics of the last hour. The error is a text for the client.
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>>;
+
     /// The cluster's ID.
     fn cluster_id(&self) -> u64;
 

@@ -4,6 +4,8 @@
 //! | Path | Answer | Needs the permission for |
 //! |---|---|---|
 //! | `/v1/members` | the state of every member | `Maintenance.Status` |
+//! | `/v1/history` | the metrics of every member in the last hour | the same; else only its own |
+//! | `/v1/defragment` | defragments any member | `Operations.Relay` |
 //! | `/v1/conditions` | the health conditions of this member | `Operations.Conditions` |
 //! | `/v1/times` | the times of revisions | `Operations.Times` |
 //! | `/v1/backup` | the state of the continuous backup | `Operations.Backup` |
@@ -47,6 +49,7 @@ struct V1 {
 pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bool) -> Router {
     let mut router = Router::new()
         .route("/v1/members", any(members::members))
+        .route("/v1/history", any(members::history))
         .route("/v1/conditions", any(operations::conditions))
         .route("/v1/times", any(operations::times))
         .route("/v1/backup", any(operations::backup));
@@ -55,6 +58,7 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/folders", any(keys::folders))
             .route("/v1/quotas", any(operations::quotas))
             .route("/v1/busiest", any(operations::busiest))
+            .route("/v1/defragment", any(operations::defragment))
             .route("/v1/follow", any(operations::follow))
             .route("/v1/follow/check", any(operations::check_follow))
             .route("/v1/follow/take-over", any(operations::take_over))

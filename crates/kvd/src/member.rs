@@ -143,6 +143,18 @@ impl Member for ServedMember {
         Box::pin(async { members::standings(&self.member).await.map_err(text) })
     }
 
+    fn silence(&self, id: u64) -> Option<Duration> {
+        self.member.metrics.silence(id)
+    }
+
+    fn history(&self) -> serde_json::Value {
+        self.member.metrics_history()
+    }
+
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>> {
+        Box::pin(async { members::histories(&self.member).await.map_err(text) })
+    }
+
     fn cluster_id(&self) -> u64 {
         self.member.cluster_id
     }

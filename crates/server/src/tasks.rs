@@ -22,6 +22,7 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::state::apply::{self, STORAGE_VERSION};
 use crate::supervisor::{Ending, Supervisor};
+use crate::telemetry::metrics::SAMPLE_INTERVAL;
 
 /// Time between two tries.
 const RETRY: Duration = Duration::from_millis(200);
@@ -59,6 +60,7 @@ pub(crate) fn start(
         ),
         ("spare file", damage::keep_spare(member()).boxed()),
         ("protocol level", protocol::run(member()).boxed()),
+        ("metrics history", record_metrics(member()).boxed()),
         ("token sweep", sweep_tokens(member()).boxed()),
     ] {
         supervisor.start_core(name, task);
@@ -93,6 +95,14 @@ async fn back_up_while_complete(features: Arc<Features>) {
             () = following.wait_for_complete(false) => {}
             () = is_tied.wait_for(|is_tied| *is_tied).map(drop) => {}
         }
+    }
+}
+
+/// Samples the metrics for their history.
+async fn record_metrics(member: Arc<MemberContext>) {
+    loop {
+        member.record_metrics();
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 

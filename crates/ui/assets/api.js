@@ -119,13 +119,17 @@ async function read(response) {
 }
 
 /** POSTs to the gateway, at /v3/`path`. Without a `timeout`, the answer may take as long as it takes. */
-export async function call(path, body = {}, signal, timeout = TIMEOUT_MS) {
+export function call(path, body = {}, signal, timeout = TIMEOUT_MS) {
+  return post(`v3/${path}`, body, signal, timeout);
+}
+
+export async function post(path, body, signal, timeout) {
   const init = {
     method: 'POST',
     body: JSON.stringify(body),
     headers: { 'Content-Type': 'application/json' },
   };
-  return JSON.parse(await read(await send(`v3/${path}`, init, signal, timeout)));
+  return JSON.parse(await read(await send(path, init, signal, timeout)));
 }
 
 export async function getJson(path, signal) {

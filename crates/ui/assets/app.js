@@ -250,6 +250,7 @@ async function start() {
   at('skip').addEventListener('click', () => main.focus());
   at('user').addEventListener('click', () => (session.user ? showUser() : signIn()));
   document.addEventListener('keydown', onKey);
+  document.addEventListener('cluster-state', ({ detail }) => setHealth(...detail));
   api.listen({ answered });
   while (!(await loadPort())) await pause(2_000);
   const begun = begin(sessionChanged);

@@ -1,19 +1,13 @@
-// The busiest prefixes, clients and users of this member. It counts them while this is open.
+// The busiest prefixes, clients and users of all members. They count them while this is open.
 
 import * as api from './api.js';
 import { escape, fromBase64, size } from './bytes.js';
+import { milliseconds } from './charts.js';
 import { count, h, poll, table } from './dom.js';
 
 const INTERVAL_MS = 2_000;
-const SHOWN = 10;
-
-const COLUMNS = [
-  { label: '' },
-  { label: 'Reads/s', class: 'number' },
-  { label: 'Writes/s', class: 'number' },
-  { label: 'Events/s', class: 'number' },
-  { label: 'Data/s', class: 'number' },
-];
+const COUNTS = ['reads', 'writes', 'events', 'bytes', 'errors', 'timed', 'microseconds'];
+const COLUMNS = ['Reads/s', 'Writes/s', 'Events/s', 'Data/s', 'Latency', 'Errors/s'].map((label) => ({ label, class: 'number' }));
 
 const KINDS = [
   { label: 'Prefix', of: 'prefixes', text: (name) => escape(fromBase64(name)) },
@@ -21,23 +15,27 @@ const KINDS = [
   { label: 'User', of: 'users', text: (name) => name || 'without a user' },
 ];
 
-/** Returns a panel that stays hidden unless the member tells this user. */
-export function busiestPanel(signal) {
-  const tables = KINDS.map(({ label }) => table(`Busiest: ${label}`, [{ ...COLUMNS[0], label }, ...COLUMNS.slice(1)]));
-  const idle = h('p', { class: 'muted' }, 'No calls about keys in the last seconds.');
+/** Returns a panel with the first `shown` names of each kind. It stays hidden unless the members tell this user. */
+export function busiestPanel(signal, shown = 10) {
+  const tables = KINDS.map(({ label }) => table(`Busiest: ${label}`, [{ label }, ...COLUMNS]));
+  const note = h('p', { class: 'muted' });
   const panel = h(
     'section',
     { class: 'panel busiest', 'aria-label': 'Busiest', hidden: true },
     h('h2', {}, 'Busiest prefixes, clients and users'),
-    idle,
+    note,
     tables.map(({ element }) => element),
   );
   const load = async () => {
     try {
-      const report = await api.getJson('v1/busiest', signal);
-      KINDS.forEach((kind, i) => fill(tables[i], kind, report));
-      idle.hidden = report.prefixes.length > 0;
-      panel.hidden = false;
+      const { members } = await api.getJson('v1/members', signal);
+      const answers = await Promise.allSettled(members.map((member) => report(member, signal)));
+      const reports = answers.flatMap(({ value }) => value ?? []);
+      KINDS.forEach((kind, i) => fill(tables[i], kind, ranked(reports, kind.of).slice(0, shown)));
+      const missing = members.filter((_, i) => !answers[i].value).map(({ name, id }) => name || id);
+      const idle = reports.some(({ prefixes }) => prefixes.length) ? '' : 'No calls about keys in the last seconds. ';
+      note.textContent = idle + (missing.length ? `Not counted: ${missing.join(', ')}.` : '');
+      panel.hidden = reports.length === 0;
     } catch (error) {
       if (!api.isAborted(error)) panel.hidden = true;
     }
@@ -46,19 +44,37 @@ export function busiestPanel(signal) {
   return panel;
 }
 
-function fill({ element, body, label }, kind, report) {
-  const loads = report[kind.of].slice(0, SHOWN);
+/** Returns the counts of a member, or null if it does not answer. */
+async function report({ id, version }, signal) {
+  return version === undefined ? null : api.getJson(`v1/busiest?member=${id}`, signal);
+}
+
+/** Adds up the members' counts a second. Ranks them by their share of all calls or bytes, as `kvctl top` does. */
+export function ranked(reports, kind) {
+  const sums = new Map();
+  for (const { seconds, [kind]: loads } of reports) {
+    for (const load of loads) {
+      const sum = sums.get(load.name) ?? { name: load.name };
+      for (const name of COUNTS) sum[name] = (sum[name] ?? 0) + (load[name] ?? 0) / Math.max(seconds, 1);
+      sums.set(load.name, sum);
+    }
+  }
+  const loads = [...sums.values()];
   const calls = (load) => load.reads + load.writes + load.events;
-  const most = Math.max(1, ...loads.map(calls));
-  const rate = (number) => {
-    const each = number / Math.max(report.seconds, 1);
-    return h('td', { class: 'number' }, count(each < 10 ? Math.round(each * 10) / 10 : Math.round(each)));
-  };
+  const allCalls = loads.reduce((sum, load) => sum + calls(load), 0) || 1;
+  const allBytes = loads.reduce((sum, load) => sum + load.bytes, 0) || 1;
+  for (const load of loads) load.share = Math.max(calls(load) / allCalls, load.bytes / allBytes);
+  return loads.toSorted((a, b) => b.share - a.share);
+}
+
+function fill({ element, body, label }, kind, loads) {
+  const cell = (text) => h('td', { class: 'number' }, text);
+  const rate = (each) => cell(count(each < 10 ? Math.round(each * 10) / 10 : Math.round(each)));
   element.hidden = loads.length === 0;
   body.replaceChildren(
     ...loads.map((load) => {
       const name = kind.text(load.name);
-      const bar = h('meter', { min: 0, max: most, value: calls(load), 'aria-label': `Calls: ${name}` });
+      const bar = h('meter', { min: 0, max: 1, value: load.share, 'aria-label': `Share of the load: ${name}` });
       return label(
         h(
           'tr',
@@ -67,7 +83,9 @@ function fill({ element, body, label }, kind, report) {
           rate(load.reads),
           rate(load.writes),
           rate(load.events),
-          h('td', { class: 'number' }, size(load.bytes / Math.max(report.seconds, 1))),
+          cell(size(load.bytes)),
+          cell(load.timed ? milliseconds(load.microseconds / load.timed / 1e6) : '–'),
+          rate(load.errors),
         ),
       );
     }),

@@ -116,6 +116,7 @@ class ChangesView {
     this.summary.textContent = '';
     this.problem.show('The history begins later. ');
     this.problem.element.append(h('a', { href: `#/changes?${next}` }, `Compare with revision ${oldest}, the oldest that is left`));
+    this.problem.element.append('. For an earlier time, kvctl diff and kvctl revert take --from-backup.');
   }
 
   item({ key, kind }) {

@@ -1,7 +1,10 @@
-// All members as this member sees them, their problems, the backup, and autopilot's plans.
+// All members as this member sees them, their problems, the traffic, the backup, and autopilot's plans.
 
 import * as api from './api.js';
+import { busiestPanel } from './busiest.js';
 import { size } from './bytes.js';
+import { chartsView } from './charts.js';
+import { answers, checkedView, conditions, downSince, problems, problemsView, quorum, state } from './conditions.js';
 import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
 import { signIn } from './session.js';
 
@@ -23,9 +26,12 @@ const COLUMNS = [
   { label: 'Version' },
 ];
 
-const ALARMS = {
-  NOSPACE: 'The store is full: writes are refused. Delete keys, compact, defragment each member, then disarm the alarm.',
-  CORRUPT: 'The members do not hold the same data: writes are refused. Replace the member that differs.',
+/** The checks of /readyz, as [passed, failed]. */
+const CHECKS = {
+  data_corruption: ['no corruption alarm', 'corruption alarm'],
+  serializable_read: ['reads its own store', 'cannot read its own store'],
+  linearizable_read: ['reads with a quorum', 'cannot read with a quorum'],
+  non_learner: ['has a vote', 'has no vote'],
 };
 
 /** Returns the state of the whole cluster as [kind, text]. */
@@ -41,38 +47,17 @@ export function mark({ members, alarms, leader_id: leader }) {
   return ['good', 'cluster healthy'];
 }
 
-/** Returns the health conditions of all members, the bad ones first. Equal ones are merged, with their members. */
-function conditions(members) {
-  const merged = new Map();
-  for (const member of members) {
-    for (const condition of member.conditions ?? []) {
-      const key = [condition.name, condition.state, condition.cause].join();
-      if (!merged.has(key)) merged.set(key, { ...condition, members: new Set() });
-      merged.get(key).members.add(member.name || member.id);
-    }
-  }
-  const rank = ({ state }) => ['bad', 'unknown', 'good'].indexOf(state);
-  return [...merged.values()].toSorted((a, b) => rank(a) - rank(b));
-}
-
-/** Returns the members that vote, those of them that answer, and how many more may fail. */
-function quorum(members) {
-  const voters = members.filter((member) => member.role !== 'learner');
-  const answering = voters.filter((member) => member.version !== undefined);
-  return { voters, answering, spare: answering.length - (Math.floor(voters.length / 2) + 1) };
-}
-
 export function show(root, _parameters, signal) {
-  const view = new ClusterView(root);
+  const view = new ClusterView(root, signal);
   poll(() => view.load(signal), INTERVAL_MS, signal);
   return { shortcuts: { r: () => view.load(signal) } };
 }
 
 class ClusterView {
-  constructor(root) {
+  constructor(root, signal) {
     this.problem = problemBox();
     this.summary = h('dl', { class: 'summary' });
-    this.alarms = h('section', { class: 'panel alarmed', 'aria-label': 'Alarms', hidden: true });
+    this.problems = h('section', { class: 'panel alarmed', 'aria-label': 'Problems', hidden: true });
     this.members = table('Members', COLUMNS);
     this.conditions = h('section', { class: 'panel', 'aria-label': 'Conditions', hidden: true });
     this.checks = h('ul', { class: 'checks' });
@@ -84,8 +69,10 @@ class ClusterView {
       'div',
       { class: 'stack', hidden: true },
       this.summary,
-      this.alarms,
+      this.problems,
       h('section', { class: 'panel', 'aria-label': 'Members' }, h('h2', {}, 'Members'), this.members.element),
+      h('section', { 'aria-label': 'Traffic' }, chartsView(signal, ['requests', 'latency', 'errors'])),
+      busiestPanel(signal, 1),
       this.conditions,
       this.backup,
       this.autopilot,
@@ -116,6 +103,8 @@ class ClusterView {
       await this.learnUrls(cluster, signal);
       this.showCluster(cluster);
       this.told.hidden = false;
+      // The mark in the header must not lag behind this view.
+      document.dispatchEvent(new CustomEvent('cluster-state', { detail: mark(cluster) }));
     } catch (error) {
       if (api.isAborted(error)) return;
       // The banner already reports it, with the time.
@@ -165,27 +154,20 @@ class ClusterView {
     this.summary.replaceChildren(
       ...facts.map(([name, text, kind]) => h('div', {}, h('dt', {}, name), h('dd', { class: kind }, text))),
     );
-    this.showAlarms(cluster);
-    showConditions(this.conditions, conditions(members));
-    renew(this.actions, 'Maintenance', actions(cluster, members));
+    const hasQuorum = spare >= 0 && leader !== undefined;
+    const [found, all] = [problems(members, hasQuorum), conditions(members)];
+    this.problems.hidden = found.length === 0 && cluster.alarms.length === 0;
+    renew(this.problems, 'Problems', api.port.gateway && hasQuorum ? remedies(cluster) : [], alarmsView(cluster), problemsView(found));
+    this.conditions.hidden = all.length === 0;
+    renew(this.conditions, 'Conditions', [], checkedView(all));
+    renew(this.actions, 'Maintenance', actions(cluster, members, hasQuorum));
     this.members.body.replaceChildren(
       ...members.map((member) => this.members.label(this.row(member, cluster))),
     );
   }
 
-  /** Lists the alarms, with what ends them. */
-  showAlarms({ alarms, members }) {
-    this.alarms.hidden = alarms.length === 0;
-    const list = alarms.map(({ member_id: id, alarm }) => {
-      const name = members.find((member) => member.id === id)?.name || id;
-      return h('li', {}, h('strong', {}, alarm), ` raised by ${name}. `, ALARMS[alarm] ?? '');
-    });
-    const buttons = api.port.gateway ? remedies(alarms) : [];
-    renew(this.alarms, 'Alarms', buttons, h('ul', { class: 'plain', role: 'alert' }, list));
-  }
-
   row(member, cluster) {
-    const known = member.version !== undefined;
+    const known = answers(member);
     const here = member.id === cluster.member_id;
     const name = h(
       'th',
@@ -205,7 +187,7 @@ class ClusterView {
       cell(count(member.raft_applied_index ?? 0), 'number'),
       cell(count(member.raft_index ?? 0), 'number'),
       cell(count(member.raft_term ?? 0), 'number'),
-      h('td', {}, known ? store(member) : '–'),
+      h('td', {}, known ? h('div', {}, store(member)) : '–'),
       cell(`${member.version}${patch}`),
     );
   }
@@ -226,7 +208,8 @@ class ClusterView {
         ...lines.map((line) => {
           const good = line.startsWith('[+]');
           const [, name, words] = /^\[.\](\S+) ?(.*)$/.exec(line) ?? [null, line, ''];
-          return h('li', {}, state(good), ' ', name.replaceAll('_', ' '), good ? '' : `: ${words}`);
+          const text = CHECKS[name]?.[good ? 0 : 1] ?? `${name}: ${good ? 'passed' : 'failed'}`;
+          return h('li', {}, state(good), ' ', text, good ? '' : `: ${words}`);
         }),
       );
     } catch (error) {
@@ -249,8 +232,8 @@ class ClusterView {
     try {
       const status = await api.getJson('v1/autopilot', signal);
       // Without a login the answer has only the health.
-      this.autopilot.hidden = !status.phase;
-      if (status.phase) showAutopilot(this.autopilot, status);
+      this.autopilot.hidden = !status.phase || !status.enabled;
+      if (!this.autopilot.hidden) showAutopilot(this.autopilot, status);
     } catch (error) {
       if (!api.isAborted(error)) this.autopilot.hidden = true;
     }
@@ -273,16 +256,27 @@ function compaction() {
   });
 }
 
+/** Defragments the members that answer, the leader last. */
 function defragmentation() {
-  return action(
-    'Defragment this member',
-    'Frees the disk space that its store does not use. It answers slowly meanwhile.',
-    () => api.call('maintenance/defragment', {}, undefined, 0),
-  );
+  const text = 'Frees the disk space that the stores do not use, one member after the other. Each answers slowly meanwhile.';
+  return action('Defragment', text, async () => {
+    const { members, leader_id: leader } = await api.getJson('v1/members');
+    const inOrder = members.filter(answers).toSorted((a, b) => (a.id === leader) - (b.id === leader));
+    for (const { id } of inOrder) await api.post(`v1/defragment?member=${id}`, {}, undefined, 0);
+  });
+}
+
+function alarmsView({ alarms, members }) {
+  const lines = alarms.map(({ member_id: id, alarm }) => {
+    const name = members.find((member) => member.id === id)?.name || id;
+    return h('li', {}, h('strong', {}, alarm), ` raised by ${name}.`);
+  });
+  return h('ul', { class: 'plain', role: 'alert' }, lines);
 }
 
 /** Offers what ends an alarm, in the order of the steps. */
-function remedies(alarms) {
+function remedies({ alarms }) {
+  if (alarms.length === 0) return [];
   const disarm = action('Disarm alarms', 'Writes are accepted again. Do this after the cause is gone.', async () => {
     for (const { member_id: id, alarm } of alarms) {
       await api.call('maintenance/alarm', { action: 'DEACTIVATE', memberID: decimal(id), alarm });
@@ -293,14 +287,14 @@ function remedies(alarms) {
 }
 
 /** Offers what an operator does now and then. The member refuses users who may not. */
-function actions({ leader_id: leader, member_id: here }, members) {
+function actions({ leader_id: leader, member_id: here }, members, hasQuorum) {
   const buttons = [
-    compaction(),
-    defragmentation(),
+    // A compaction needs a quorum, and a defragmentation would slow the members that are left.
+    ...(hasQuorum ? [compaction(), defragmentation()] : []),
     button('Download a snapshot', download, { title: 'A file for `kvutl snapshot restore`' }),
   ];
   // Only the leader can hand over.
-  if (leader !== here) return buttons;
+  if (leader !== here || !hasQuorum) return buttons;
   const heirs = members.filter((member) => member.role === 'follower' && member.healthy);
   const transfers = heirs.map((heir) =>
     action(`Make ${heir.name} the leader`, 'Requests wait for a moment.', () =>
@@ -354,11 +348,6 @@ function margin(spare, voters) {
   return `${spare} more may fail`;
 }
 
-/** Shows health by shape, word and colour. */
-function state(good) {
-  return h('span', { class: `state ${good ? 'good' : 'bad'}`, role: 'img', 'aria-label': good ? 'good' : 'failed' }, good ? '●' : '▲');
-}
-
 function health(member) {
   const joining = member.received_percent;
   if (joining !== undefined) {
@@ -366,35 +355,18 @@ function health(member) {
     return [h('progress', { max: 100, value: joining, 'aria-label': label }), ` ${label}`];
   }
   if (member.healthy) return [state(true), ' healthy'];
-  const problems = member.problems.length ? member.problems.join('; ') : 'not healthy';
-  return [state(false), ' ', h('span', { class: 'bad' }, problems)];
+  const text = !answers(member) && member.name ? downSince(member) : member.problems.join('; ').replaceAll('etcdserver: ', '') || 'not healthy';
+  return [state(false), ' ', h('span', { class: 'bad' }, text)];
 }
 
 function store(member) {
   const quota = member.db_size_quota;
-  const text = `${size(member.db_size)}, ${size(member.db_size_in_use)} in use`;
-  if (!(quota > 0)) return text;
+  const inUse = h('div', { class: 'muted small' }, `${size(member.db_size_in_use)} in use`);
+  if (!(quota > 0)) return [size(member.db_size), inUse];
   const part = member.db_size / quota;
-  const label = `${(part * 100).toFixed(part < 0.1 ? 1 : 0)} % of the quota of ${size(quota)}`;
+  const label = `${(part * 100).toFixed(part < 0.1 ? 1 : 0)} % of the quota`;
   const bar = h('meter', { min: 0, max: 1, high: 0.8, optimum: 0, value: part, title: label, 'aria-label': label });
-  return [bar, ' ', text];
-}
-
-/** Lists the conditions that are not good with their causes and remedies, and the notes and names of the others. */
-function showConditions(panel, all) {
-  const words = (name) => name.replaceAll('_', ' ');
-  const open = all.filter(({ state }) => state !== 'good');
-  const lines = open.map(({ name, state: kind, cause, remedy, members }) =>
-    kind === 'bad'
-      ? h('li', {}, state(false), ' ', h('span', { class: 'bad' }, cause), `. ${remedy}`)
-      : h('li', { class: 'muted' }, `? ${words(name)} of ${[...members].join(', ')} is unknown: ${cause}`),
-  );
-  const noted = all.filter(({ state, cause }) => state === 'good' && cause);
-  lines.push(...noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)));
-  const good = [...new Set(all.map(({ name }) => name))].filter((name) => open.every((other) => other.name !== name));
-  if (good.length) lines.push(h('li', {}, state(true), ` Good: ${good.map(words).join(', ')}`));
-  panel.hidden = all.length === 0;
-  renew(panel, 'Conditions', [], h('ul', { class: 'plain' }, lines));
+  return [bar, ` ${size(member.db_size)} of ${size(quota)}`, inUse];
 }
 
 /** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */
@@ -417,14 +389,14 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
 
 /** Fills autopilot's panel: wanted members, the next action with its reason, and past actions. */
 function showAutopilot(panel, status) {
-  const rows = [['State', status.enabled ? status.phase : 'off: members are added and removed by hand']];
+  const rows = [['State', status.phase]];
   if (status.reason) rows.push(['Reason', status.reason]);
   if (status.desired_replicas !== null && status.desired_replicas !== undefined) {
     const source = status.desired_source ? ` by ${status.desired_source}` : '';
     rows.push(['Wanted', `${plural(status.desired_replicas, 'member')}${source}`]);
   }
   if (status.desired_error) rows.push(['Error', status.desired_error]);
-  if (status.enabled) rows.push(['Next', status.next ? deed(status.next) : 'nothing to do']);
+  rows.push(['Next', status.next ? deed(status.next) : 'nothing to do']);
   const list = (name, entries) => {
     if (entries?.length) rows.push([name, h('ul', { class: 'plain' }, entries.map((entry) => h('li', {}, entry)))]);
   };

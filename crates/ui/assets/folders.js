@@ -2,7 +2,7 @@
 
 import * as api from './api.js';
 import { escape, fromBase64, size } from './bytes.js';
-import { h, plural, table } from './dom.js';
+import { h, plural, svg, table } from './dom.js';
 
 const SLASH = 47;
 
@@ -39,6 +39,18 @@ export function above(folder) {
   return folder.slice(0, folder.lastIndexOf(SLASH, folder.length - 2) + 1);
 }
 
+/** Returns a name without the folders in a prefix. A key that is named like its folder stays whole. */
+export function inside(prefix, name) {
+  // The path does not show a slash that is alone.
+  const end = prefix.lastIndexOf(SLASH) + 1;
+  return end > 1 && name.length > end ? name.subarray(end) : name;
+}
+
+export function folderIcon() {
+  const outline = 'M1 3.5a1 1 0 0 1 1-1h4l1.5 2H14a1 1 0 0 1 1 1v7a1 1 0 0 1-1 1H2a1 1 0 0 1-1-1z';
+  return svg('svg', { viewBox: '0 0 16 16', class: 'folder-icon', 'aria-hidden': 'true' }, svg('path', { d: outline }));
+}
+
 /** Returns links to the folders above a prefix, if there are any. `link` makes the URL of a prefix. */
 export function pathView(prefix, link) {
   if (prefix.length === 0) return '';
@@ -53,7 +65,7 @@ export function pathView(prefix, link) {
 }
 
 /** Shows the largest entries, with a bar for the share of each. */
-export function sizesView(entries, link) {
+export function sizesView(entries, link, shortName) {
   const largest = entries.toSorted((a, b) => b.history - a.history).slice(0, 20);
   const most = Math.max(1, ...largest.map((entry) => entry.history));
   const columns = [
@@ -64,7 +76,7 @@ export function sizesView(entries, link) {
   ];
   const { element, body, label } = table('What fills this folder', columns);
   for (const entry of largest) {
-    const name = escape(entry.name);
+    const name = shortName(entry.name);
     const bar = h('meter', { min: 0, max: most, value: entry.history, 'aria-label': `Size of ${name}` });
     const cell = (text) => h('td', { class: 'number' }, text);
     const anchor = h('a', { class: 'mono', href: link(entry) }, name);

@@ -6,9 +6,9 @@ import {
 } from './bytes.js';
 import { button, copy, count, field, h, plural, problemBox } from './dom.js';
 import { edit, remove } from './editor.js';
-import { above, loadFolders, pathView, sizesView } from './folders.js';
+import { above, folderIcon, inside, loadFolders, pathView, sizesView } from './folders.js';
 import { historyView } from './history.js';
-import { lifetime } from './lifetime.js';
+import { lifetime, showLifetimes } from './lifetime.js';
 import { removeAll, selectionView } from './selection.js';
 import { mayWrite, readable, session, writesAtAll } from './session.js';
 import { valueView } from './value.js';
@@ -241,7 +241,9 @@ class KeysView {
     if (signal.aborted || this.signal.aborted) return;
     this.entries.push(...page.entries);
     if (this.list.childElementCount + page.entries.length > LISTED_MAX) this.list.replaceChildren();
-    this.list.append(...page.entries.map((entry) => this.entry(entry)));
+    const items = page.entries.map((entry) => this.entry(entry));
+    this.list.append(...items);
+    this.addLifetimes(items);
     this.from = page.next;
     this.more.hidden = page.next === null;
     const keys = this.entries.reduce((sum, entry) => sum + entry.keys, 0);
@@ -266,7 +268,7 @@ class KeysView {
     if (this.at.key !== null || this.entries.length === 0 || !matchMedia(WIDE).matches) return;
     const first = this.entries[0];
     if (this.entries.some((entry) => entry.isFolder)) {
-      this.detail.replaceChildren(...sizesView(this.entries, (entry) => this.linkTo(entry)));
+      this.detail.replaceChildren(...sizesView(this.entries, (entry) => this.linkTo(entry), (name) => this.shortName(name)));
     } else {
       location.replace(link({ ...this.at, key: first.name }));
     }
@@ -281,12 +283,29 @@ class KeysView {
     const { name, keys, value, isFolder } = entry;
     const anchor = h(
       'a',
-      { href: this.linkTo(entry), tabIndex: -1 },
-      h('span', { class: 'name mono' }, escape(name)),
+      { href: this.linkTo(entry), tabIndex: -1, title: escape(name) },
+      isFolder ? folderIcon() : null,
+      h('span', { class: 'name mono' }, this.shortName(name)),
       h('span', { class: 'muted' }, isFolder ? plural(keys, 'key') : value === undefined ? '' : size(value)),
     );
     if (!isFolder) anchor.dataset.key = toBase64(name);
     return h('li', { class: isFolder ? 'folder' : null }, this.selector(entry), anchor);
+  }
+
+  /** Returns a name without the folder that the path above the list shows. */
+  shortName(name) {
+    return escape(this.at.way === 'folders' ? inside(this.at.prefix, name) : name);
+  }
+
+  /** Adds the time to live to the rows of keys. It is not known for an earlier revision. */
+  addLifetimes(items) {
+    if (this.at.revision) return;
+    const anchors = items.map((item) => item.querySelector('a[data-key]')).filter(Boolean);
+    const show = (i, text) => anchors[i].lastChild.before(h('span', { class: 'tag lifetime', title: 'Time to live' }, text));
+    const signal = AbortSignal.any([this.signal, this.loading.signal]);
+    showLifetimes(anchors.map((anchor) => anchor.dataset.key), show, signal).catch((error) => {
+      if (!api.isAborted(error)) this.problem.show(`The times to live are missing. ${api.explain(error)}`);
+    });
   }
 
   selector(entry) {
@@ -300,6 +319,7 @@ class KeysView {
     if (this.list.childElementCount + pairs.length > LISTED_MAX) this.list.replaceChildren();
     const items = pairs.map((pair) => this.item(pair));
     this.list.append(...items);
+    this.addLifetimes(items);
     this.shown += pairs.length;
     if (pairs.length) this.from = keyAfter(fromBase64(pairs[pairs.length - 1].key));
     this.more.hidden = !answer.more;

@@ -5,6 +5,19 @@ import { duration, h, poll } from './dom.js';
 
 const ASKED_MS = 5_000;
 
+/** Calls `show(index, text)` for each key that has a lease, with its remaining time. The keys are in Base64. */
+export async function showLifetimes(keys, show, signal) {
+  if (keys.length === 0) return;
+  const success = keys.map((key) => ({ request_range: { key, keys_only: true } }));
+  const { responses } = await api.call('kv/txn', { success }, signal);
+  const leases = responses.map(({ response_range: { kvs } }) => kvs?.[0]?.lease ?? '0');
+  const ask = async (id) => {
+    const { TTL: seconds } = await api.call('lease/timetolive', { ID: id }, signal);
+    leases.forEach((lease, i) => lease === id && show(i, seconds > 0 ? `${duration(Number(seconds))} left` : 'ending'));
+  };
+  await Promise.all([...new Set(leases)].filter((id) => id !== '0').map(ask));
+}
+
 /** Creates a text with the remaining time of a lease. It counts down until `signal`. */
 export function lifetime(id, signal) {
   const element = h('span', {}, '…');

@@ -1,4 +1,4 @@
-// Parses metrics in Prometheus' text format, and computes sums and quantiles.
+// Parses metrics in Prometheus' text format.
 
 const LINE = /^([a-zA-Z_:][\w:]*)(?:\{(.*)\})?\s+(\S+)/;
 const LABEL = /([a-zA-Z_]\w*)="((?:[^"\\]|\\.)*)"/g;
@@ -31,42 +31,4 @@ function number(text) {
   if (text === '+Inf') return Infinity;
   if (text === '-Inf') return -Infinity;
   return Number(text);
-}
-
-/** Returns the sum over all series of a metric, or null if there are none. */
-export function sum(values, name) {
-  const series = values.get(name);
-  return series ? series.reduce((total, { value }) => total + value, 0) : null;
-}
-
-/** Returns the buckets of a histogram, summed over its series: [[upper bound, cumulative count]]. */
-export function buckets(values, name) {
-  const counts = new Map();
-  for (const { labels, value } of values.get(`${name}_bucket`) ?? []) {
-    const bound = number(labels.le);
-    counts.set(bound, (counts.get(bound) ?? 0) + value);
-  }
-  return [...counts].sort(([a], [b]) => a - b);
-}
-
-/** Returns the quantile of the values between two samples, or null if there were none. */
-export function quantile(before, after, q) {
-  const earlier = new Map(before);
-  const grown = after.map(([bound, count]) => [bound, count - (earlier.get(bound) ?? 0)]);
-  const total = grown.length ? grown[grown.length - 1][1] : 0;
-  // The count is lower after a restart of the member.
-  if (total <= 0) return null;
-  const rank = q * total;
-  let lower = 0;
-  let below = 0;
-  for (const [bound, count] of grown) {
-    if (count >= rank) {
-      if (bound === Infinity) return lower;
-      const inside = count - below;
-      return inside > 0 ? lower + ((bound - lower) * (rank - below)) / inside : bound;
-    }
-    lower = bound;
-    below = count;
-  }
-  return null;
 }

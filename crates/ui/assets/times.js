@@ -19,16 +19,22 @@ export function timeOf(times, revision) {
   return known ? new Date(known[1] * 1_000).toLocaleString() : '';
 }
 
-const UNITS = { s: 1, m: 60, h: 3_600, d: 86_400 };
+const UNITS = { s: 1, m: 60, h: 3_600, d: 86_400, w: 604_800 };
+const AGE = /(\d+(?:\.\d+)?) ?([smhdw]) ?/g;
 
-/** Returns the seconds since 1970 of `10m`, which means that long ago, or `07:00`, the last time it was that. */
+/** Returns the seconds since 1970 of an age, a time of day or a date, as kvctl reads them. */
 function secondsAt(text, now) {
-  const [, number, unit] = /^(\d+) ?([smhd])(?: ago)?$/.exec(text) ?? [];
-  if (unit) return now / 1_000 - Number(number) * UNITS[unit];
-  const [, hours, minutes] = /^([01]?\d|2[0-3]):([0-5]\d)$/.exec(text) ?? [];
-  if (!hours) throw new Error('Write a revision, or a time such as 10m, 2h or 3d ago, or 07:00.');
+  const age = text.replace(/ ?ago$/, '');
+  if (age && age.replace(AGE, '') === '') {
+    return [...age.matchAll(AGE)].reduce((time, [, number, unit]) => time - number * UNITS[unit], now / 1_000);
+  }
+  const [, day, clock = '00:00', zone = 'Z'] = /^(\d{4}-\d\d-\d\d)(?:[T ]([\d:.]+))? ?(Z|[+-]\d\d:\d\d)?$/.exec(text) ?? [];
+  const date = day ? Date.parse(`${day}T${clock}${zone}`) : NaN;
+  if (!Number.isNaN(date)) return date / 1_000;
+  const [, hours, minutes, seconds = 0] = /^([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?$/.exec(text) ?? [];
+  if (!hours) throw new Error('Write a revision, or a time such as 10m or 3d ago, 07:00, or 2026-12-24 11:59 in UTC.');
   const time = new Date(now);
-  time.setHours(Number(hours), Number(minutes), 0, 0);
+  time.setHours(Number(hours), Number(minutes), Number(seconds), 0);
   if (time > now) time.setDate(time.getDate() - 1);
   return time / 1_000;
 }

@@ -62,11 +62,11 @@ class UsersView {
 
   showState(isOn) {
     const text = isOn
-      ? 'Every request needs a user. '
-      : 'Anyone who reaches the cluster may do everything, until users are enabled. ';
+      ? 'Authentication is on: every request needs a user. '
+      : 'Authentication is off: anyone who reaches the cluster may do everything. ';
     const change = isOn
-      ? ['Disable users', 'Anyone who reaches the cluster may then do everything.', 'auth/disable']
-      : ['Enable users', 'Every request then needs a user. There must be a user root with the role root.', 'auth/enable'];
+      ? ['Turn authentication off', 'Anyone who reaches the cluster may then read, change and delete everything, without a password. Users and roles are kept.', 'auth/disable']
+      : ['Turn authentication on', 'Every request then needs a user. There must be a user root with the role root.', 'auth/enable'];
     const [label, warning, path] = change;
     const act = async () => {
       if (await confirm(label, h('p', {}, warning), label, isOn ? 'danger' : 'primary')) this.change(path, {}, label);

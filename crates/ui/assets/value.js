@@ -1,7 +1,8 @@
-// Shows a value as text, JSON or hex.
+// Shows a value as text, JSON or hex, and an object of Kubernetes as YAML.
 
-import { hexDump, isReadable, escape, size, toText } from './bytes.js';
+import { hexDump, isReadable, escape, size, toText, utf8 } from './bytes.js';
 import { button, copy, h } from './dom.js';
+import { kubernetesObject } from './kubernetes.js';
 
 /** Number of bytes of a value that are shown at first. */
 const SHOWN_MAX = 32 * 1024;
@@ -55,8 +56,10 @@ export function formatJson(text) {
     .join('') ?? null;
 }
 
-/** Returns the texts to compare values by: formatted JSON, text, or hex. */
+/** Returns the texts to compare values by: YAML, formatted JSON, text, or hex. */
 export function comparable(...values) {
+  const objects = values.map((bytes) => (bytes.length ? kubernetesObject(bytes)?.yaml : ''));
+  if (objects.some(Boolean)) return objects.map((yaml, i) => yaml ?? comparable(values[i])[0]);
   const texts = values.map(toText);
   if (texts.some((text) => text === null)) return values.map(hexDump);
   const json = texts.map((text) => (/^\s*[[{]/.test(text) ? formatJson(text) : null));
@@ -103,7 +106,8 @@ function asHex(bytes, all) {
 /** Creates a viewer with a tab for each format of the value. */
 export function valueView(bytes, label = 'Value') {
   const { text, json, best } = kinds(bytes);
-  let current = best;
+  let object = kubernetesObject(bytes);
+  let current = object ? 'YAML' : best;
   let all = false;
   const panel = h('div', { class: 'value', role: 'tabpanel', tabIndex: 0 });
   const more = button('Show all', () => {
@@ -112,10 +116,10 @@ export function valueView(bytes, label = 'Value') {
     panel.focus();
   });
   const rest = h('p', { class: 'rest' });
-  const tabs = ['Text', 'JSON', 'Hex'].map((name) =>
+  const tabs = [...(object ? ['YAML'] : []), 'Text', 'JSON', 'Hex'].map((name) =>
     button(name, () => choose(name), {
       role: 'tab',
-      disabled: name === 'JSON' && json === null,
+      disabled: (name === 'JSON' && json === null) || (name !== 'YAML' && Boolean(object?.isSecret)),
       title: name === 'JSON' && json === null ? 'The value is not JSON' : null,
     }),
   );
@@ -140,9 +144,10 @@ export function valueView(bytes, label = 'Value') {
       tab.tabIndex = chosen ? 0 : -1;
     }
     panel.setAttribute('aria-label', `${label} as ${current}`);
-    const length = current === 'JSON' ? json.reduce((sum, [, token]) => sum + token.length, 0) : bytes.length;
+    const shown = current === 'YAML' ? utf8(object.yaml) : bytes;
+    const length = current === 'JSON' ? json.reduce((sum, [, token]) => sum + token.length, 0) : shown.length;
     const most = current === 'Hex' ? HEX_SHOWN_MAX : SHOWN_MAX;
-    const parts = { Text: () => asText(bytes, all), JSON: () => asJson(json, all), Hex: () => asHex(bytes, all) };
+    const parts = { YAML: () => asText(shown, all), Text: () => asText(bytes, all), JSON: () => asJson(json, all), Hex: () => asHex(bytes, all) };
     panel.replaceChildren(...(bytes.length === 0 ? [h('p', { class: 'muted' }, 'empty')] : parts[current]()));
     const isCut = !all && length > most;
     rest.hidden = !isCut;
@@ -150,6 +155,14 @@ export function valueView(bytes, label = 'Value') {
   }
   show();
   const tools = h('span', { class: 'tools' }, h('span', { class: 'muted' }, size(bytes.length)));
+  const reveal = button('Show the secret', () => {
+    object = kubernetesObject(bytes, true);
+    for (const tab of tabs) tab.disabled = tab.textContent === 'JSON' && json === null;
+    reveal.remove();
+    show();
+    panel.focus();
+  }, { class: 'quiet' });
+  if (object?.isSecret) tools.append(reveal);
   // The clipboard is only available with HTTPS or on localhost.
   if (text !== null && navigator.clipboard) {
     tools.append(button('Copy', () => copy(text, 'Value'), { class: 'quiet' }));
@@ -159,6 +172,8 @@ export function valueView(bytes, label = 'Value') {
 
 /** Returns the beginning of a value as one line, for lists. */
 export function preview(bytes, most = 120) {
+  const object = kubernetesObject(bytes);
+  if (object) return object.title.slice(0, most);
   const part = escape(bytes.subarray(0, most));
   return bytes.length > most ? `${part}…` : part;
 }

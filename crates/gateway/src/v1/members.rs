@@ -14,6 +14,7 @@
 //! 64-bit numbers. Sizes are in bytes. `lag` is the number of log entries that the member has not
 //! applied, out of those that any member knows to be committed. `problems` are the member's own.
 //! A member that receives the store, because it is new or was away for long, has `received_percent`.
+//! A member that does not answer has `silent_seconds`, unless it has not answered since this one started.
 //! `conditions` are those of `/v1/conditions`; members of older versions have none.
 //! Every member reports all alarms, but an alarm is listed only with the member that raised it.
 
@@ -44,20 +45,37 @@ pub(super) async fn members(State(v1): State<Arc<V1>>, request: Request) -> Resp
     }
 }
 
+/// Answers `/v1/history`. A caller who may not see the members gets only what `/metrics` would have told it.
+pub(super) async fn history(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    if request.method() != Method::GET {
+        return error::only_get();
+    }
+    let (head, _) = request.into_parts();
+    let members = match v1.authorize(&head, STATUS, &StatusRequest {}).await {
+        Ok(()) => v1.member.histories().await,
+        Err(_) => Ok(vec![json!({ "history": v1.member.history() })]),
+    };
+    match members {
+        Ok(members) => answer(&json!({ "members": members })),
+        Err(message) => unavailable(message).into_response(),
+    }
+}
+
+fn unavailable(message: String) -> Error {
+    let code = Code::Unavailable;
+    Error::Rpc { code, message }
+}
+
 async fn standings(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
     v1.authorize(&head, STATUS, &StatusRequest {}).await?;
-    let standings = v1.member.standings().await;
-    let standings = standings.map_err(|message| Error::Rpc {
-        code: Code::Unavailable,
-        message,
-    })?;
+    let standings = v1.member.standings().await.map_err(unavailable)?;
     Ok(json!({
         "cluster_id": id(v1.member.cluster_id()),
         "member_id": id(v1.member.id()),
         "leader_id": id(v1.member.leader()),
         "alarms": alarms(&standings),
-        "members": list(&standings),
+        "members": list(v1, &standings),
     }))
 }
 
@@ -65,16 +83,20 @@ fn id(id: u64) -> String {
     format!("{id:x}")
 }
 
-fn list(standings: &[Standing]) -> Vec<Value> {
+fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
     let answers = standings
         .iter()
         .filter_map(|standing| standing.answer.as_ref().ok());
     let committed = answers.map(|answer| answer.status.raft_index).max();
     let committed = committed.unwrap_or(0);
-    standings
-        .iter()
-        .map(|standing| one(standing, committed))
-        .collect()
+    let describe = |standing: &Standing| {
+        let mut member = one(standing, committed);
+        if let (Err(_), Some(silence)) = (&standing.answer, v1.member.silence(standing.member.id)) {
+            member["silent_seconds"] = json!(silence.as_secs());
+        }
+        member
+    };
+    standings.iter().map(describe).collect()
 }
 
 /// An alarm in the text format of the errors in `Maintenance.Status`.

@@ -20,9 +20,11 @@ use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method};
 use kvd_api::error::{internal, passed_on};
 use kvd_api::go::parse_duration;
+use kvd_api::pb::etcdserverpb::DefragmentRequest;
+use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
-    CheckFollowRequest, CheckFollowResponse, ListLimitsRequest, Quotas, Report, ReportRequest,
-    TakeOverRequest, TakeOverResponse,
+    CheckFollowRequest, CheckFollowResponse, ListLimitsRequest, Quotas, RelayRequest, Report,
+    ReportRequest, TakeOverRequest, TakeOverResponse,
 };
 use prost::Message;
 use serde_json::{Value, json};
@@ -39,8 +41,51 @@ pub(super) async fn times(State(v1): State<Arc<V1>>, request: Request) -> Respon
     get(&v1, request, "Times", TEXT).await
 }
 
+/// Answers for this member, or for the one that the query names.
 pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    get(&v1, request, "Busiest", JSON).await
+    let message = match relayed(&request, Task::Busiest(ReportRequest {})) {
+        Ok(Some(message)) if request.method() == Method::GET => message,
+        Ok(_) => return get(&v1, request, "Busiest", JSON).await,
+        Err(error) => return error.into_response(),
+    };
+    let deadline = Instant::now() + v1.member.request_timeout();
+    let reply = call(&v1, request, "Relay", &message, Some(deadline)).await;
+    reply
+        .map(|Report { text }| uncached(JSON, text))
+        .into_response()
+}
+
+/// Defragments this member, or the one that the query names.
+pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> Response {
+    let task = Task::Defragment(DefragmentRequest {});
+    let message = match relayed(&request, task) {
+        Ok(message) => message.unwrap_or(RelayRequest {
+            member_id: v1.member.id(),
+            task: Some(task),
+        }),
+        Err(error) => return error.into_response(),
+    };
+    post(&v1, request, "Relay", &message, |_: Report| {
+        "{}\n".to_owned()
+    })
+    .await
+}
+
+/// Addresses a task to the `member` in the query. Returns `None` if the query has none.
+///
+/// Errors: the query cannot be read, or `member` is no ID.
+fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
+    let invalid = |reason| Error::from(passed_on(Code::InvalidArgument, reason));
+    let mut form = Form::default();
+    let query = request.uri().query().unwrap_or_default();
+    form.parse(query.as_bytes()).map_err(invalid)?;
+    let Some(text) = form.get("member").map(|it| String::from_utf8_lossy(it)) else {
+        return Ok(None);
+    };
+    let member_id = u64::from_str_radix(&text, 16)
+        .map_err(|_| invalid(format!("member is {text:?}: give an ID of /v1/members")))?;
+    let task = Some(task);
+    Ok(Some(RelayRequest { member_id, task }))
 }
 
 pub(super) async fn conditions(State(v1): State<Arc<V1>>, request: Request) -> Response {

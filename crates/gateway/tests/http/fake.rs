@@ -259,6 +259,18 @@ impl Member for FakeMember {
         Box::pin(std::future::ready(Ok(standings.into())))
     }
 
+    fn silence(&self, _id: u64) -> Option<std::time::Duration> {
+        Some(std::time::Duration::from_secs(90))
+    }
+
+    fn history(&self) -> serde_json::Value {
+        serde_json::json!({ "age": [0] })
+    }
+
+    fn histories(&self) -> BoxFuture<'_, Result<Vec<serde_json::Value>, String>> {
+        Box::pin(async { Ok(vec![serde_json::json!({ "name": "m0" })]) })
+    }
+
     fn cluster_id(&self) -> u64 {
         0x8c2f_f406_32fd_55ca
     }

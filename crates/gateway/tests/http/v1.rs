@@ -133,6 +133,20 @@ async fn members_are_listed_with_lag_alarms_and_problems() {
     assert_eq!(members[0]["version"], "3.7.1");
     assert_eq!(members[0]["kvd_version"], "0.1.0");
     assert_eq!(members[0]["revision"], 4);
+    let silences = [Value::Null, Value::Null, json!(90)];
+    assert_eq!(field("silent_seconds"), silences);
+}
+
+#[tokio::test]
+async fn only_users_get_the_history_of_other_members() {
+    for (token, members) in [
+        ("good", json!([{ "name": "m0" }])),
+        ("bad", json!([{ "history": { "age": [0] } }])),
+    ] {
+        let (_, _, body) = send(monitoring(true), "GET", "/v1/history", Some(token)).await;
+        let body: Value = serde_json::from_str(&body).expect("JSON");
+        assert_eq!(body["members"], members);
+    }
 }
 
 #[tokio::test]

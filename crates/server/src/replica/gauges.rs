@@ -12,20 +12,42 @@ impl MemberContext {
         self.metrics.render()
     }
 
+    /// Adds a sample to the history of the metrics.
+    pub(crate) fn record_metrics(&self) {
+        self.collect_sizes();
+        self.metrics.record_sample();
+    }
+
+    /// Returns the history of the metrics.
+    pub fn metrics_history(&self) -> serde_json::Value {
+        self.collect_sizes();
+        self.metrics.history()
+    }
+
+    /// Sets the gauges that the history has.
+    fn collect_sizes(&self) {
+        let (metrics, store) = (&self.metrics, &self.store);
+        metrics.mvcc_db_size.set(gauge(store.size()));
+        metrics.mvcc_db_size_in_use.set(gauge(store.size_in_use()));
+        metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));
+        metrics.leases.set(gauge(self.leases.len() as u64));
+        let watches = store.watch_stats();
+        metrics.debugging_mvcc_watch_stream.set(watches.streams);
+        metrics.debugging_mvcc_watcher.set(watches.watchers);
+        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
+        metrics.debugging_mvcc_pending_events.set(watches.pending);
+    }
+
     /// Sets the gauges that show the store, the alarms and the conditions.
     fn collect_metrics(&self) {
-        let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+        self.collect_sizes();
         let metrics = &self.metrics;
         // The signal for new indexes comes late.
         metrics.raft_status(&self.subscribe_raft_status().borrow(), self.member_id);
-        metrics.mvcc_db_size.set(gauge(self.store.size()));
         // A clock before 1970 is shown as 0.
         let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let clock = clock.unwrap_or_default().as_millis();
         metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
-        metrics
-            .mvcc_db_size_in_use
-            .set(gauge(self.store.size_in_use()));
         metrics.quota_backend_bytes.set(self.config.quota());
         for (metric, time) in [
             (&metrics.heartbeat_interval, self.config.heartbeat_interval),
@@ -33,9 +55,6 @@ impl MemberContext {
         ] {
             metric.set(gauge(time.as_millis() as u64));
         }
-        metrics
-            .debugging_mvcc_keys
-            .set(gauge(self.store.keys_count()));
         metrics
             .debugging_mvcc_current_revision
             .set(self.store.current_revision());
@@ -45,11 +64,6 @@ impl MemberContext {
         metrics
             .debugging_auth_revision
             .set(gauge(self.auth.view().revision()));
-        let watches = self.store.watch_stats();
-        metrics.debugging_mvcc_watch_stream.set(watches.streams);
-        metrics.debugging_mvcc_watcher.set(watches.watchers);
-        metrics.debugging_mvcc_slow_watcher.set(watches.slow);
-        metrics.debugging_mvcc_pending_events.set(watches.pending);
         let lag = self.store.watch_lag();
         metrics.watch_lag_max.set(lag.max);
         for (revisions, watchers) in lag.watchers {
@@ -58,7 +72,6 @@ impl MemberContext {
                 .with_label_values(&[&revisions.to_string()])
                 .set(watchers);
         }
-        metrics.leases.set(gauge(self.leases.len() as u64));
         metrics.set_alarms(&self.active_alarms());
         metrics
             .protocol_level
@@ -76,4 +89,8 @@ impl MemberContext {
             metrics.set_cluster_version(&version);
         }
     }
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
 }

@@ -15,6 +15,7 @@
 
 mod conditions;
 mod grpc;
+mod history;
 mod process;
 mod raft_events;
 mod slow;
@@ -32,6 +33,7 @@ use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use grpc::{Method, OpenCall};
+pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, private_bytes};
 pub use slow::Slow;
 pub use table::Table;
@@ -72,6 +74,7 @@ pub struct Metrics {
     received_percent: AtomicU32,
     recent_syncs: Mutex<conditions::Window>,
     recent_round_trips: Mutex<conditions::Window>,
+    history: Mutex<history::History>,
     /// The durations of reads.
     pub reads: ReadDurations,
     /// The counters of `/v2/stats`.
@@ -106,6 +109,8 @@ struct Peer {
     sent_bytes: IntCounter,
     received_bytes: IntCounter,
     round_trip: Histogram,
+    /// The time of its last answer to a probe.
+    last_answer: Mutex<Option<Instant>>,
 }
 
 /// The requests of clients with one API version.
@@ -150,6 +155,7 @@ impl Metrics {
             received_percent: AtomicU32::new(NOT_RECEIVING),
             recent_syncs: Mutex::default(),
             recent_round_trips: Mutex::default(),
+            history: Mutex::default(),
             reads,
             v2: v2::Counters::default(),
             slow_request,
@@ -381,6 +387,12 @@ impl Metrics {
         Outcomes::new(&self.table.request_duration, vec![kind])
     }
 
+    /// Returns the time since a peer has last answered a probe, or `None` if it has answered none.
+    pub fn silence(&self, id: u64) -> Option<Duration> {
+        let last_answer = *self.peers.read().get(&id)?.last_answer.lock();
+        last_answer.map(|time| time.elapsed())
+    }
+
     fn peer(&self, id: u64) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
             return Arc::clone(peer);
@@ -390,6 +402,7 @@ impl Metrics {
             sent_bytes: self.table.peer_sent_bytes.with_label_values(&[&name]),
             received_bytes: self.table.peer_received_bytes.with_label_values(&[&name]),
             round_trip: self.table.peer_round_trip.with_label_values(&[&name]),
+            last_answer: Mutex::default(),
         });
         Arc::clone(self.peers.write().entry(id).or_insert(peer))
     }

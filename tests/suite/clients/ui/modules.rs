@@ -14,7 +14,9 @@ const { escape, unescape, utf8, equal, prefixRange, keyAfter, compare, fromBase6
         fromHex, toHex, idToHex, hexToId, size } = await load('bytes.js');
 const { diffLines } = await load('diff.js');
 const { formatJson } = await load('value.js');
-const { parse, quantile, buckets, sum } = await load('prometheus.js');
+const { kubernetesObject } = await load('kubernetes.js');
+const { ranked } = await load('busiest.js');
+const { parse } = await load('prometheus.js');
 const { allows, describe, toPermission } = await load('permissions.js');
 const { revisionAt } = await load('times.js');
 const check = (good, what) => { if (!good) throw new Error(what); };
@@ -73,9 +75,21 @@ same(formatJson('{'), null, 'no JSON');
 const text = '# HELP a_b words here\na_b{x="1\\"2",y="\\\\n"} 3\na_b 4\nh_bucket{le="0.1"} 10\nh_bucket{le="+Inf"} 20\n';
 const { values, help } = parse(text);
 same(values.get('a_b')[0].labels, { x: '1"2', y: '\\n' }, 'labels');
-same([sum(values, 'a_b'), sum(values, 'none'), help.get('a_b')], [7, null, 'words here'], 'metrics');
-same(quantile([], buckets(values, 'h'), 0.25), 0.05, 'quantile');
-same(quantile(buckets(values, 'h'), buckets(values, 'h'), 0.5), null, 'nothing observed');
+same(help.get('a_b'), 'words here', 'help');
+
+const loads = [{ name: 'many', reads: 90, bytes: 1 }, { name: 'large', reads: 10, bytes: 99 }];
+const ranks = ranked([1, 2].map(() => ({ seconds: 2, users: loads })), 'users');
+same(ranks.map(({ name, reads }) => [name, reads]), [['large', 10], ['many', 90]], 'ranks');
+
+const pod = utf8('k8s\0\n\t\n\x02v1\x12\x03Pod\x12\x14\n\x0b\n\x01aZ\x06\n\x01k\x12\x011' +
+                 '\x12\x05\x08\x03\x12\x01x');
+const yaml = 'apiVersion: v1\nkind: Pod\nmetadata:\n  name: a\n  labels:\n    k: "1"\n2:\n  1: 3\n  2: x';
+same(kubernetesObject(pod).yaml, yaml, 'YAML');
+check(kubernetesObject(utf8('k8s:enc:aescbc:v1:k:')).yaml.includes('encrypted with aescbc'), 'encrypted');
+// No damage makes it throw.
+for (let round = 0; round < 3000; round++) {
+  kubernetesObject(pod.with(4 + (random() % (pod.length - 4)), random() % 256));
+}
 
 const b64 = (text) => toBase64(utf8(text));
 const permissions = [
@@ -90,6 +104,8 @@ same([may('write', 'm'), may('read', 'zz'), may('read', 'l')], [true, true, fals
 same(permissions.map((one) => describe(one).text), ['/a/*', 'the key k', 'from m on'], 'words');
 const times = [[5, 1000], [9, 1600]];
 same(['7', '10m', '700 s'].map((text) => revisionAt(text, times, 1_700_000)), ['7', '8', '8'], 'times');
+const dates = ['0h 10m ago', '1970-01-01 00:20', '1970-01-01T01:20:00+01:00'];
+same(dates.map((text) => revisionAt(text, times, 1_700_000)), ['8', '8', '8'], 'dates');
 const first = [times, [[2, 1000]]].map((known) => revisionAt('2h', known, 1_700_000));
 same(first, [null, '1'], 'before the first time');
 const noon = new Date(2026, 4, 4, 12).getTime();

@@ -26,7 +26,7 @@ async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result
     look(browser, "monitoring-cluster")?;
     browser.click("nav a", "Metrics")?;
     browser
-        .until("document.querySelectorAll('.spark').length >= 10")
+        .until("document.querySelectorAll('.plot').length >= 10")
         .await?;
     no_complaints(browser)?;
     let address = format!("127.0.0.1:{}", port.number());
@@ -50,6 +50,9 @@ async fn members_are_shown_at_once_without_a_majority() -> Result<()> {
     }
     browser.open(&cluster.members[0].client_url())?;
     browser.until_shown("1 of 3 answer: no quorum").await?;
+    browser.until_shown("Start the missing members").await?;
+    let offers = browser.eval("/Compact|member replace/.test(document.body.innerText)")?;
+    ensure!(offers == json!(false), "these need a quorum");
     look(browser, "no-majority")?;
     // The members were asked for before the member gave up on a question that needs a majority.
     let time = |path: &str, time: &str| {

@@ -114,7 +114,7 @@ async fn what_a_reader_sees(browser: &Browser) -> Result<()> {
     browser
         .until("document.querySelectorAll('.keylist li').length === 1")
         .await?;
-    browser.click(".keylist .name", "/app/name")?;
+    browser.click(".keylist .name", "name")?;
     browser
         .until_shown("Read only: no role of alice may write this key.")
         .await?;

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_tests::browser::{Browser, keys};
+use kvd_tests::browser::{Browser, PATIENCE, keys};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::wait;
 use serde_json::json;
 
 use super::{call, encode, get, look, no_complaints, put, turn};
@@ -56,6 +57,10 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
     browser.open(&format!("http://{address}/ui"))?;
     the_cluster(browser).await?;
     an_alarm(browser, &address).await?;
+    for member in &cluster.members {
+        let defragmentations = member.metric("etcd_disk_backend_defrag_duration_seconds_count")?;
+        ensure!(defragmentations == 1.0, "{}", member.name());
+    }
     the_keys(browser).await?;
     a_key(browser).await?;
     changes(browser, &address).await?;
@@ -63,7 +68,8 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
     hostile_names(browser).await?;
     the_watch(browser, &address).await?;
     the_leases(browser, &address).await?;
-    the_metrics(browser, &address).await?;
+    the_metrics(browser, &cluster.members[1].client_address()).await?;
+    a_secret(browser, &address).await?;
     earlier_lives(browser, &address).await?;
     the_frame(browser).await?;
     no_complaints(browser)?;
@@ -75,6 +81,8 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
     browser
         .until("document.querySelector('tbody .state.bad')")
         .await?;
+    browser.until_shown("down since ").await?;
+    browser.until_shown("kvctl member replace m2").await?;
     look(browser, "cluster-one-down")?;
     cluster.members[0]
         .terminate(Duration::from_secs(30))
@@ -87,7 +95,7 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
 
 async fn the_cluster(browser: &Browser) -> Result<()> {
     browser
-        .until("document.querySelectorAll('tbody tr').length === 3")
+        .until("document.querySelectorAll('[aria-label=Members] tbody tr').length === 3")
         .await?;
     browser
         .until("document.querySelectorAll('tbody .state.good').length === 3")
@@ -105,6 +113,11 @@ async fn the_cluster(browser: &Browser) -> Result<()> {
     browser
         .until("document.querySelectorAll('tbody th a[href$=\"/ui/\"]').length === 3")
         .await?;
+    browser.until_shown(" of 2.00 GiB").await?;
+    browser.until_shown("no corruption alarm").await?;
+    browser.until_shown("Request latency, p99").await?;
+    let mentions_autopilot = browser.eval("document.body.innerText.includes('Autopilot')")?;
+    ensure!(mentions_autopilot == json!(false), "autopilot is off");
     look(browser, "cluster")
 }
 
@@ -127,6 +140,10 @@ async fn an_alarm(browser: &Browser, address: &str) -> Result<()> {
         .until_shown("Removes the history of all keys")
         .await?;
     browser.click("dialog button", "Cancel")?;
+    browser.until_shown("kvctl compaction now").await?;
+    browser.click(".alarmed button", "Defragment…")?;
+    browser.click("dialog button", "Defragment")?;
+    browser.until_shown("Defragment: done.").await?;
     browser.click(".alarmed button", "Disarm alarms…")?;
     browser.click("dialog button", "Disarm alarms")?;
     browser
@@ -161,6 +178,9 @@ async fn the_keys(browser: &Browser) -> Result<()> {
         .await?;
     browser.click(".keylist .name", "/pods/")?;
     browser.until_shown("100 keys and more at revision").await?;
+    browser
+        .until("document.querySelector('.keylist .name').textContent === 'web-000'")
+        .await?;
     browser
         .until("document.querySelector('.keyname')?.textContent === '/pods/web-000'")
         .await?;
@@ -497,7 +517,10 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     browser.until_shown("/services/b").await?;
     look(browser, "leases")?;
     // A key shows for how long it has to live, and a new one can get a time.
-    browser.eval("location.hash = '#/keys?k=/services/a'")?;
+    browser.eval("location.hash = '#/keys?p=/services/&k=/services/a'")?;
+    browser
+        .until("document.querySelectorAll('.keylist .lifetime').length === 2")
+        .await?;
     browser
         .until("/Time to live\\s+1\\d min( \\d+ s)? by lease/.test(document.body.innerText)")
         .await?;
@@ -506,7 +529,7 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     browser
         .until("document.activeElement.name === 'key'")
         .await?;
-    browser.press("/services/short")?;
+    browser.eval("(document.activeElement.value = '/services/short', true)")?;
     browser.eval("(document.querySelector('[name=lease]').value = '2h', true)")?;
     browser.click("dialog button", "Review…")?;
     browser.click("dialog button", "Create")?;
@@ -535,20 +558,40 @@ async fn the_leases(browser: &Browser, address: &str) -> Result<()> {
     Ok(())
 }
 
+/// A Secret of Kubernetes is YAML, and its data is hidden until the user asks.
+async fn a_secret(browser: &Browser, address: &str) -> Result<()> {
+    let secret = b"k8s\0\x0a\x0c\x0a\x02v1\x12\x06Secret\x12\x15\
+                   \x0a\x04\x0a\x02db\x12\x0d\x0a\x02pw\x12\x07hunter2";
+    put(address, "/registry/secrets/db", secret)?;
+    browser.eval("location.hash = '#/keys?k=/registry/secrets/db'")?;
+    browser
+        .until_shown("kind: Secret\nmetadata:\n  name: db\ndata:\n  pw: <hidden, mark")
+        .await?;
+    let is_shown = browser.eval("document.body.textContent.includes('hunter2')")?;
+    ensure!(is_shown == json!(false), "the secret is in the page");
+    look(browser, "secret")?;
+    browser.click("button", "Show the secret")?;
+    browser.until_shown("pw: hunter2").await
+}
+
+/// `address` is that of another member than the page's.
 async fn the_metrics(browser: &Browser, address: &str) -> Result<()> {
     browser.click("nav a", "Metrics")?;
+    // A line for each member, and a time axis.
+    let keys =
+        "[...document.querySelectorAll('.chart')].find((e) => e.innerText.startsWith('Keys'))";
     browser
-        .until("document.querySelectorAll('.spark').length >= 10")
+        .until(&format!(
+            "{keys}?.querySelectorAll('.line[d^=M]').length === 3 && {keys}.querySelector('time')"
+        ))
         .await?;
-    put(address, "/metrics/a/b", "x")?;
-    browser
-        .until("document.querySelector('.busiest')?.innerText.includes('/metrics/a/')")
-        .await?;
-    let puts =
-        "[...document.querySelectorAll('.chart')].find((e) => e.innerText.startsWith('Puts'))";
-    browser
-        .until(&format!("{puts}.querySelector('.spark')"))
-        .await?;
+    wait::until("the busiest prefix", PATIENCE, || async {
+        put(address, "/metrics/a/b", "x")?;
+        let text = browser.eval("document.querySelector('.busiest').innerText")?;
+        ensure!(text.to_string().contains("/metrics/a/"), "{text}");
+        Ok(())
+    })
+    .await?;
     browser.eval("(document.querySelector('.all-metrics').open = true)")?;
     browser.eval(
         "(() => { const f = document.querySelector('[name=metric]'); f.value = 'etcd_server_has_leader'; \

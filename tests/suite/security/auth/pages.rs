@@ -15,7 +15,8 @@ const SOON: Duration = Duration::from_secs(60);
 const NAME: &str = "walrus";
 
 /// The pages that show a member's name or URL to users.
-const FOR_USERS: [&str; 6] = [
+const FOR_USERS: [&str; 7] = [
+    "/v1/history",
     "/v1/autopilot",
     "/v1/members",
     "/v2/machines",

@@ -23,5 +23,5 @@ mod status;
 pub(crate) use change::change;
 pub(crate) use leader::as_leader_if;
 pub use service::MembersService;
-pub use status::{StandingService, standings};
+pub use status::{StandingService, histories, standings};
 pub(crate) use status::{ask_all, ask_until, inspect};

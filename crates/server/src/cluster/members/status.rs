@@ -11,6 +11,7 @@ use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
+use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use crate::error::Result;
@@ -87,7 +88,7 @@ async fn ask(
 pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
     let request = StandingRequest {
         with_metrics: true,
-        with_renewals: false,
+        ..StandingRequest::default()
     };
     match reply_of(member, id, request).await {
         Ok(reply) => Inspection {
@@ -102,6 +103,28 @@ pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
             ..Inspection::default()
         },
     }
+}
+
+/// Asks all members for the history of their metrics. Each has its `history`, or the `failure` to get it.
+///
+/// Errors: those of reading this member's own records.
+pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
+    let request = StandingRequest {
+        with_history: true,
+        ..StandingRequest::default()
+    };
+    let members = apply::members(&member.store)?;
+    let histories = members.into_iter().map(|record| async move {
+        let mut entry = json!({ "id": format!("{:x}", record.id), "name": record.name });
+        let reply = reply_of(member, record.id, request).await;
+        match reply.map(|reply| serde_json::from_str(&reply.history)) {
+            Ok(Ok(history)) => entry["history"] = history,
+            Ok(Err(_)) => entry["failure"] = json!("its version keeps no history"),
+            Err(failure) => entry["failure"] = json!(failure),
+        }
+        entry
+    });
+    Ok(futures_util::future::join_all(histories).await)
 }
 
 async fn reply_of(
@@ -134,6 +157,9 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
     if request.with_metrics {
         reply.metrics = member.metrics_text();
     }
+    if request.with_history {
+        reply.history = member.metrics_history().to_string();
+    }
     for reporter in member.reporters.all() {
         reporter.add_standing(&mut reply);
     }
@@ -147,6 +173,10 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
 fn explain(status: &Status) -> String {
     if kvd_raft::was_not_sent(status) {
         return "cannot connect".to_owned();
+    }
+    // Until it has joined, a member serves only plain HTTP on its peer port.
+    if status.message().contains("404 Not Found") {
+        return "it runs, but has not joined the cluster".to_owned();
     }
     status.message().to_owned()
 }

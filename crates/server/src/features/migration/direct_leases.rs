@@ -154,7 +154,7 @@ pub(super) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> R
 async fn ask_renewals(migration: &Migration) -> Result<Arc<[Standing]>> {
     let request = StandingRequest {
         with_renewals: true,
-        with_metrics: false,
+        ..StandingRequest::default()
     };
     members::ask_all(&migration.member, request).await
 }

@@ -98,7 +98,7 @@ fn series(collector: &impl Collector) -> impl Iterator<Item = Metric> {
 }
 
 /// Adds up the histograms of all series.
-fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
+pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
     let mut sums: Vec<(f64, f64)> = Vec::new();
     for metric in series(histograms) {
         let histogram = metric.get_histogram();

@@ -65,6 +65,17 @@ impl Method {
         self.is_stream
     }
 
+    /// Returns the number of calls that have started.
+    pub(super) fn started(&self) -> u64 {
+        self.started.get()
+    }
+
+    /// Returns the number of calls that have failed. Those that their client cancelled are left out.
+    pub(super) fn failed(&self) -> u64 {
+        let failures = &self.handled[Code::Unknown as usize..];
+        failures.iter().map(IntCounter::get).sum()
+    }
+
     /// Counts the start of a call from `remote`. `None` stands for a Unix socket.
     pub fn begin(self: &Arc<Self>, remote: Option<SocketAddr>) -> OpenCall {
         self.started.inc();

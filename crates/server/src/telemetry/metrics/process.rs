@@ -46,12 +46,23 @@ impl ProcessStats {
             private_bytes: kilobytes(&status, "RssAnon:"),
             virtual_bytes: kilobytes(&status, "VmSize:"),
             virtual_max_bytes: getrlimit(Resource::As).current.unwrap_or(u64::MAX),
-            cpu_seconds: (field(&stat, 14) + field(&stat, 15)) / TICKS_PER_SECOND,
+            cpu_seconds: cpu_seconds(&stat),
             start_seconds: boot_seconds(&uptime) + field(&stat, 22) / TICKS_PER_SECOND,
             open_fds: open_fds as u64,
             max_fds: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         }
     }
+}
+
+/// Reads the CPU time of this process in seconds, and its resident memory in bytes.
+pub(super) fn usage() -> (f64, u64) {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let resident_bytes = kilobytes(&read("/proc/self/status"), "VmRSS:");
+    (cpu_seconds(&read("/proc/self/stat")), resident_bytes)
+}
+
+fn cpu_seconds(stat: &str) -> f64 {
+    (field(stat, 14) + field(stat, 15)) / TICKS_PER_SECOND
 }
 
 /// Reads the memory of this process without files, in bytes.

@@ -1,7 +1,7 @@
 //! Counts the events of consensus.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prometheus::IntGaugeVec;
 
@@ -29,7 +29,9 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn peer_round_trip(&self, to: u64, took: Duration) {
-        self.peer(to).round_trip.observe(took.as_secs_f64());
+        let peer = self.peer(to);
+        peer.round_trip.observe(took.as_secs_f64());
+        *peer.last_answer.lock() = Some(Instant::now());
         self.v2.answered(to, took);
     }
 

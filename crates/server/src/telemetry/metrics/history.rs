@@ -1,0 +1,181 @@
+//! Keeps some metrics of the last hour, for the charts of the web UI.
+//!
+//! Every [`SAMPLE_INTERVAL`] the member takes a *reading* of its metrics. Two readings give a *sample*: rates
+//! for counters, the 99th percentile for histograms, and the newer value for gauges. The samples are in
+//! memory, so the history begins again at each start.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, Value, json};
+
+use super::conditions::buckets;
+use super::{Metrics, process};
+
+/// Time between two samples.
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of samples in an hour.
+const SAMPLES_MAX: usize = 360;
+/// Shortest time that gives a rate.
+const SPAN_MIN: Duration = Duration::from_millis(500);
+
+/// The value of a metric at one time.
+enum Measure {
+    Gauge(f64),
+    Counter(f64),
+    /// Upper bounds, each with the number of values up to it.
+    Histogram(Vec<(f64, f64)>),
+}
+
+/// The metrics at one time, by their names in the report.
+struct Reading {
+    taken: Instant,
+    measures: Vec<(&'static str, Measure)>,
+}
+
+/// The values of a reading, in its order. NaN stands for a histogram without new values.
+struct Sample {
+    taken: Instant,
+    values: Vec<f32>,
+}
+
+/// The samples of the last hour, oldest first.
+#[derive(Default)]
+pub(super) struct History {
+    last_reading: Option<Reading>,
+    samples: VecDeque<Sample>,
+}
+
+impl Metrics {
+    /// Adds a sample to the history. The caller sets the gauges first.
+    pub fn record_sample(&self) {
+        let reading = self.reading();
+        let mut history = self.history.lock();
+        let sample = history.sample_until(&reading);
+        history.samples.extend(sample);
+        if history.samples.len() > SAMPLES_MAX {
+            history.samples.pop_front();
+        }
+        history.last_reading = Some(reading);
+    }
+
+    /// Returns an array for each metric, and one with the `age` of each sample in seconds. The last sample
+    /// covers the time up to now.
+    pub fn history(&self) -> Value {
+        let reading = self.reading();
+        let history = self.history.lock();
+        let newest = history.sample_until(&reading);
+        let samples = || history.samples.iter().chain(&newest);
+        // JSON has `null` for NaN.
+        let rounded = |value: f64| json!((value * 1e5).round() / 1e5);
+        let ages = samples().map(|it| reading.taken.duration_since(it.taken).as_secs());
+        let mut series = Map::from_iter([("age".to_owned(), ages.collect())]);
+        for (index, (name, _)) in reading.measures.iter().enumerate() {
+            let values = samples().map(|it| rounded(it.values[index].into()));
+            series.insert((*name).to_owned(), values.collect());
+        }
+        series.into()
+    }
+
+    fn reading(&self) -> Reading {
+        use Measure::{Counter, Gauge, Histogram};
+        let gauge = |gauge: &prometheus::IntGauge| Gauge(gauge.get() as f64);
+        let requests = self.rpcs.values().map(|it| it.started()).sum::<u64>();
+        let errors = self.rpcs.values().map(|it| it.failed()).sum::<u64>();
+        let (cpu_seconds, resident_bytes) = process::usage();
+        let measures = vec![
+            ("requests", Counter(requests as f64)),
+            ("errors", Counter(errors as f64)),
+            ("latency", Histogram(buckets(&self.request_duration))),
+            ("puts", Counter(self.mvcc_put.get() as f64)),
+            ("ranges", Counter(self.mvcc_range.get() as f64)),
+            ("proposals_pending", gauge(&self.proposals_pending)),
+            ("log_sync", Histogram(buckets(&self.wal_fsync))),
+            ("store_commit", Histogram(buckets(&self.backend_commit))),
+            ("round_trip", Histogram(buckets(&self.peer_round_trip))),
+            ("store_size", gauge(&self.mvcc_db_size)),
+            ("store_in_use", gauge(&self.mvcc_db_size_in_use)),
+            ("keys", gauge(&self.debugging_mvcc_keys)),
+            ("watchers", gauge(&self.debugging_mvcc_watcher)),
+            ("leases", gauge(&self.leases)),
+            ("cpu", Counter(cpu_seconds)),
+            ("memory", Gauge(resident_bytes as f64)),
+            (
+                "leader_changes",
+                Gauge(self.leader_changes_seen.get() as f64),
+            ),
+        ];
+        Reading {
+            taken: Instant::now(),
+            measures,
+        }
+    }
+}
+
+impl History {
+    /// Returns the sample from the last reading to `reading`, or `None` if that time is too short.
+    fn sample_until(&self, reading: &Reading) -> Option<Sample> {
+        let before = self.last_reading.as_ref()?;
+        let span = reading.taken.duration_since(before.taken);
+        let pairs = before.measures.iter().zip(&reading.measures);
+        let values = pairs.map(|((_, old), (_, new))| match (old, new) {
+            (Measure::Counter(old), Measure::Counter(new)) => (new - old) / span.as_secs_f64(),
+            (Measure::Histogram(old), Measure::Histogram(new)) => percentile(old, new),
+            (_, Measure::Gauge(value)) => *value,
+            _ => f64::NAN,
+        });
+        (span >= SPAN_MIN).then(|| Sample {
+            taken: reading.taken,
+            values: values.map(|value| value as f32).collect(),
+        })
+    }
+}
+
+/// Returns the 99th percentile of the values between two readings, as Prometheus interpolates it. Returns NaN
+/// if there are none.
+fn percentile(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
+    let added = |index: usize| new[index].1 - old.get(index).map_or(0.0, |(_, count)| *count);
+    let rank = 0.99 * new.len().checked_sub(1).map_or(0.0, added);
+    let (mut lower, mut below) = (0.0, 0.0);
+    for (index, (bound, _)) in new.iter().enumerate().filter(|_| rank > 0.0) {
+        let count = added(index);
+        match count >= rank {
+            true if bound.is_infinite() => return lower,
+            true => return lower + (bound - lower) * (rank - below) / (count - below),
+            false => (lower, below) = (*bound, count),
+        }
+    }
+    f64::NAN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Level;
+    use super::*;
+
+    #[test]
+    fn a_percentile_covers_only_the_values_between_two_readings() {
+        let histogram = |fast, all| [(1.0, fast), (2.0, all), (f64::INFINITY, all)];
+        let old = histogram(1000.0, 1000.0);
+        assert_eq!(percentile(&old, &histogram(1000.0, 1100.0)), 1.99);
+        assert_eq!(percentile(&[], &old), 0.99);
+        assert!(percentile(&old, &old).is_nan() && percentile(&[], &[]).is_nan());
+    }
+
+    #[test]
+    fn the_history_keeps_an_hour_of_rates() {
+        let metrics = Metrics::new(Level::Basic, "");
+        for _ in 0..SAMPLES_MAX + 5 {
+            if let Some(reading) = &mut metrics.history.lock().last_reading {
+                reading.taken -= SAMPLE_INTERVAL;
+            }
+            metrics.mvcc_put.inc_by(50);
+            metrics.record_sample();
+        }
+        assert_eq!(metrics.history.lock().samples.len(), SAMPLES_MAX);
+        let history = metrics.history();
+        let rate = history["puts"][0].as_f64().expect("a rate");
+        assert!(rate > 1.0 && rate <= 5.0, "{rate}");
+        assert_eq!(history["latency"][0], Value::Null);
+    }
+}

@@ -1,0 +1,121 @@
+// Charts of the last hour, with a line for each member. The members keep the samples.
+
+import * as api from './api.js';
+import { size } from './bytes.js';
+import { count, h, poll, svg } from './dom.js';
+
+const INTERVAL_MS = 5_000;
+const WIDTH = 240;
+const HEIGHT = 64;
+/** Number of line styles in the style sheet. */
+const STYLES = 5;
+/** The time axis is the shortest of these that holds all samples, in seconds. */
+const SPANS = [120, 600, 1_800, 3_600];
+
+export const milliseconds = (seconds) => {
+  const ms = seconds * 1_000;
+  return `${ms >= 100 ? ms.toFixed(0) : ms >= 1 ? ms.toFixed(1) : ms.toFixed(2)} ms`;
+};
+const perSecond = (value) => `${count(value >= 10 ? Math.round(value) : value)}/s`;
+const whole = (value) => count(Math.round(value));
+const percent = (value) => `${(value * 100).toFixed(value < 0.1 ? 1 : 0)} %`;
+
+/** The charts by the name of their series. The headline is the sum with `isSummed`, and else the highest. */
+const CHARTS = {
+  requests: { label: 'Requests', format: perSecond, isSummed: true },
+  latency: { label: 'Request latency, p99', format: milliseconds },
+  errors: { label: 'Failed requests', format: perSecond, isSummed: true },
+  puts: { label: 'Puts', format: perSecond },
+  ranges: { label: 'Ranges', format: perSecond, isSummed: true },
+  proposals_pending: { label: 'Proposals pending', format: whole, isSummed: true },
+  log_sync: { label: 'Log sync, p99', format: milliseconds },
+  store_commit: { label: 'Store commit, p99', format: milliseconds },
+  round_trip: { label: 'Peer round trip, p99', format: milliseconds },
+  store_size: { label: 'Store size', format: size },
+  store_in_use: { label: 'Store in use', format: size },
+  keys: { label: 'Keys', format: whole },
+  watchers: { label: 'Watchers', format: whole, isSummed: true },
+  leases: { label: 'Leases', format: whole },
+  cpu: { label: 'CPU', format: percent },
+  memory: { label: 'Memory', format: size },
+  leader_changes: { label: 'Leader changes', format: whole },
+};
+
+/** The last history of each member, by ID. It outlives the member's answers. */
+const lastHistories = new Map();
+
+/** Returns the members in order of name, as { name, failure, times, history }. Times are seconds since 1970. */
+async function loadMembers(signal) {
+  const { members } = await api.getJson('v1/history', signal);
+  const now = Date.now() / 1_000;
+  const named = members.map(({ id, name, failure, history }) => {
+    if (history) lastHistories.set(id, { history, times: history.age.map((age) => now - age) });
+    return { name: name || id || 'this member; only users see the others', failure, history: {}, times: [], ...lastHistories.get(id) };
+  });
+  return named.toSorted((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+}
+
+/** Shows the charts with these names, and keeps them current until `signal`. */
+export function chartsView(signal, names = Object.keys(CHARTS)) {
+  const legend = h('ul', { class: 'legend', 'aria-label': 'Members' });
+  const list = h('ul', { class: 'charts', 'aria-label': 'Charts' });
+  const load = async () => {
+    try {
+      const members = await loadMembers(signal);
+      const end = Date.now() / 1_000;
+      const age = end - Math.min(end, ...members.map(({ times }) => times[0] ?? end));
+      const axis = { end, span: SPANS.find((span) => span >= age) ?? SPANS.at(-1) };
+      legend.replaceChildren(...members.map(legendEntry));
+      list.replaceChildren(...names.map((name) => chart(name, members, axis)));
+    } catch (error) {
+      if (!api.isAborted(error)) legend.replaceChildren(h('li', { class: 'bad' }, api.explain(error)));
+    }
+  };
+  poll(load, INTERVAL_MS, signal);
+  return h('div', {}, legend, list);
+}
+
+function line(place, path) {
+  return svg('path', { d: path, class: `line line-${place % STYLES}`, 'vector-effect': 'non-scaling-stroke' });
+}
+
+function legendEntry({ name, failure }, place) {
+  const sample = svg('svg', { viewBox: '0 0 24 8', 'aria-hidden': 'true' }, line(place, 'M0 4H24'));
+  return h('li', {}, sample, name, failure ? h('span', { class: 'bad' }, `(${failure})`) : null);
+}
+
+function chart(name, members, axis) {
+  const { label, format, isSummed } = CHARTS[name];
+  const series = members.map(({ history }) => history[name] ?? []);
+  const top = Math.max(0, ...series.flat());
+  const latest = members.map(({ failure }, place) => (failure ? null : series[place].at(-1) ?? null));
+  const known = latest.filter((value) => value !== null);
+  const headline = known.length ? format(isSummed ? known.reduce((a, b) => a + b) : Math.max(...known)) : '–';
+  const each = members.map((member, place) => `${member.name}: ${latest[place] === null ? '–' : format(latest[place])}`).join(', ');
+  const lines = members.map(({ times }, place) => line(place, path(times, series[place], top, axis)));
+  const attributes = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', class: 'plot', role: 'img' };
+  const ticks = [1, 0.5, 0].map((part) => h('time', {}, clock(axis.end - part * axis.span)));
+  return h(
+    'li',
+    { class: 'chart panel', title: each },
+    h('div', { class: 'chart-head' }, h('h2', {}, label), h('span', { class: 'chart-value' }, headline)),
+    h('div', { class: 'axis' }, h('span', {}, top > 0 ? `0 to ${format(top)}` : 'none'), members.length > 1 ? (isSummed ? 'sum' : 'highest') : null),
+    svg('svg', { ...attributes, 'aria-label': `${label}: at most ${format(top)}, now ${each}` }, lines),
+    h('div', { class: 'axis' }, ticks),
+  );
+}
+
+function clock(seconds) {
+  return new Date(seconds * 1_000).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit' });
+}
+
+/** Returns a line through the values. A null makes a gap, and a value between two gaps a dot. */
+function path(times, values, top, { end, span }) {
+  const steps = values.map((value, i) => {
+    if (value === null || times[i] < end - span) return '';
+    const x = (WIDTH * (1 - (end - times[i]) / span)).toFixed(1);
+    const y = (HEIGHT - 2 - (value / (top || 1)) * (HEIGHT - 8)).toFixed(1);
+    return (values[i - 1] ?? null) === null || times[i - 1] < end - span ? `M${x} ${y}h0.1` : `L${x} ${y}`;
+  });
+  return steps.join('');
+}

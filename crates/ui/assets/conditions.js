@@ -1,0 +1,93 @@
+// The problems of the cluster with their remedies: members that are down, and the members' health conditions.
+
+import { duration, h } from './dom.js';
+
+/** Shows health by shape, word and colour. */
+export function state(good) {
+  return h('span', { class: `state ${good ? 'good' : 'bad'}`, role: 'img', 'aria-label': good ? 'good' : 'failed' }, good ? '●' : '▲');
+}
+
+export function answers(member) {
+  return member.version !== undefined;
+}
+
+/** Returns the members that vote, those of them that answer, and how many more may fail. */
+export function quorum(members) {
+  const voters = members.filter((member) => member.role !== 'learner');
+  const answering = voters.filter(answers);
+  return { voters, answering, spare: answering.length - (Math.floor(voters.length / 2) + 1) };
+}
+
+/** Returns the health conditions of all members, the bad ones first. Equal ones are merged, with their members. */
+export function conditions(members) {
+  const merged = new Map();
+  for (const member of members) {
+    for (const condition of member.conditions ?? []) {
+      const key = [condition.name, condition.state, condition.cause].join();
+      if (!merged.has(key)) merged.set(key, { ...condition, members: new Set() });
+      merged.get(key).members.add(member.name || member.id);
+    }
+  }
+  const rank = ({ state: kind }) => ['bad', 'unknown', 'good'].indexOf(kind);
+  return [...merged.values()].toSorted((a, b) => rank(a) - rank(b));
+}
+
+/** Says since when a member has not answered the one that serves the page. */
+export function downSince({ silent_seconds: seconds }) {
+  if (seconds === undefined) return 'no answer since this member started';
+  const time = new Date(Date.now() - seconds * 1_000).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit' });
+  return `down since ${time} (${duration(seconds)})`;
+}
+
+/** Returns { cause, remedy } for each problem. As in `kvctl doctor`, a change of members needs a quorum. */
+export function problems(members, hasQuorum) {
+  const found = members.filter((member) => !answers(member)).map((member) => absence(member, hasQuorum));
+  if (quorum(members).spare < 0) {
+    found.unshift({
+      cause: 'this member reaches no quorum, so it cannot write',
+      remedy: 'Start the missing members, or repair the network to them: they may be serving clients behind it. If their disks are lost for good, `kvctl doctor` names the steps.',
+    });
+  }
+  return [...found, ...conditions(members).filter(({ state: kind }) => kind === 'bad')];
+}
+
+function absence({ id, name, problems: [reason] }, hasQuorum) {
+  if (!name) {
+    const removal = hasQuorum ? ` If it is not wanted, run \`kvctl member remove ${id}\`.` : '';
+    return { cause: `member ${id} was added but never started`, remedy: `Start it with --initial-cluster-state=existing.${removal}` };
+  }
+  const cause = `${name} does not answer: ${reason}`;
+  if (reason.includes('repairs its damaged store')) return { cause, remedy: 'It needs no command while a healthy member runs.' };
+  // A shell must take the name as one word.
+  const word = /^\w[\w.-]*$/.test(name) ? name : id;
+  const replacement = hasQuorum ? ` If its disk is lost, run \`kvctl member replace ${word}\`.` : '';
+  return { cause, remedy: `Start it again. If it runs, check the network to it.${replacement}` };
+}
+
+/** Lists problems. Those with the same remedy share it, and its commands stand out. */
+export function problemsView(found) {
+  const items = [...Map.groupBy(found, ({ remedy }) => remedy)].map(([remedy, some]) =>
+    h(
+      'li',
+      {},
+      some.map(({ cause }) => h('div', {}, state(false), ' ', h('strong', {}, cause))),
+      h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
+    ),
+  );
+  return h('ul', { class: 'plain problems' }, items);
+}
+
+/** Lists the conditions that are good or unknown. Their names say what was checked, not what was found. */
+export function checkedView(all) {
+  const names = (some) => [...new Set(some.map(({ name }) => name.replaceAll('_', ' ')))].join(', ');
+  const good = all.filter(({ name }) => all.every((other) => other.name !== name || other.state === 'good'));
+  const noted = all.filter(({ state: kind, cause }) => kind === 'good' && cause);
+  const unknown = all.filter(({ state: kind }) => kind === 'unknown');
+  return h(
+    'ul',
+    { class: 'plain' },
+    good.length ? h('li', {}, state(true), ` Checked, and no problem found: ${names(good)}`) : null,
+    noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)),
+    unknown.map((one) => h('li', { class: 'muted' }, `? ${names([one])} of ${[...one.members].join(', ')} is unknown: ${one.cause}`)),
+  );
+}
