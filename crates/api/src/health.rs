@@ -19,6 +19,8 @@ pub const REPAIRING: &str = "this member repairs its damaged store from another 
 /// The steps that end a difference between members without a majority.
 pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Otherwise replace the members that \
                               are wrong. Then run `kvctl alarm disarm`.";
+/// The first step after a quorum loss.
+pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may be serving clients behind it.";
 /// Share of the quota above which a store is nearly full.
 const FULL: f64 = 0.8;
 /// Share of a store's file above which unused space is worth freeing, and the smallest such file.
@@ -301,13 +303,27 @@ pub fn no_space_remedy() -> String {
     format!("{FREE_SPACE}. Then run `kvctl alarm disarm`.")
 }
 
+/// Returns the last resort after a quorum loss.
+pub fn forced_start(survivor: &str) -> String {
+    format!(
+        "Only if their disks are lost for good: stop all members, start {survivor} once with \
+         --force-new-cluster, and add new members to it. Writes that it lacks are then lost. If its last \
+         start had that flag, start it once without it first."
+    )
+}
+
 /// Returns the steps that give a member a new disk.
 pub fn replacement(member: &Member) -> String {
-    let name = match member.name.is_empty() || member.name.starts_with('-') {
-        true => format!("{:x}", member.id),
-        false => shell_word(&member.name),
-    };
-    format!("`kvctl member replace {name}` does that, and prints the flags for its next start")
+    let command = replace_command(&member.name, member.id);
+    format!("{command} does that, and prints the flags for its next start")
+}
+
+/// Returns the command that replaces a member, in backquotes.
+pub fn replace_command(name: &str, id: u64) -> String {
+    match name.is_empty() || name.starts_with('-') {
+        true => format!("`kvctl member replace {id:x}`"),
+        false => format!("`kvctl member replace {}`", shell_word(name)),
+    }
 }
 
 /// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]

@@ -53,7 +53,7 @@ pub enum Error {
     /// The state machine lacks entries that the log has purged.
     #[error(
         "the store is {}, but the log begins only after entry {purged}: the store's files are missing \
-         or older than the log; restore them, or remove the member and add it again",
+         or older than the log; restore them, or replace the member: `kvctl member replace NAME`",
         applied.map_or("empty".into(), |index| format!("at entry {index}"))
     )]
     StoreBehindLog {

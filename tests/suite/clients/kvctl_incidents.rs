@@ -1,10 +1,12 @@
-//! Incidents on three members, through a forwarded port. The commands of each remedy are run as printed.
+//! Incidents on three members, through a forwarded port. The commands of each remedy, and those of the
+//! runbook, are run as printed.
 
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use kvd_client::pb::{AlarmMember, AlarmType};
+use anyhow::{Context, Result, anyhow, ensure};
+use kvd_api::health::{Figures, TIE_REMEDY};
+use kvd_client::pb::{AlarmMember, AlarmType, StatusResponse};
 use kvd_client::{Client, GetOptions, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
@@ -12,6 +14,7 @@ use kvd_tests::ports::Port;
 use kvd_tests::{process, wait};
 
 const LONG: Duration = Duration::from_secs(60);
+const RUNBOOK: &str = include_str!("../../../docs/incidents.md");
 
 /// Members that advertise a port on which nothing listens.
 struct Forwarded {
@@ -62,12 +65,42 @@ async fn diagnosis(member: &Member, problem: &str) -> Result<String> {
 /// Runs the commands in the line after `problem`. Returns the output of the last one.
 fn follow(member: &Member, text: &str, problem: &str) -> Result<String> {
     let mut lines = text.lines().skip_while(|line| !line.contains(problem));
-    let remedy = lines.nth(1).context("a remedy")?;
+    apply(member, lines.nth(1).context("a remedy")?)
+}
+
+/// Runs the commands that a text names. Returns the output of the last one.
+fn apply(member: &Member, remedy: &str) -> Result<String> {
     let commands = remedy.split('`').filter_map(|it| it.strip_prefix("kvctl "));
-    let mut outputs = commands
-        .map(|line| succeed(member, line))
-        .collect::<Result<Vec<_>>>()?;
-    outputs.pop().context("a command")
+    let outputs = commands.map(|line| succeed(member, line));
+    let output = outputs.collect::<Result<Vec<_>>>()?.pop();
+    output.with_context(|| format!("a command in {remedy}"))
+}
+
+/// Returns the command lines in a section of the runbook, without `kvctl`.
+fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
+    let section = RUNBOOK.split("\n## ").find(|it| it.starts_with(heading));
+    let lines = section.context("the section")?.lines();
+    let commands: Vec<_> = lines
+        .filter_map(|line| line.trim_start().strip_prefix("kvctl "))
+        .collect();
+    <[_; N]>::try_from(commands).map_err(|commands| anyhow!("{heading} has {commands:?}"))
+}
+
+/// Starts a member without its data, and with the flags or variables that a command has printed.
+async fn rejoin(cluster: &mut Cluster, index: usize, printed: &str) -> Result<()> {
+    let flag = |word: &str| match word.strip_prefix("ETCD_").and_then(|it| it.split_once('=')) {
+        Some((name, value)) => Some(format!(
+            "--{}={value}",
+            name.to_lowercase().replace('_', "-")
+        )),
+        None => (word.starts_with("--") && word.contains('=')).then(|| word.to_owned()),
+    };
+    let printed = printed.replace(['\'', '"'], "");
+    let flags: Vec<String> = printed.split_whitespace().filter_map(flag).collect();
+    let member = &mut cluster.members[index];
+    std::fs::remove_dir_all(member.data_dir())?;
+    member.add_arguments(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.restart(index).await
 }
 
 fn client(member: &Member) -> Result<Client> {
@@ -116,21 +149,97 @@ async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
     fill(member).await?;
     let (_, text) = run(member, "put a 1")?;
     follow(member, &text, "space exceeded")?;
+    all_take_writes(cluster).await?;
+
+    fill(member).await?;
+    let (is_ok, text) = run(member, "doctor --fix")?;
+    ensure!(!is_ok && text.contains("nothing was changed"), "{text}");
+    let [tree, compaction, fix] = runbook("The store is full")?;
+    ensure!(succeed(member, tree)?.contains("big"));
+    succeed(member, compaction)?;
+    // A busy machine may cause other findings.
+    let (_, text) = run(member, fix)?;
+    ensure!(text.contains("disarmed NOSPACE"), "{text}");
     all_take_writes(cluster).await
 }
 
 #[tokio::test]
-async fn the_doctor_asks_and_then_frees_all_members() -> Result<()> {
-    let mut forwarded = Forwarded::prepare(&["--quota-backend-bytes=6000000"])?;
+async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let mut forwarded = Forwarded::prepare(&[&format!("--backup-to={url}")])?;
     forwarded.cluster.start_all().await?;
-    let (cluster, member) = (&forwarded.cluster, &forwarded.cluster.members[0]);
-    fill(member).await?;
-    let (is_ok, text) = run(member, "doctor --fix")?;
-    ensure!(!is_ok && text.contains("nothing was changed"), "{text}");
-    succeed(member, "compaction now")?;
-    let (_, text) = run(member, "doctor --fix --yes")?;
-    ensure!(text.contains("disarmed NOSPACE"), "{text}");
-    all_take_writes(cluster).await
+    let member = &forwarded.cluster.members[0];
+    wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
+    let [history, revert, old_history, old_revert] = runbook("Keys were deleted")?;
+    let undo = |history: &str, revert: &str| {
+        let text = succeed(member, &history.replace("s3://backups/prod", &url))?;
+        let line = text.lines().find(|line| line.contains("deleted"));
+        let words = line.context("a deletion")?.split([' ', ':']);
+        let deletion: i64 =
+            (words.filter_map(|it| it.parse().ok()).next()).context("a revision")?;
+        let revert = revert.replace("--to=41", &format!("--to={}", deletion - 1));
+        succeed(member, &revert.replace("s3://backups/prod", &url))?;
+        let values = succeed(member, "get --prefix app/ --print-value-only")?;
+        ensure!(values == "1\n2\n", "{values}");
+        Ok(())
+    };
+    for line in ["put app/a 1", "del --prefix app/", "put app/b 2"] {
+        succeed(member, line)?;
+    }
+    undo(history, revert)?;
+    for line in ["del app/a", "put other 1", "compaction now"] {
+        succeed(member, line)?;
+    }
+    wait::until("the backup has the deletion", LONG, || async {
+        undo(old_history, old_revert)
+    })
+    .await?;
+
+    let (_, text) = run(member, "revert app/")?;
+    apply(member, &text.replace("KEY", "app/a"))?;
+    remedies_of_conditions(member)?;
+    // The next upload of a full backup repairs this one.
+    for file in kvd_tests::damage::files(folder.path())? {
+        if file.to_string_lossy().contains("/full/") {
+            std::fs::write(file, "damaged")?;
+        }
+    }
+    ensure!(!run(member, "backup verify")?.0);
+    let text = diagnosis(member, "verification of the backup failed").await?;
+    wait::until("the remedy works", LONG, || async {
+        follow(member, &text, "verification of the backup failed")
+    })
+    .await?;
+    Ok(())
+}
+
+/// Runs the remedies of the conditions whose causes would take long to bring about.
+fn remedies_of_conditions(member: &Member) -> Result<()> {
+    let status = StatusResponse {
+        db_size: 1 << 30,
+        ..StatusResponse::default()
+    };
+    let of_removed_member = AlarmMember {
+        member_id: 1,
+        alarm: AlarmType::Corrupt.into(),
+    };
+    let figures = Figures {
+        name: "m0",
+        status: &status,
+        members: &[],
+        alarms: Some(&[of_removed_member]),
+        lagging_watchers: Some(1),
+        syncs: Vec::new(),
+        round_trips: Vec::new(),
+        certificates: Vec::new(),
+    };
+    let conditions = figures.conditions();
+    for name in ["watchers", "fragmentation", "alarms"] {
+        let condition = conditions.iter().find(|it| it.name == name);
+        apply(member, &condition.context(name)?.remedy)?;
+    }
+    apply(member, TIE_REMEDY).map(drop)
 }
 
 #[tokio::test]
@@ -217,32 +326,84 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
         text.matches("`kvctl member replace m2`").count() == 2,
         "{text}"
     );
-    let printed = follow(&cluster.members[0], &text, "the data of m2 differs")?;
-    let flags: Vec<&str> = printed
-        .lines()
-        .next()
-        .context("flags")?
-        .split(' ')
-        .collect();
-    let flags: Vec<String> = flags.iter().map(|flag| flag.replace('\'', "")).collect();
-    std::fs::remove_dir_all(cluster.members[2].data_dir())?;
-    cluster.members[2].add_arguments(&flags.iter().map(String::as_str).collect::<Vec<_>>());
-    cluster.restart(2).await?;
+    let [doctor, replace] = runbook("A member is damaged")?;
+    ensure!(run(&cluster.members[0], doctor)?.1.contains("m2"));
+    ensure!(replace.starts_with("member replace m2 "), "{replace}");
+    let printed = succeed(&cluster.members[0], replace)?;
+    rejoin(cluster, 2, &printed).await?;
     succeed(&cluster.members[2], "put kept 2")?;
     succeed(&cluster.members[0], "get kept")?;
     diagnosis(&cluster.members[0], "3 members: nothing was found").await?;
+    recover_quorum(cluster).await
+}
 
+async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
+    let [doctor, first, second] = runbook("Two of three members are lost")?;
     cluster.members[1].kill()?;
     cluster.members[2].kill()?;
-    let text = diagnosis(
-        &cluster.members[0],
-        "start m0 once with --force-new-cluster",
-    )
-    .await?;
+    ensure!(doctor == "doctor");
+    let advice = "start m0 once with --force-new-cluster";
+    let text = diagnosis(&cluster.members[0], advice).await?;
     ensure!(!text.contains("kvctl member"), "{text}");
     cluster.members[0].kill()?;
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;
     ensure!(succeed(&cluster.members[0], "put kept 3 --prev-kv")? == "OK\nkept\n2\n");
+
+    // A member that was added by mistake is removed as `doctor` says.
+    let unused = Port::reserve()?;
+    let mistake = format!(
+        "member add m9 --peer-urls=http://127.0.0.1:{}",
+        unused.number()
+    );
+    succeed(&cluster.members[0], &mistake)?;
+    let text = diagnosis(&cluster.members[0], "If it is not wanted").await?;
+    follow(&cluster.members[0], &text, "never started")?;
+
+    for (index, line) in [(1, first), (2, second)] {
+        let example = format!("http://10.0.0.{}:2380", index + 1);
+        ensure!(line.ends_with(&example), "{line}");
+        let line = line.replace(&example, &cluster.members[index].peer_url());
+        // The runbook waits five seconds.
+        let adding = || async { succeed(&cluster.members[0], &line) };
+        let printed = wait::until("the member is added", LONG, adding).await?;
+        rejoin(cluster, index, &printed).await?;
+    }
+    ensure!(succeed(&cluster.members[2], "get kept")? == "kept\n3\n");
     Ok(())
+}
+
+#[tokio::test]
+async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explained() -> Result<()> {
+    let mut forwarded = Forwarded::prepare(&["--bcrypt-cost=4"])?;
+    let cluster = &mut forwarded.cluster;
+    cluster.start_all().await?;
+    // This keeps the variable from acting, as in a cluster that is not new.
+    succeed(&cluster.members[0], "role add app")?;
+    cluster.members[0].kill()?;
+    cluster.members[0].set_variable("ETCD_ROOT_PASSWORD", "pw");
+    cluster.restart(0).await?;
+    let warning = wait::until("the warning", LONG, || async {
+        let log = cluster.members[0].log();
+        let line = log.lines().find(|line| line.contains("To close it"));
+        line.map(str::to_owned).context("no warning")
+    })
+    .await?;
+    // A user would type the password.
+    apply(
+        &cluster.members[0],
+        &warning.replace("add root`", "add root:pw`"),
+    )?;
+    cluster.members[1].kill()?;
+    cluster.members[2].kill()?;
+    wait::until("the advice", LONG, || async {
+        let (_, text) = run(
+            &cluster.members[0],
+            "doctor --user=root:pw --command-timeout=500ms",
+        )?;
+        ensure!(text.contains("It reaches 0 of 2 other members"), "{text}");
+        ensure!(text.contains("--force-new-cluster"), "{text}");
+        Ok(())
+    })
+    .await
 }

@@ -112,7 +112,8 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     fs::remove_dir_all(&data)?;
     copy_dir(&copy, &data)?;
 
-    let remedy = format!("kvctl member remove {id}");
+    let name = cluster.members[away].name().to_owned();
+    let remedy = format!("`kvctl member replace {name}`");
     // The first start finds the error, and the second must refuse at once.
     for _ in 0..2 {
         let initial_cluster = cluster.initial_cluster().to_owned();
@@ -120,7 +121,7 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
         let status = cluster.members[away].wait_exit(SOON).await?;
         let log = cluster.members[away].log();
         ensure!(status.code() == Some(1), "{status}: {log}");
-        for text in ["an older copy", &remedy, "kvctl member add"] {
+        for text in ["an older copy", &remedy] {
             ensure!(log.contains(text), "no {text:?} in {log}");
         }
     }
@@ -132,23 +133,11 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     .await?;
 
     // Apply the remedy from the message.
-    let url = cluster.members[away].peer_url();
-    let name = cluster.members[away].name().to_owned();
-    wait::until("the member is removed", SOON, || async {
-        let removed = cluster.members[leader].kvctl(&["member", "remove", &id])?;
-        ensure!(removed.status.success(), "{removed:?}");
-        Ok(())
-    })
-    .await?;
-    wait::until("the member is added", SOON, || async {
-        let arguments = ["member", "add", &name, "--peer-urls", &url];
-        let added = cluster.members[leader].kvctl(&arguments)?;
-        ensure!(added.status.success(), "{added:?}");
-        Ok(())
-    })
-    .await?;
+    let replaced = cluster.members[leader].kvctl(&["member", "replace", &name])?;
+    ensure!(replaced.status.success(), "{replaced:?}");
     fs::remove_dir_all(&data)?;
-    cluster.members[away].add_arguments(&["--initial-cluster-state", "existing"]);
+    let flags = String::from_utf8(replaced.stdout)?.replace('\'', "");
+    cluster.members[away].add_arguments(&flags.split_whitespace().collect::<Vec<_>>());
     cluster.restart(away).await?;
     assert_eq!(get(&cluster, away, "since").await?.context("since")?, "1");
     Ok(())
@@ -215,6 +204,6 @@ async fn an_old_clone_is_named_by_its_address_and_the_original_is_left_alone() -
     })
     .await?;
     let logs: String = cluster.members.iter().map(Member::log).collect();
-    ensure!(!logs.contains("member remove"), "{logs}");
+    ensure!(!logs.contains("member replace"), "{logs}");
     Ok(())
 }

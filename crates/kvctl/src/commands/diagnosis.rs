@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::StatusCode;
+use kvd_api::health::{START_MISSING, forced_start};
 use kvd_client::{Client, Error};
 use tokio::task::JoinSet;
 
+use super::daily::Metrics;
 use super::roster::{self, Contact, Presence};
 use super::session::anonymous;
 use crate::args::Globals;
@@ -97,12 +99,13 @@ async fn of_port(client: &Client, endpoint: &str) -> String {
 
 /// Says why a cluster did not answer a request.
 async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
-    let answers = each(client, endpoints, AFTER).await;
+    let answers = each(client, endpoints.clone(), AFTER).await;
     let alive = answers
         .into_iter()
         .find_map(|(endpoint, status)| Some((endpoint, status.ok()?)));
     let Some((endpoint, status)) = alive else {
-        return String::new();
+        let findings = endpoints.iter().map(|endpoint| of_login(client, endpoint));
+        return futures_util::future::join_all(findings).await.concat();
     };
     if status.leader != 0 {
         return String::new();
@@ -133,6 +136,27 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
         text.push_str(", although all members can be reached: an election may be under way\n");
     }
     text
+}
+
+/// Finds a member without a leader by its metrics. They need no login, which would need a quorum.
+async fn of_login(client: &Client, endpoint: &str) -> String {
+    let Ok((StatusCode::OK, page)) = client.page(endpoint, "/metrics").await else {
+        return String::new();
+    };
+    let metrics = Metrics(String::from_utf8_lossy(&page).into_owned());
+    let others = metrics.sum("etcd_network_known_peers") - 1.0;
+    if others < 1.0 || metrics.sum("etcd_server_has_leader") > 0.0 {
+        return String::new();
+    }
+    let connected = metrics.sum(roster::ACTIVE_PEERS);
+    let mut text = format!(
+        "{endpoint} has no leader, so it takes no login and no write. It reaches {connected} of {others} \
+         other members.\n  {START_MISSING}"
+    );
+    if connected == 0.0 {
+        text = format!("{text} {}", forced_start("this one"));
+    }
+    text + "\n"
 }
 
 type StatusResult = Result<kvd_client::pb::StatusResponse, Error>;

@@ -27,7 +27,7 @@ use crate::failure::{self, Failure};
 pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 /// Time that a member's URL has after the member has answered through another one.
 const GRACE: Duration = Duration::from_millis(500);
-const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+pub(super) const ACTIVE_PEERS: &str = "etcd_network_active_peers";
 
 /// The state of a member, as far as it is known.
 #[derive(Clone, Debug)]

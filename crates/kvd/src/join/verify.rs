@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures_util::future::join_all;
+use kvd_api::health::replace_command;
 use kvd_raft::Dialer;
 use kvd_server::config::Join;
 use kvd_server::datadir::identity;
@@ -58,8 +59,9 @@ pub async fn verify(
     ensure!(
         this_member.client_urls.is_empty(),
         "member {id:x} ({name:?}) has been started before, with data that is not in this \
-         --data-dir: give the data directory that it was started with; if that is lost, remove the \
-         member with `member remove {id:x}`, add it again with `member add`, and start it then",
+         --data-dir: give the data directory that it was started with; if that is lost, run \
+         {}, and start the member with the flags that it prints",
+        replace_command(&this_member.name, this_member.id),
         id = this_member.id,
         name = this_member.name,
     );
@@ -136,8 +138,9 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
         ensure!(
             started.iter().all(|member| member.id != id),
             "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
-             --data-dir is empty; give the data directory that it was started with, or remove the \
-             member, add it again and start it with --initial-cluster-state=existing"
+             --data-dir is empty; give the data directory that it was started with, or run \
+             {}, and start the member with the flags that it prints",
+            replace_command("", id)
         );
         if let Some(own_id) =
             own_cluster.filter(|own_id| !started.is_empty() && *own_id != cluster.id)

@@ -327,8 +327,7 @@ impl Peer {
                 lost = what,
                 "the disk of a member was replaced by an older copy, or loses synced data. If the \
                  sender is another host, it is a clone: only stop that. Otherwise replace the \
-                 member: stop it, `kvctl member remove {peer}`, empty its data directory, and add it \
-                 again with `kvctl member add`"
+                 member: `kvctl member replace {peer}` does that, and prints the flags for its next start"
             );
         }
     }

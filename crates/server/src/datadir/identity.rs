@@ -238,11 +238,10 @@ pub(crate) fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
             .map(|dir| format!(" and {}", dir.display()))
             .collect();
         format!(
-            "replace the member: `kvctl member remove {member_id:x}`, remove {}{wal}, `kvctl \
-             member add {} --peer-urls={}`, and start it with --initial-cluster-state=existing",
+            "replace the member: run {}, remove {}{wal}, and start it with the flags that the command \
+             prints",
+            kvd_api::health::replace_command(&config.name, member_id),
             config.member_dir().display(),
-            kvd_api::escape::shell_word(&config.name),
-            kvd_api::escape::shell_word(config.peer_urls.join(","))
         )
     };
     format!(
@@ -261,8 +260,8 @@ fn refuse_removed(config: &Config) -> Result<()> {
     let what = match fs::read_to_string(&path) {
         Ok(text) if text.starts_with(OUTDATED) => text,
         Ok(_) => "the member has been permanently removed from the cluster, and an ID never comes \
-                  back: remove the data directory, add the member again with `member add`, and \
-                  start it with --initial-cluster-state=existing"
+                  back: remove the data directory, add the member again with `kvctl member add` unless \
+                  `kvctl member replace` has done that, and start it with --initial-cluster-state=existing"
             .to_owned(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(Error::Io { path, source }),

@@ -216,9 +216,10 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
     }
     Err(Error::Config(format!(
         "this member was one of {} in the cluster of history {history}, and the others may still have their data. \
-         If they do, replace this member with `kvctl member remove`, `kvctl member add` and \
-         --initial-cluster-state=existing. If all data is lost, add --restore-history={history}",
-        members.len()
+         If they do, run {}, and start this member with the flags that it prints. If all data is lost, add \
+         --restore-history={history}",
+        members.len(),
+        kvd_api::health::replace_command(&config.name, 0)
     )))
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use kvd_api::health::replacement;
+use kvd_api::health::{START_MISSING, forced_start, replacement};
 use kvd_client::Endpoint;
 
 use super::Finding;
@@ -132,19 +132,13 @@ fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
 
 /// Returns the remedy for a quorum loss. The survivor with the newest log loses the least.
 fn recovery(contacts: &[Contact]) -> String {
-    let first_step = "Start the missing members, or repair the network to them: they may be serving clients \
-                      behind it.";
     let positions = contacts
         .iter()
         .filter_map(|it| Some((it.status()?.raft_index, it.name())));
-    let Some((_, survivor)) = positions.max() else {
-        return first_step.to_owned();
-    };
-    format!(
-        "{first_step} Only if their disks are lost for good: stop all members, start {survivor} once with \
-         --force-new-cluster, and add new members to it. Writes that it lacks are then lost. If its last \
-         start had that flag, start it once without it first."
-    )
+    match positions.max() {
+        Some((_, survivor)) => format!("{START_MISSING} {}", forced_start(&survivor)),
+        None => START_MISSING.to_owned(),
+    }
 }
 
 fn parity(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
