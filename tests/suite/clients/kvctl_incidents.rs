@@ -199,6 +199,8 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     let (_, text) = run(member, "revert app/")?;
     apply(member, &text.replace("KEY", "app/a"))?;
     remedies_of_conditions(member)?;
+    succeed(member, "quota set app/ --keys=2")?;
+    apply(member, &run(member, "put app/c 3")?.1)?;
     // The next upload of a full backup repairs this one.
     for file in kvd_tests::damage::files(folder.path())? {
         if file.to_string_lossy().contains("/full/") {
@@ -289,20 +291,33 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
         .put("flood/key", vec![b'x'; 1 << 20], PutOptions::new())
         .await?;
     let flood = tokio::spawn(async move {
-        while client.get("flood/key", GetOptions::new()).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        loop {
+            match client.get("flood/key", GetOptions::new()).await {
+                Err(error) if error.to_string().contains("too many requests") => return,
+                _ => tokio::time::sleep(Duration::from_millis(20)).await,
+            }
         }
     });
-    let text = diagnosis(member, "the client 127.0.0.1 takes 100 % of the load").await?;
+    let text = diagnosis(member, "limit set --address=127.0.0.1").await?;
     ensure!(text.contains("mostly for flood/"), "{text}");
     let overview: serde_json::Value =
         serde_json::from_str(&succeed(member, "top -w json --interval=100ms")?)?;
-    flood.abort();
     ensure!(
         overview["addresses"][0]["latency_ms"].as_f64() > Some(0.0),
         "{overview}"
     );
-    Ok(())
+    follow(
+        member,
+        &text,
+        "the client 127.0.0.1 takes 100 % of the load",
+    )?;
+
+    let [doctor, shut_out, let_in] = runbook("A client floods")?;
+    ensure!(doctor.starts_with("doctor "), "{doctor}");
+    succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
+    tokio::time::timeout(LONG, flood).await??;
+    succeed(member, &let_in.replace("10.0.0.7", "127.0.0.1"))?;
+    succeed(member, "put after 1").map(drop)
 }
 
 #[tokio::test]

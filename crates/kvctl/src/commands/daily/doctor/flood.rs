@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use kvd_api::escape::shell_word;
 use kvd_client::Client;
 
 use super::Finding;
@@ -37,6 +38,14 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
             .cloned()
     };
     let (user, address) = (dominant(&load.users), dominant(&load.addresses));
+    // Many clients share the user root, and so does the operator.
+    let flag = match (&user, &address) {
+        (Some(user), _) if user.name != "root" || address.is_none() => {
+            format!("--user={}", shell_word(&user.name))
+        }
+        (_, Some(address)) => format!("--address={}", address.name),
+        (_, None) => return,
+    };
     let (client, row) = match (user, address) {
         (Some(user), Some(address)) => {
             (format!("the user {} at {}", user.name, address.name), user)
@@ -56,9 +65,11 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
     match exceeds(&row, FLOOD) {
         true => findings.push(Finding {
             problem,
-            remedy: "If that is not expected, stop the client or slow it down. `kvctl top --once` shows the \
-                     others, with their latency and errors."
-                .to_owned(),
+            remedy: format!(
+                "`kvctl top --once` shows the other clients. If this load is not expected, slow the client \
+                 down with `kvctl limit set {flag} --requests=100 --bytes=1MB`. `kvctl limit delete {flag}` \
+                 undoes that."
+            ),
         }),
         false => notes.push(problem),
     }
