@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::AuthenticateRequest;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
-use kvd_client::{WatchOptions, WireError};
+use kvd_client::{Op, PutOptions, Txn, WatchOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
 use kvd_tests::programs::any_etcd;
@@ -153,6 +153,20 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
     })
     .await?;
     workload::verify(&running.finish(&Histories::new()).await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_nested_transaction_within_equal_limits_does_not_block_the_cutover() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let puts =
+        |outer| (0..50).map(move |it| Op::put(format!("{outer}/{it}"), "", PutOptions::new()));
+    let nested = (0..3).map(|outer| Op::txn(Txn::new().and_then(puts(outer))));
+    client(&source)?.txn(Txn::new().and_then(nested)).await?;
+    let cluster = follower(&source.members[0].client_url(), &[]).await?;
+    wait::until("the cutover", SOON, || async {
+        said(kvctl(&cluster, TAKE_OVER)?).map(drop)
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

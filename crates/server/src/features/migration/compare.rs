@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::Reader;
-use kvd_client::Client;
+use kvd_client::{Client, GetOptions, Op, Txn, WireError};
 use kvd_mvcc::{RevKey, Store};
 use prost::Message;
 use tokio::time::sleep;
@@ -58,7 +58,9 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     for _ in 0..TRIES {
         let (store, notes) = (migration.member.store.clone(), Arc::clone(&migration.notes));
         let comparing = move |file: &Reader| compare_with(file, &store, &notes);
-        match download::read(migration, client, comparing).await? {
+        let verdict = download::read(migration, client, comparing).await?;
+        forget_nested_txn(migration, client).await;
+        match verdict {
             Verdict::Incomparable => {}
             Verdict::Equal => return Ok(()),
             Verdict::Differ { after, until } => {
@@ -73,6 +75,23 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     Err(failed(
         "the copy could not be compared, because the old cluster is compacted too often: try again",
     ))
+}
+
+/// Forgets the largest transaction if the source cluster's limit is not above this member's. It was nested
+/// then, and passes here too.
+async fn forget_nested_txn(migration: &Migration, client: &Client) {
+    let (largest, limit) = (
+        &migration.notes.largest_txn,
+        migration.member.config.txn_ops_max,
+    );
+    if largest.lock().0 <= limit {
+        return;
+    }
+    let reads = (0..=limit).map(|_| Op::get(b"\0", GetOptions::new()));
+    let answer = client.txn(Txn::new().and_then(reads)).await;
+    if answer.is_err_and(|error| error.wire() == Some(WireError::TooManyOps)) {
+        *largest.lock() = Default::default();
+    }
 }
 
 /// Compares, and notes the largest record and the largest transaction.

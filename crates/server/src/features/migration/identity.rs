@@ -29,7 +29,7 @@ use tonic::{Code, Request, Status};
 use super::Migration;
 use super::source::{ANSWER_WAIT, header_of};
 use super::steps::failed;
-use super::twins;
+use super::twins::{self, Kin};
 use crate::error::Result;
 
 /// Name of the metadata with the ID of the migration.
@@ -102,16 +102,24 @@ impl Identity {
         };
         let reason = match self.ask_cluster_id(channel).await {
             // A proxy may hide the ID. Its answers are checked afterwards.
-            Ok(id) if id == expected || id == 0 => match witnesses {
-                Some(witnesses) if twins::is_twin(&witnesses, &endpoint).await => {
-                    "belongs to another cluster with the same ID: its revision differs".to_owned()
-                }
-                Some(_) => {
-                    self.skipped.lock().remove(&endpoint);
+            Ok(id) if id == expected || id == 0 => {
+                let Some(witnesses) = witnesses else {
                     return Ok(());
+                };
+                match twins::identify(&witnesses, &endpoint).await {
+                    Kin::Source => {
+                        self.skipped.lock().remove(&endpoint);
+                        return Ok(());
+                    }
+                    Kin::Twin => {
+                        "belongs to another cluster with the same ID: its revision differs"
+                    }
+                    Kin::Undecided => {
+                        "has another revision than a second endpoint, and the others do not answer"
+                    }
                 }
-                None => return Ok(()),
-            },
+                .to_owned()
+            }
             Ok(id) => format!("belongs to another cluster, {id:x} instead of {expected:x}"),
             Err(status) if status.message() == LOOP => {
                 "leads back to this cluster, in a loop".to_owned()
@@ -128,20 +136,13 @@ impl Identity {
     /// Asks without a login, so that another cluster does not get the password. Returns 0 if the server does
     /// not tell.
     async fn ask_cluster_id(&self, channel: Channel) -> Result<u64, Status> {
-        let needs_login = |status: &Status| {
-            use Code::{InvalidArgument, PermissionDenied, Unauthenticated};
-            matches!(
-                status.code(),
-                InvalidArgument | PermissionDenied | Unauthenticated
-            )
-        };
         let mut cluster = ClusterClient::new(channel.clone());
         match cluster
             .member_list(self.request(MemberListRequest::default()))
             .await
         {
             Ok(members) => return Ok(members.into_inner().header.unwrap_or_default().cluster_id),
-            Err(status) if needs_login(&status) => {}
+            Err(status) if needs_login(status.code()) => {}
             Err(status) => return Err(status),
         }
         // The refusal of a watch is a message, and has a header.
@@ -162,7 +163,7 @@ impl Identity {
                 .and_then(|it| it.header)
                 .unwrap_or_default()
                 .cluster_id),
-            Err(status) if needs_login(&status) => Ok(0),
+            Err(status) if needs_login(status.code()) => Ok(0),
             Err(status) => Err(status),
         }
     }
@@ -172,6 +173,12 @@ impl Identity {
         self.mark(request.metadata_mut());
         request
     }
+}
+
+/// Returns true if a server refuses a request without a token in this way.
+pub(super) fn needs_login(code: Code) -> bool {
+    use Code::{InvalidArgument, PermissionDenied, Unauthenticated};
+    matches!(code, InvalidArgument | PermissionDenied | Unauthenticated)
 }
 
 /// Returns the ID of the migration whose cluster has sent a request.
