@@ -281,7 +281,7 @@ impl Node {
         Ok(self.parts.context.log.wal().scrub(go_on)?)
     }
 
-    /// Returns true if the start has found and repaired damage in the log's segments.
+    /// Returns true if the start has found and repaired damage in the log or the vote files.
     pub fn has_repaired_log(&self) -> bool {
         let mut findings = self.parts.context.log.wal().findings().iter();
         findings.any(|finding| finding.is_damage)

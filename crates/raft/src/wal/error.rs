@@ -132,7 +132,7 @@ pub struct Finding {
     pub offset: u64,
     /// The kind of damage.
     pub what: String,
-    /// True if the start has found it in a segment, and no interrupted write explains it.
+    /// True if the start has found it, and no interrupted write explains it.
     pub is_damage: bool,
 }
 

@@ -113,13 +113,15 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
 }
 
 fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {
-    let damage = scan.damage.iter().map(|finding| Finding {
-        is_damage: true,
-        ..finding.clone()
-    });
-    damage
-        .chain(scan.torn.iter().chain(&saved.findings).cloned())
-        .collect()
+    let damage = scan
+        .damage
+        .iter()
+        .chain(&saved.findings)
+        .map(|finding| Finding {
+            is_damage: true,
+            ..finding.clone()
+        });
+    damage.chain(scan.torn.iter().cloned()).collect()
 }
 
 /// Notes damage if a log without vote files is older than the state machine. A vote is durable before

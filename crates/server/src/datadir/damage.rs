@@ -194,6 +194,7 @@ pub fn restore_files(config: &Config) -> Result<()> {
     if let Some(path) = spare::unreadable(&config.member_dir()) {
         tracing::warn!(path = %path.display(), "replacing a damaged file");
         count_finding(config, DamageKind::File);
+        std::fs::remove_file(&path).map_err(|source| Error::Io { path, source })?;
     }
     for (path, text) in spare::damaged_files(&config.member_dir()) {
         identity::write_durably(&path, text.as_bytes())?;

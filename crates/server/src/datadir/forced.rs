@@ -70,7 +70,17 @@ pub(super) fn is_pending(config: &Config) -> bool {
 /// Errors: [`Error::Io`].
 pub fn record(config: &Config) -> Result<()> {
     match config.force_new_cluster {
-        true => identity::write_durably(&path(config), b""),
+        true => {
+            identity::write_durably(&path(config), b"")?;
+            // If that file is lost, the flag must not act again without need.
+            let path = armed_path(config);
+            match fs::remove_file(&path) {
+                Err(source) if source.kind() != ErrorKind::NotFound => {
+                    Err(Error::Io { path, source })
+                }
+                _ => identity::sync_parent(&path),
+            }
+        }
         false if path(config).exists() || armed_path(config).exists() => Ok(()),
         false => {
             // A full disk must not prevent a start.
@@ -82,7 +92,7 @@ pub fn record(config: &Config) -> Result<()> {
     }
 }
 
-/// Clears `force_new_cluster` if it may have acted under version 0.1.0, and enough of the `members` run
+/// Clears `force_new_cluster` if it may have acted without a record, and enough of the `members` run
 /// that the cluster has a quorum with this one.
 ///
 /// Errors: [`Error::Io`].
