@@ -12,6 +12,8 @@ use crate::retry::Rule;
 
 impl Client {
     /// Sets the quota of a prefix, or replaces it. Returns it with its usage. Needs the role root.
+    ///
+    /// Counting millions of keys can take seconds. A call after a timeout continues the count.
     pub async fn quota_set(&self, quota: Quota) -> Result<QuotaUsage> {
         self.unary(Rule::AtMostOnce, quota, |channel, request| async {
             OperationsClient::new(channel).set_quota(request).await

@@ -269,7 +269,7 @@ fn without_v2(request: &RangeRequest) -> RangeRequest {
 }
 
 /// Returns true if `[begin, end)` contains `key`. `end` follows etcd's rules for `range_end`.
-pub(super) fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
+fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
         [] => key == begin,
         [0] => key >= begin,

@@ -9,6 +9,9 @@ use prost::Message;
 use crate::error::{Error, Result};
 use crate::state::apply::outcome::Applied;
 
+/// Number of slices of some thousand keys that one command counts.
+const SLICES: usize = 4;
+
 /// Returns all quotas with their usage, in order of prefix.
 ///
 /// Errors: [`Error::Internal`] if one cannot be decoded.
@@ -52,7 +55,9 @@ fn decode(record: Bytes) -> Result<QuotaRecord> {
 
 /// Counts some more keys of a prefix.
 pub(in crate::state::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
-    writer.count_prefix(prefix);
+    for _ in 0..SLICES {
+        writer.count_prefix(prefix);
+    }
     Applied::PrefixCounted
 }
 
