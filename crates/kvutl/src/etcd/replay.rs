@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use kvd_mvcc::{EngineKind, Position, Store, Writer};
+use kvd_mvcc::{EngineKind, Position, Store, Table, Writer};
 use kvd_raft::{Commands, Committed, Payload, StateMachine};
 use kvd_server::state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
 use kvd_server::state::auth::{Auth, Settings};
@@ -48,11 +48,24 @@ pub(crate) fn replay<T>(
         engine,
         ..kvd_mvcc::Options::default()
     };
-    let (store, writer) = kvd_mvcc::open(dir, options)?;
+    let (store, mut writer) = kvd_mvcc::open(dir, options)?;
+    drop_limits(&store, &mut writer, position);
     let applied = apply(&store, writer, position, entries, cluster);
     let result = applied.map(|()| look(&store));
     store.close();
     result
+}
+
+/// Removes the quotas and rate limits of an etcd that was restored from a snapshot of kvd. etcd has ignored
+/// them, so they must not refuse the writes in its log.
+fn drop_limits(store: &Store, writer: &mut Writer, position: &Position) {
+    for table in [Table::Quotas, Table::RateLimits] {
+        for (key, _) in store.table_scan(table) {
+            writer.table_delete(table, &key);
+        }
+    }
+    writer.drop_unused_meters();
+    writer.commit(position.clone());
 }
 
 fn apply(
