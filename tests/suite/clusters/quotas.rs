@@ -111,6 +111,18 @@ async fn a_full_prefix_refuses_only_net_growth() -> Result<()> {
     txn(vec![put("a/1", 3), put("a/b/1", 10)]).await?;
     ensure!(refusal(client.run(put("a/5", 3)).await)? == r#""a/" has 3 of 3 keys"#);
 
+    let doctor = String::from_utf8(run(member, "doctor")?.stdout)?;
+    ensure!(
+        doctor.contains("the quota of a/ has 3 of 3 keys"),
+        "{doctor}"
+    );
+    let raise = "quota set --bytes=1000 --keys=6 --history-bytes=1000000 -- a/";
+    ensure!(
+        doctor.contains(raise) && kvctl(member, raise)?.contains("3 of 6 keys"),
+        "{doctor}"
+    );
+    kvctl(member, "quota set a/ --bytes=1kB --keys=3")?;
+
     // The end of a lease frees its keys.
     let lease = client.lease_grant(600, 0).await?.id;
     client
@@ -336,6 +348,21 @@ async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
         .iter()
         .find(|it| it.exists())
         .context("etcdutl or etcdctl")?;
-    let cluster = restored(Command::new(tool), Some(&etcd)).await?;
-    kvctl(&cluster.members[0], "put a/2 x").map(drop)
+    let mut cluster = restored(Command::new(tool), Some(&etcd)).await?;
+    kvctl(&cluster.members[0], "put a/2 x")?;
+    // The put is only in etcd's log, and the quota that etcd has ignored must not refuse it there.
+    cluster.members[0].kill()?;
+    let mut migrate = Command::new(binary("kvutl")?);
+    migrate
+        .args(["migrate", "--from"])
+        .arg(cluster.members[0].data_dir());
+    let output = migrate
+        .arg("--data-dir")
+        .arg(cluster.folder().join("back"))
+        .output()?;
+    ensure!(
+        String::from_utf8_lossy(&output.stdout).contains(", 2 keys,"),
+        "{output:?}"
+    );
+    Ok(())
 }

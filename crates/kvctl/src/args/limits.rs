@@ -38,13 +38,13 @@ pub(crate) struct QuotaSetArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Size of the existing keys and values, such as 200MB or 1GiB
-    #[arg(long, value_name = "size", value_parser = size)]
+    #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) bytes: Option<u64>,
     /// Number of existing keys
     #[arg(long, value_name = "int", value_parser = count)]
     pub(crate) keys: Option<u64>,
     /// Size of the revisions since the last compaction (default 4 times --bytes, and at least 1MB)
-    #[arg(long, value_name = "size", value_parser = size)]
+    #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) history_bytes: Option<u64>,
     /// Log and count the writes above the limits, but do not refuse them
     #[arg(long)]
@@ -83,7 +83,7 @@ pub(crate) struct LimitSetArgs {
     #[arg(long, value_name = "int", value_parser = count)]
     pub(crate) requests: Option<u64>,
     /// Size of requests and answers a second, such as 5MB
-    #[arg(long, value_name = "size", value_parser = size)]
+    #[arg(long, value_name = "string", value_parser = size)]
     pub(crate) bytes: Option<u64>,
 }
 

@@ -5,6 +5,7 @@
 
 mod fix;
 mod flood;
+mod limits;
 mod quorum;
 
 use std::collections::BTreeSet;
@@ -112,7 +113,9 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let contacts = roster::contacts(client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let questions = contacts.iter().map(|it| ask(client, it, &members, began));
-    let (reports, load) = tokio::join!(join_all(questions), flood::measure(client, &contacts));
+    let measuring = flood::measure(client, &contacts);
+    let (reports, load, (of_limits, limit_notes)) =
+        tokio::join!(join_all(questions), measuring, limits::examine(client));
     let reports: Vec<MemberReport> = reports.into_iter().flatten().collect();
     // etcd 3.4 lists the members without asking a majority.
     let has_quorum = is_read_confirmed && reports.iter().any(|it| it.status.leader != 0);
@@ -124,6 +127,8 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     of_timers(&reports, &mut findings);
     of_cluster(&reports, &mut findings);
     flood::of_load(&load, &mut findings, &mut notes);
+    findings.extend(of_limits);
+    notes.extend(limit_notes);
     Ok(Examination {
         contacts,
         reports,
