@@ -6,6 +6,7 @@ import { size } from './bytes.js';
 import { chartsView } from './charts.js';
 import { answers, checkedView, conditions, downSince, problems, problemsView, quorum, state } from './conditions.js';
 import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
+import { quotasPanel } from './quotas.js';
 import { signIn } from './session.js';
 
 const INTERVAL_MS = 2_000;
@@ -75,6 +76,7 @@ class ClusterView {
       busiestPanel(signal, 1),
       this.conditions,
       this.backup,
+      quotasPanel(signal),
       this.autopilot,
       this.actions,
     );

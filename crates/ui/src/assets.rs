@@ -54,6 +54,7 @@ pub const ASSETS: &[Asset] = &[
     asset!("metrics.js", JS),
     asset!("permissions.js", JS),
     asset!("prometheus.js", JS),
+    asset!("quotas.js", JS),
     asset!("selection.js", JS),
     asset!("session.js", JS),
     asset!("theme.js", JS),

@@ -6,6 +6,7 @@
 mod keyboard;
 mod modules;
 mod ports;
+mod quotas;
 mod users;
 mod views;
 
