@@ -388,6 +388,21 @@ impl Member {
             .with_context(|| format!("no {name}"))
     }
 
+    /// Checks that no piece of work has kept the thread of consensus for long. The member measures CPU time,
+    /// and the limit leaves room for builds that are not optimised.
+    ///
+    /// Errors: when one has.
+    pub fn check_longest_turn(&self) -> Result<()> {
+        const MICROSECONDS_MAX: f64 = 100_000.0;
+        let longest = self.metric("kvd_consensus_longest_turn_microseconds")?;
+        ensure!(
+            longest < MICROSECONDS_MAX,
+            "{} had a turn of {longest} µs",
+            self.name
+        );
+        Ok(())
+    }
+
     /// Writes to the key `tick` until the store has been flushed often enough. Then the log can be
     /// cut after everything that was written before.
     ///

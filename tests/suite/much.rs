@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http_body_util::Full;
 use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::range_request::SortOrder;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
@@ -24,8 +25,10 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http::request_within;
 use kvd_tests::member::Member;
+use kvd_tests::wait;
 use prost::Message;
 use tonic::body::Body;
+use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 /// Together, these values are larger than a range that a member keeps in memory.
@@ -233,14 +236,41 @@ async fn lists_wait_for_memory_and_everything_else_goes_on() -> Result<()> {
     let member = &cluster.members[0];
     fill(member).await?;
     let list = everything();
-    let lists = stream::iter((0..4).map(|_| unread(member, &list)));
-    let unread: Vec<_> = lists.buffer_unordered(4).collect().await;
-
+    let mut unread_lists = Vec::new();
+    let refusal = async {
+        loop {
+            let response = unread(member, &list).await?;
+            match tonic::Status::from_header_map(response.headers()) {
+                Some(refusal) => return anyhow::Ok(refusal),
+                None => unread_lists.push(response),
+            }
+            ensure!(unread_lists.len() < 100, "the limit does not hold");
+        }
+    };
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
-    let mut waiting = kv.clone();
-    let refused = tokio::spawn(async move { waiting.range(everything()).await });
     let mut puts = 0;
-    while !refused.is_finished() {
+    let refusal = tokio::select! {
+        refusal = refusal => refusal?,
+        failure = put_and_get(&mut kv, &mut puts) => return failure,
+    };
+    ensure!(
+        WireError::of(&refusal) == Some(WireError::NoMemory),
+        "{refusal}"
+    );
+    ensure!(puts > 10, "{puts} puts in the meantime");
+
+    drop(unread_lists);
+    // The allocator may return the memory late.
+    let all = wait::until("room for a list", Duration::from_secs(60), || async {
+        Ok(kv.clone().range(everything()).await?.into_inner())
+    });
+    ensure!(all.await?.kvs.len() == VALUES + SMALL);
+    Ok(())
+}
+
+/// Makes short requests until one fails, and counts the puts.
+async fn put_and_get(kv: &mut KvClient<Channel>, puts: &mut usize) -> Result<()> {
+    loop {
         kv.put(PutRequest {
             key: "small/00000".into(),
             ..PutRequest::default()
@@ -251,19 +281,8 @@ async fn lists_wait_for_memory_and_everything_else_goes_on() -> Result<()> {
         short.key = "small/".into();
         short.limit = 1;
         kv.range(short).await?;
-        puts += 1;
+        *puts += 1;
     }
-    let refusal = refused.await?.expect_err("there is no memory for it");
-    ensure!(
-        WireError::of(&refusal) == Some(WireError::NoMemory),
-        "{refusal}"
-    );
-    ensure!(puts > 10, "{puts} puts in the meantime");
-
-    drop(unread);
-    let all = kv.range(everything()).await?.into_inner();
-    ensure!(all.kvs.len() == VALUES + SMALL);
-    Ok(())
 }
 
 /// The member takes more than its limit already. A single list would end it.

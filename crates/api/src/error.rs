@@ -306,24 +306,18 @@ pub fn unsupported_encoding(encoding: &[u8]) -> Status {
     status
 }
 
-/// Replaces tonic's error about a message that is longer than `limit` bytes by that of gRPC for Go, because
-/// clients look for its text. Returns other errors as they are.
-pub fn in_words_of_go(status: Status, limit: usize) -> Status {
-    let text = status.message();
-    let length = text
-        .strip_prefix("Error, decoded message length too large: found ")
-        .and_then(|rest| rest.split(' ').next());
-    match (status.code(), length) {
-        (Code::OutOfRange, Some(length)) => Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({length} vs. {limit})"
-        )),
-        (Code::ResourceExhausted, _) if text.starts_with("Error decompressing: size limit") => {
-            Status::resource_exhausted(format!(
-                "grpc: received message after decompression larger than max {limit}"
-            ))
-        }
-        _ => status,
-    }
+/// The answer to a message of more than `limit` bytes. `length` is `None` if it is too long only after
+/// decompression. The texts are those of gRPC for Go, because clients look for them.
+pub fn message_too_long(length: Option<usize>, limit: usize) -> Status {
+    Status::resource_exhausted(match length {
+        Some(length) => format!("grpc: received message larger than max ({length} vs. {limit})"),
+        None => format!("grpc: received message after decompression larger than max {limit}"),
+    })
+}
+
+/// The end of a call whose client has stopped in the middle of a message.
+pub fn stalled() -> Status {
+    Status::deadline_exceeded("kvd: the client has stopped sending or reading a long message")
 }
 
 #[cfg(test)]
@@ -343,11 +337,7 @@ mod tests {
 
     #[test]
     fn an_oversized_message_is_refused_in_the_words_of_grpc_for_go() {
-        let tonic = Status::out_of_range(
-            "Error, decoded message length too large: found 3000000 bytes, \
-             the limit is: 2097152 bytes",
-        );
-        let status = in_words_of_go(tonic, 2_097_152);
+        let status = message_too_long(Some(3_000_000), 2_097_152);
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert_eq!(
             status.message(),

@@ -28,6 +28,8 @@ pub mod quota;
 pub mod secret;
 pub mod standing;
 pub mod text_file;
+#[cfg(feature = "server")]
+pub mod unread;
 pub mod urls;
 pub mod wire;
 

@@ -22,8 +22,8 @@ pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The member's RPCs.
 pub trait Rpcs: Send + Sync + 'static {
-    /// Calls the RPC at `path` for the client at `peer`. The replies hold the memory that they take, so they
-    /// are kept until everything is sent.
+    /// Calls the RPC at `path` for the client at `peer`. Each reply holds the memory that it and its JSON
+    /// take, so it is kept until that is sent.
     ///
     /// Errors: those of the RPC before its first reply.
     fn call(
@@ -33,10 +33,53 @@ pub trait Rpcs: Send + Sync + 'static {
         peer: PeerInfo,
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>>;
+
+    /// Waits for so many bytes of memory for a request of a client. By default there is no limit.
+    ///
+    /// Errors: there is none in time.
+    fn reserve(
+        &self,
+        _peer: &PeerInfo,
+        _stage: Stage,
+        _bytes: u64,
+    ) -> BoxFuture<'static, Result<Reserved, Status>> {
+        Box::pin(async { Ok(Box::new(()) as Reserved) })
+    }
+
+    /// Runs `work` on so many bytes on a thread that serves no connection, in a turn of a client.
+    ///
+    /// Errors: the work did not finish.
+    fn run_long(
+        &self,
+        _peer: &PeerInfo,
+        _bytes: u64,
+        work: Box<dyn FnOnce() + Send>,
+    ) -> BoxFuture<'static, Result<(), Status>> {
+        let done = tokio::task::spawn_blocking(work);
+        Box::pin(async { done.await.map_err(|error| internal(error.to_string())) })
+    }
+}
+
+/// Memory for a request, until it is dropped.
+pub type Reserved = Box<dyn Send + Sync>;
+
+/// The step of a request that needs memory.
+#[derive(Clone, Copy, Debug)]
+pub enum Stage {
+    /// Its JSON arrives.
+    Reading,
+    /// Its JSON is decoded.
+    Decoding,
 }
 
 /// Prefix of headers that grpc-gateway passes on as metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
+
+/// Returns the client of an HTTP request.
+pub(crate) fn peer_of(head: &Parts) -> PeerInfo {
+    let peer = head.extensions.get::<PeerInfo>();
+    peer.cloned().unwrap_or_default()
+}
 
 /// Returns a stream with one message.
 pub(crate) fn one(message: Bytes) -> Messages {
@@ -54,11 +97,7 @@ pub(crate) async fn call(
     messages: Messages,
     deadline: Option<Instant>,
 ) -> Result<Replies> {
-    let peer = head
-        .extensions
-        .get::<PeerInfo>()
-        .cloned()
-        .unwrap_or_default();
+    let peer = peer_of(head);
     audit::note_call();
     let call = rpcs.call(path, metadata(&head.headers), peer, messages);
     Ok(Replies {

@@ -43,6 +43,7 @@ mod pprof;
 mod probes;
 mod router;
 pub mod routes;
+mod transcoder;
 mod v1;
 mod v2;
 mod v3;
@@ -53,7 +54,7 @@ pub use audit::HttpCall;
 pub use autopilot::{
     AutopilotPeer, Waiting, autopilot_peer_router, waiting_peer_router, waiting_router,
 };
-pub use call::{Messages, Rpcs};
+pub use call::{Messages, Reserved, Rpcs, Stage};
 pub use error::http_status;
 pub use hangup::HungUp;
 pub use member::{Check, Member, Probe, ProcessStats, Versions};

@@ -3,26 +3,24 @@
 //! Source: etcd's generated gateway, grpc-gateway v2.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures_util::stream;
+use futures_util::stream::{self, StreamExt};
 use http::request::Parts;
-use http::{HeaderMap, Method};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http::{HeaderMap, Method, header};
 use kvd_api::call::parse_timeout;
+use kvd_api::unread;
 use prost_reflect::{DescriptorPool, MessageDescriptor};
 use tokio::time::Instant;
 
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
 use crate::routes::ROUTES;
-use crate::{json, v3_stream};
+use crate::transcoder::Transcoder;
+use crate::v3_stream::{self, Requests};
 
 /// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
 /// etcd `embed.grpcOverheadBytes`.
@@ -30,9 +28,8 @@ const OVERHEAD_BYTES: usize = 512 * 1024;
 /// Limit for the size of a request's JSON, relative to its protobuf form. Base64 needs a third
 /// more.
 const JSON_FACTOR: usize = 2;
-/// Bytes of a reply that are encoded on the thread of the connection. A longer reply is sent in pieces
-/// of this size.
-const PIECE_BYTES: usize = 1024 * 1024;
+/// Size of a reply above which a client that does not read loses it after a deadline.
+const LONG_BYTES: usize = 64 * 1024;
 
 /// The JSON gateway: the routes, and the RPCs that they lead to.
 pub(crate) struct Gateway {
@@ -75,14 +72,18 @@ impl Gateway {
         self.max_message_bytes.saturating_mul(JSON_FACTOR)
     }
 
-    /// Reads one JSON request of type `input`. Returns the encoded message.
-    pub(crate) fn message(&self, input: &MessageDescriptor, body: &[u8]) -> Result<Bytes> {
-        let message = json::decode(input, body)?;
-        if message.len() > self.max_message_bytes {
-            let (size, max) = (message.len(), self.max_message_bytes);
-            return Err(Error::MessageTooLarge { size, max });
-        }
-        Ok(message.into())
+    /// Returns the head of a request, the converter for its client, and its body.
+    fn open(&self, request: Request) -> (Parts, Transcoder, Requests) {
+        let (head, body) = request.into_parts();
+        let transcoder = Transcoder {
+            rpcs: Arc::clone(&self.rpcs),
+            peer: call::peer_of(&head),
+            max_message_bytes: self.max_message_bytes,
+        };
+        let length = head.headers.get(header::CONTENT_LENGTH);
+        let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+        let requests = Requests::new(body, transcoder.clone(), self.max_body_bytes(), length);
+        (head, transcoder, requests)
     }
 
     /// Calls `rpc` for an HTTP request with this `head`.
@@ -114,51 +115,45 @@ impl Gateway {
         Ok(rpc)
     }
 
-    /// Reads the whole body, up to the limit.
-    async fn read(&self, body: Body) -> Result<Bytes> {
-        let max = self.max_body_bytes();
-        match Limited::new(body, max).collect().await {
-            Ok(body) => Ok(body.to_bytes()),
-            Err(error) if error.is::<LengthLimitError>() => Err(Error::BodyTooLarge { max }),
-            Err(error) => Err(Error::Body(error.to_string())),
-        }
-    }
-
     /// Handles an RPC with one request and one reply.
     async fn unary(&self, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (parts, body) = request.into_parts();
-        let message = self.message(&rpc.input, &self.read(body).await?)?;
+        let (parts, transcoder, body) = self.open(request);
+        let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
         let mut replies = self.call(rpc, &parts, call::one(message)).await?;
         let Some(message) = replies.next().await? else {
             return Err(Error::BadReply("the call ended without a reply".into()));
         };
-        let mut response = Response::new(written(&rpc.output, message, replies).await?);
+        let text = transcoder.encode(&rpc.output, message, ["", ""]).await?;
+        let length = text.len();
+        let mut response = Response::new(if length <= LONG_BYTES {
+            Body::from(text)
+        } else {
+            let text = stream::iter([Ok(text)]).boxed();
+            Body::from_stream(unread::with_deadline(text, |pause| {
+                pause >= unread::PAUSE_MAX
+            }))
+        });
+        (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
         v3_stream::set_headers(&mut response);
         Ok(response)
     }
 
     /// Handles an RPC with one request and a stream of replies.
     async fn server_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (parts, body) = request.into_parts();
-        let message = self.message(&rpc.input, &self.read(body).await?)?;
+        let (parts, transcoder, body) = self.open(request);
+        let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
         let replies = self.call(rpc, &parts, call::one(message)).await;
-        Ok(v3_stream::respond(rpc.output.clone(), replies).await)
+        Ok(v3_stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
 
     /// Handles an RPC with a stream of requests and a stream of replies.
-    async fn bidi_stream(self: Arc<Self>, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (parts, body) = request.into_parts();
-        let mut requests = v3_stream::Requests::new(body, self.max_body_bytes());
+    async fn bidi_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
+        let (parts, transcoder, mut requests) = self.open(request);
         // An invalid first request is answered like that of an RPC with one request.
-        let first = match requests.next().await? {
-            Some(object) => Some(self.message(&rpc.input, &object)?),
-            None => None,
-        };
-        let (gateway, input) = (self.clone(), rpc.input.clone());
-        let read = move |object: &[u8]| gateway.message(&input, object);
-        let messages = v3_stream::messages(read, first, requests);
+        let first = requests.message(&rpc.input).await?;
+        let messages = v3_stream::messages(rpc.input.clone(), first, requests);
         let replies = self.call(rpc, &parts, messages).await;
-        Ok(v3_stream::respond(rpc.output.clone(), replies).await)
+        Ok(v3_stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
 }
 
@@ -180,7 +175,7 @@ impl Rpc {
 pub(crate) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response {
     let path = request.uri().path().to_string();
     let answer = match gateway.rpc(&request) {
-        Ok(rpc) if rpc.client_streams => gateway.clone().bidi_stream(rpc, request).await,
+        Ok(rpc) if rpc.client_streams => gateway.bidi_stream(rpc, request).await,
         Ok(rpc) if rpc.server_streams => gateway.server_stream(rpc, request).await,
         Ok(rpc) => gateway.unary(rpc, request).await,
         Err(error) => Err(error),
@@ -203,60 +198,4 @@ fn deadline(headers: &HeaderMap) -> Result<Option<Instant>> {
     let timeout = parse_timeout(value).ok_or_else(bad)?;
     // A time outside of the clock's range never comes.
     Ok(Instant::now().checked_add(timeout))
-}
-
-/// Encodes `message`, of type `output`, in JSON. Encodes a long one on another thread, so that it
-/// does not delay other connections. Keeps the `replies` until all is sent, because they hold its memory.
-async fn written(output: &MessageDescriptor, message: Bytes, replies: Replies) -> Result<Body> {
-    if message.len() <= PIECE_BYTES {
-        let mut out = Vec::with_capacity(message.len() * JSON_FACTOR);
-        json::encode(output, message, &mut out)?;
-        return Ok(Body::from(out));
-    }
-    let output = output.clone();
-    let writing = tokio::task::spawn_blocking(move || {
-        let mut pieces = Pieces::default();
-        json::encode(&output, message, &mut pieces)?;
-        pieces.cut();
-        Ok::<_, Error>(pieces.full)
-    });
-    let encoded = match writing.await {
-        Ok(pieces) => pieces?,
-        Err(error) => return Err(Error::BadReply(format!("writing the reply: {error}"))),
-    };
-    let pieces = encoded.into_iter().map(move |piece| {
-        let _until_sent = &replies;
-        Ok::<_, Infallible>(piece)
-    });
-    Ok(Body::from_stream(stream::iter(pieces)))
-}
-
-/// A long text in pieces. Each piece is freed once it is sent.
-#[derive(Default)]
-struct Pieces {
-    full: Vec<Bytes>,
-    open: Vec<u8>,
-}
-
-impl Pieces {
-    fn cut(&mut self) {
-        self.full.push(std::mem::take(&mut self.open).into());
-    }
-}
-
-impl io::Write for Pieces {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.open.len() + bytes.len() > PIECE_BYTES && !self.open.is_empty() {
-            self.cut();
-        }
-        if self.open.is_empty() {
-            self.open.reserve(PIECE_BYTES);
-        }
-        self.open.extend_from_slice(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

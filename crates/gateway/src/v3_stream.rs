@@ -13,98 +13,157 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
 use http::{HeaderName, HeaderValue, header};
 use http_body_util::BodyExt;
-use kvd_api::error::unknown;
+use kvd_api::error::{stalled, unknown};
+use kvd_api::unread::{PAUSE_MAX, keeping};
 use prost_reflect::MessageDescriptor;
+use tokio::time::timeout;
 
-use crate::call::{Messages, Replies};
+use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
-use crate::json::{self, ObjectScanner};
+use crate::json::ObjectScanner;
+use crate::transcoder::{SHORT_BYTES, Transcoder};
 
 /// Name that grpc-gateway gives to the header with the RPC's content type.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+
+/// The texts before and after the JSON of a reply.
+const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
 /// The JSON objects in a request's body.
 pub(crate) struct Requests {
     body: Body,
     buffer: BytesMut,
     scanner: ObjectScanner,
+    transcoder: Transcoder,
     max_bytes: usize,
+    /// Size of the whole body, if the client has named it.
+    length: Option<usize>,
+    /// The memory for a long object that is being read.
+    reserved: Option<Reserved>,
 }
 
 impl Requests {
     /// Reads the objects in `body`, each of at most `max_bytes`.
-    pub(crate) fn new(body: Body, max_bytes: usize) -> Requests {
+    pub(crate) fn new(
+        body: Body,
+        transcoder: Transcoder,
+        max_bytes: usize,
+        length: Option<usize>,
+    ) -> Requests {
         Requests {
             body,
             buffer: BytesMut::new(),
             scanner: ObjectScanner::default(),
+            transcoder,
             max_bytes,
+            length,
+            reserved: None,
         }
     }
 
-    /// Returns the next object, or `None` at the end of the body.
+    /// Returns the whole body.
     ///
-    /// Errors: [`Error::BadJson`] if it is incomplete or not an object, and
-    /// [`Error::BodyTooLarge`].
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>> {
+    /// Errors: those of [`Requests::read`].
+    pub(crate) async fn whole(mut self) -> Result<Bytes> {
+        while self.read().await? {}
+        Ok(self.take(self.buffer.len()))
+    }
+
+    /// Returns the next object as an encoded message of type `input`, or `None` at the end of the body.
+    ///
+    /// Errors: [`Error::BadJson`] if it is incomplete or not an object; those of [`Requests::read`] and
+    /// [`Transcoder::decode`].
+    pub(crate) async fn message(&mut self, input: &MessageDescriptor) -> Result<Option<Bytes>> {
         loop {
             if let Some(end) = self.scanner.next_end(&self.buffer)? {
-                return Ok(Some(self.buffer.split_to(end).freeze()));
+                let object = self.take(end);
+                return self.transcoder.decode(input, object).await.map(Some);
             }
-            if self.buffer.len() > self.max_bytes {
-                return Err(Error::BodyTooLarge {
-                    max: self.max_bytes,
-                });
-            }
-            match self.body.frame().await {
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        self.buffer.extend_from_slice(&data);
-                    }
-                }
-                Some(Err(error)) => return Err(Error::Body(error.to_string())),
-                None if self.buffer.iter().all(u8::is_ascii_whitespace) => return Ok(None),
-                None => return Err(Error::BadJson("unexpected EOF".into())),
+            if !self.read().await? {
+                return match self.buffer.iter().all(u8::is_ascii_whitespace) {
+                    true => Ok(None),
+                    false => Err(Error::BadJson("unexpected EOF".into())),
+                };
             }
         }
+    }
+
+    /// Takes bytes from the buffer. They keep the memory that was reserved for them.
+    fn take(&mut self, length: usize) -> Bytes {
+        let taken = self.buffer.split_to(length).freeze();
+        let Some(reserved) = self.reserved.take() else {
+            return taken;
+        };
+        // The rest must not keep the long buffer.
+        self.buffer = BytesMut::from(&self.buffer[..]);
+        keeping(taken, reserved)
+    }
+
+    /// Adds the next piece of the body to the buffer. Returns false at its end.
+    ///
+    /// Errors: [`Error::BodyTooLarge`], [`Error::Body`], and those of [`Transcoder::reserve`].
+    async fn read(&mut self) -> Result<bool> {
+        let max = self.max_bytes;
+        if self.buffer.len() > max {
+            return Err(Error::BodyTooLarge { max });
+        }
+        if self.buffer.len() > SHORT_BYTES && self.reserved.is_none() {
+            let bytes = self.length.map_or(max, |length| length.min(max));
+            self.reserved = Some(self.transcoder.reserve(bytes).await?);
+        }
+        let frame = match self.reserved {
+            Some(_) => timeout(PAUSE_MAX, self.body.frame())
+                .await
+                .map_err(|_| stalled())?,
+            None => self.body.frame().await,
+        };
+        match frame {
+            Some(Ok(frame)) => self
+                .buffer
+                .extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Err(error)) => return Err(Error::Body(error.to_string())),
+            None => return Ok(false),
+        }
+        Ok(true)
     }
 }
 
-/// Returns the messages of a call: `first`, then the objects of `requests`, each turned into a message by
-/// `read`.
+/// Returns the messages of a call: `first`, then the objects of `requests`, each as a message of type
+/// `input`.
 ///
 /// As in etcd, an invalid request after the first ends the stream of requests but not the call.
 /// Earlier requests are still answered. If the body itself breaks off, the client is gone and the
 /// call must fail. Without replies to write there is no other sign of that, and a watch would stay
 /// open forever.
 pub(crate) fn messages(
-    read: impl Fn(&[u8]) -> Result<Bytes> + Send + 'static,
+    input: MessageDescriptor,
     first: Option<Bytes>,
     requests: Requests,
 ) -> Messages {
-    let state = (read, first, requests);
-    let messages = stream::unfold(state, |(read, first, mut requests)| async move {
+    let state = (input, first, requests);
+    let messages = stream::unfold(state, |(input, first, mut requests)| async move {
         let message = match first {
             Some(first) => Ok(first),
-            None => {
-                let next = requests.next().await;
-                match next.and_then(|object| object.map(|object| read(&object)).transpose()) {
-                    Ok(next) => Ok(next?),
-                    Err(Error::Body(cause)) => Err(unknown(cause)),
-                    Err(error) => {
-                        tracing::debug!(%error, "an invalid request ended its stream");
-                        return None;
-                    }
+            None => match requests.message(&input).await {
+                Ok(next) => Ok(next?),
+                Err(Error::Body(cause)) => Err(unknown(cause)),
+                Err(error) => {
+                    tracing::debug!(%error, "an invalid request ended its stream");
+                    return None;
                 }
-            }
+            },
         };
-        Some((message, (read, None, requests)))
+        Some((message, (input, None, requests)))
     });
     messages.boxed()
 }
 
 /// Answers with the replies of a call, each as a line with a message of type `output`.
-pub(crate) async fn respond(output: MessageDescriptor, replies: Result<Replies>) -> Response {
+pub(crate) async fn respond(
+    transcoder: Transcoder,
+    output: MessageDescriptor,
+    replies: Result<Replies>,
+) -> Response {
     let mut replies = match replies {
         Ok(replies) => replies,
         Err(error) => return error.into_stream_response(),
@@ -116,20 +175,21 @@ pub(crate) async fn respond(output: MessageDescriptor, replies: Result<Replies>)
     let Some(first) = first else {
         return Response::new(Body::empty());
     };
-    let first = line(&output, first);
-    let lines = stream::unfold(Some((output, replies, Some(first))), |state| async move {
-        let (output, mut replies, first) = state?;
+    let state = (transcoder, output, replies, Some(first));
+    let lines = stream::unfold(Some(state), |state| async move {
+        let (transcoder, output, mut replies, first) = state?;
         let next = match first {
-            Some(first) => first,
-            None => match replies.next().await {
-                Ok(next) => line(&output, next?),
-                Err(error) => Err(error),
-            },
+            Some(first) => Ok(first),
+            None => replies.next().await.transpose()?,
         };
-        Some(match next {
+        let line = match next {
+            Ok(message) => transcoder.encode(&output, message, LINE).await,
+            Err(error) => Err(error),
+        };
+        Some(match line {
             Ok(line) => (
                 Ok::<_, std::convert::Infallible>(line),
-                Some((output, replies, None)),
+                Some((transcoder, output, replies, None)),
             ),
             Err(error) => (Ok(Bytes::from(error.to_stream_line())), None),
         })
@@ -137,15 +197,6 @@ pub(crate) async fn respond(output: MessageDescriptor, replies: Result<Replies>)
     let mut response = Response::new(Body::from_stream(lines));
     set_headers(&mut response);
     response
-}
-
-/// Writes one reply as a line.
-fn line(output: &MessageDescriptor, message: Bytes) -> Result<Bytes> {
-    let mut line = Vec::with_capacity(message.len() * 2 + 16);
-    line.extend_from_slice(b"{\"result\":");
-    json::encode(output, message, &mut line)?;
-    line.extend_from_slice(b"}\n");
-    Ok(line.into())
 }
 
 /// Sets the headers of an answer that came from an RPC.

@@ -117,21 +117,23 @@ async fn answer(
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        line.extend_from_slice(&data);
-        while let Some(end) = line.iter().position(|byte| *byte == b'\n') {
-            let whole = line.split_to(end + 1);
-            if !send(to_client, &whole[..end]).await {
-                return;
-            }
+        // A line of a stream is one frame. The only reply of a call has no line break, and may be in pieces.
+        match data.strip_suffix(b"\n") {
+            Some(whole) if !send(to_client, data.slice_ref(whole)).await => return,
+            Some(_) => {}
+            None => line.extend_from_slice(&data),
         }
     }
     if !line.is_empty() {
-        send(to_client, &line).await;
+        send(to_client, line.freeze()).await;
     }
 }
 
 /// Sends a message. Returns false if the client has gone.
-async fn send(to_client: &mut SplitSink<WebSocket, Message>, line: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(line).into_owned();
-    to_client.send(Message::text(text)).await.is_ok()
+async fn send(to_client: &mut SplitSink<WebSocket, Message>, line: Bytes) -> bool {
+    // JSON is always UTF-8.
+    match line.try_into() {
+        Ok(text) => to_client.send(Message::Text(text)).await.is_ok(),
+        Err(_) => false,
+    }
 }

@@ -13,6 +13,10 @@ use thiserror::Error;
 
 use crate::settings::STREAM_WINDOW;
 
+/// Maximum size of a piece of a body that arrives. The rest counts as unread, so a reader that waits after
+/// the beginning of a message holds its client back.
+const PIECE_MAX: usize = 16 * 1024;
+
 /// A body that will never be complete.
 #[derive(Clone, Copy, Debug, Error)]
 #[error("the client gave the request up")]
@@ -117,24 +121,15 @@ struct Received {
     taken: usize,
     end: Option<End>,
     is_abandoned: bool,
-    /// True if the client waits for a word of the server, so the connection must hear of the reader.
-    is_held_back: bool,
+    /// True once the reader has waited for data. The client may wait for a word of the server then.
+    has_waited: bool,
     reader: Option<Waker>,
 }
 
 impl Inlet {
-    pub(crate) fn new(
-        taken: Arc<AtomicUsize>,
-        taken_max: usize,
-        stream: Waker,
-        is_held_back: bool,
-    ) -> Inlet {
-        let state = Received {
-            is_held_back,
-            ..Received::default()
-        };
+    pub(crate) fn new(taken: Arc<AtomicUsize>, taken_max: usize, stream: Waker) -> Inlet {
         Inlet {
-            state: Mutex::new(state),
+            state: Mutex::default(),
             taken,
             taken_max,
             stream,
@@ -188,13 +183,27 @@ impl Inlet {
         self.state.lock().reader.is_some()
     }
 
+    /// Returns true if the reader has ever waited for data, or is gone.
+    pub(crate) fn wants_more(&self) -> bool {
+        let state = self.state.lock();
+        state.has_waited || state.is_abandoned
+    }
+
+    /// Returns the number of bytes that wait for the reader.
+    pub(crate) fn unread(&self) -> usize {
+        self.state.lock().data.len()
+    }
+
     fn poll_frame(
         &self,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let mut state = self.state.lock();
         if !state.data.is_empty() {
-            let data = std::mem::take(&mut state.data).freeze();
+            let data = match state.data.len() > PIECE_MAX {
+                true => state.data.split_to(PIECE_MAX).freeze(),
+                false => std::mem::take(&mut state.data).freeze(),
+            };
             self.take(&mut state, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
@@ -213,7 +222,7 @@ impl Inlet {
                 {
                     state.reader = Some(context.waker().clone());
                 }
-                if std::mem::take(&mut state.is_held_back) {
+                if !std::mem::replace(&mut state.has_waited, true) {
                     self.stream.wake_by_ref();
                 }
                 Poll::Pending

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::future::Future;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -233,6 +233,7 @@ where
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut rounds = 0;
+        this.session.slice = Default::default();
         while this.ending.is_none() {
             match this.round(context) {
                 Ok(false) if this.ending.is_none() => return Poll::Pending,
@@ -248,8 +249,9 @@ where
                 }
             }
             rounds += 1;
-            if rounds == ROUNDS_MAX && this.ending.is_none() {
-                context.waker().wake_by_ref();
+            if (rounds == ROUNDS_MAX || this.session.slice.is_over) && this.ending.is_none() {
+                // Unlike a plain wake, this lets the runtime look at the other sockets first.
+                let _pending = pin!(tokio::task::yield_now()).poll(context);
                 return Poll::Pending;
             }
         }

@@ -1,10 +1,13 @@
 //! The protocol: what each frame of the client does, and whose turn it is.
 
+mod throttle;
+
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
+use std::time::Instant;
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
@@ -19,6 +22,7 @@ use crate::stream::{Reply, Request, Step, Stream};
 use crate::streams::Streams;
 use crate::wake::Woken;
 use crate::wire::Wire;
+use throttle::TimeSlice;
 
 /// Number of turns before the thread's other connections get theirs.
 const TURNS_MAX: usize = 256;
@@ -69,6 +73,9 @@ pub(crate) struct Session<H: Handler> {
     room: i64,
     /// Bytes that readers have taken and the client may send again.
     taken: Arc<AtomicUsize>,
+    pub(crate) slice: TimeSlice,
+    /// The time at which shrunk windows were last found necessary.
+    throttled_at: Option<Instant>,
 }
 
 impl<H: Handler> Session<H> {
@@ -90,6 +97,8 @@ impl<H: Handler> Session<H> {
             is_resized: false,
             room: options.unread_max.max(FIRST_WINDOW).into(),
             taken: Arc::default(),
+            slice: TimeSlice::default(),
+            throttled_at: None,
             options,
         }
     }
@@ -136,6 +145,7 @@ impl<H: Handler> Session<H> {
             self.room += taken as i64;
             self.wire.give_room(0, taken as u32);
         }
+        self.throttle();
         for _ in 0..TURNS_MAX {
             if self.wire.output.is_full() {
                 break;
@@ -150,6 +160,7 @@ impl<H: Handler> Session<H> {
             // A fault in one answer must not end the others. The panic hook reports it.
             let step = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Step::Failed);
             match step {
+                Step::Waits | Step::Starves if stream.held_answer() > 0 => self.keep(place, step),
                 Step::Waits => {}
                 Step::Starves => self.streams.starve(place),
                 Step::Continues => self.streams.queue(place),
@@ -157,6 +168,9 @@ impl<H: Handler> Session<H> {
                 // The rest of the request is not needed.
                 Step::Done => self.fail(place, Reason::NoError),
                 Step::Failed => self.fail(place, Reason::Internal),
+            }
+            if self.slice.ends_after_turn() {
+                break;
             }
         }
         Ok(())
@@ -280,7 +294,13 @@ impl<H: Handler> Session<H> {
                     self.pass_on(place);
                 }
             }
-            Request::Arriving(inlet) => inlet.push(data),
+            Request::Arriving(inlet) => {
+                inlet.push(data);
+                let unread = inlet.unread();
+                if self.must_drop_request(unread) {
+                    self.fail(place, Reason::EnhanceYourCalm);
+                }
+            }
             Request::Complete => {}
         }
         if frame.has(flag::END_STREAM) {
@@ -317,7 +337,7 @@ impl<H: Handler> Session<H> {
             return;
         };
         if let Request::Collecting(head, message) = &mut stream.request {
-            let inlet = Inlet::new(Arc::clone(&self.taken), taken_max, waker.clone(), false);
+            let inlet = Inlet::new(Arc::clone(&self.taken), taken_max, waker.clone());
             inlet.begin(message);
             let inlet = Arc::new(inlet);
             stream.reply = Reply::Due(Arc::clone(head), Body::arriving(Arc::clone(&inlet)));
@@ -416,6 +436,7 @@ impl<H: Handler> Session<H> {
             Block::Head(_) if self.streams.len() >= self.options.streams_max as usize => {
                 Reason::RefusedStream
             }
+            Block::Head(_) if self.has_too_many_streams() => Reason::EnhanceYourCalm,
             // The client has said how long the body is, and sends none.
             Block::Head(head) if ends_stream && head.length.is_some_and(|length| length > 0) => {
                 Reason::Protocol
@@ -451,12 +472,8 @@ impl<H: Handler> Session<H> {
         } else if head.route.is_some() {
             (Request::Collecting(head, Vec::new()), Reply::None)
         } else {
-            let inlet = Arc::new(Inlet::new(
-                Arc::clone(&self.taken),
-                taken_max,
-                waker.clone(),
-                expects_continue,
-            ));
+            let inlet = Inlet::new(Arc::clone(&self.taken), taken_max, waker.clone());
+            let inlet = Arc::new(inlet);
             let body = Body::arriving(Arc::clone(&inlet));
             (Request::Arriving(inlet), Reply::Due(head, body))
         };
@@ -467,6 +484,7 @@ impl<H: Handler> Session<H> {
             expects_continue,
             room: STREAM_WINDOW.into(),
             credit: 0,
+            is_widened: false,
             reply,
         };
         self.streams.open(place, stream);

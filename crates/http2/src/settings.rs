@@ -37,6 +37,17 @@ pub struct Options {
     pub ping_interval: Option<Duration>,
     /// Time to answer a ping.
     pub ping_timeout: Duration,
+    /// Slows a client down whose requests wait. `None`: only `unread_max` does.
+    pub throttle: Option<Throttle>,
+}
+
+/// Bounds for a client that sends more than the server can take.
+#[derive(Clone, Copy, Debug)]
+pub struct Throttle {
+    /// Bytes of all streams that may wait for their readers before the windows of streams shrink.
+    pub unread_max: usize,
+    /// Returns true if the process has too much memory. A connection that holds much then loses streams.
+    pub is_short_of_memory: fn() -> bool,
 }
 
 impl Default for Options {
@@ -48,6 +59,7 @@ impl Default for Options {
             quick_bytes_max: 1 << 20,
             ping_interval: None,
             ping_timeout: Duration::from_secs(20),
+            throttle: None,
         }
     }
 }
@@ -76,6 +88,12 @@ impl Options {
             out.extend(more.to_be_bytes());
         }
     }
+}
+
+/// Returns the payload of a frame that sets the window of all streams.
+pub(crate) fn stream_window(window: u32) -> [u8; 6] {
+    let ([a, b], [c, d, e, f]) = (id::INITIAL_WINDOW_SIZE.to_be_bytes(), window.to_be_bytes());
+    [a, b, c, d, e, f]
 }
 
 /// A setting of the client that matters to the server.

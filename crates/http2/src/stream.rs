@@ -87,6 +87,8 @@ pub(crate) struct Stream<H: Handler> {
     pub(crate) room: i64,
     /// Bytes that the client takes, less those of [`Wire::stream_window`].
     pub(crate) credit: i64,
+    /// True if the request has got back the room that [`Wire::withheld`] takes.
+    pub(crate) is_widened: bool,
     pub(crate) reply: Reply<H>,
 }
 
@@ -143,9 +145,15 @@ impl<H: Handler> Stream<H> {
 
     /// Lets the client send as much as the reader has taken.
     fn give_room(&mut self, wire: &mut Wire) {
-        if let Request::Arriving(inlet) = &self.request
-            && let Some(more) = inlet.window()
-        {
+        let Request::Arriving(inlet) = &self.request else {
+            return;
+        };
+        let mut more = inlet.window().unwrap_or(0);
+        if wire.withheld > 0 && !self.is_widened && inlet.wants_more() {
+            self.is_widened = true;
+            more += wire.withheld;
+        }
+        if more > 0 {
             self.room += i64::from(more);
             wire.give_room(self.id, more);
         }
@@ -227,6 +235,14 @@ impl<H: Handler> Stream<H> {
     /// Returns true if a part of the answer may wait for a larger window.
     pub(crate) fn has_held_data(&self) -> bool {
         matches!(&self.reply, Reply::Sending(sending) if !sending.held.is_empty())
+    }
+
+    /// Returns the number of bytes that the answer to a short call keeps for its client.
+    pub(crate) fn held_answer(&self) -> usize {
+        match &self.reply {
+            Reply::Sending(sending) if sending.body.is_none() => sending.held.len(),
+            _ => 0,
+        }
     }
 
     /// Tells the reader of the request that the stream has ended.

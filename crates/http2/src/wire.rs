@@ -19,6 +19,8 @@ pub(crate) struct Wire {
     /// The same for a stream of which nothing was sent. The client may change it for all streams at any
     /// time, so each stream counts the difference only.
     pub(crate) stream_window: i64,
+    /// Bytes by which the server has shrunk the windows of requests.
+    pub(crate) withheld: u32,
     /// Maximum payload of a frame.
     frame_max: usize,
 }
@@ -30,6 +32,7 @@ impl Default for Wire {
             encoder: Encoder::default(),
             window: FIRST_WINDOW.into(),
             stream_window: FIRST_WINDOW.into(),
+            withheld: 0,
             frame_max: PAYLOAD_MAX,
         }
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
-use kvd_gateway::{Messages, Rpcs};
+use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
+use kvd_server::replica::budget::Use;
 use kvd_server::serve::ClientPort;
 use tonic::Status;
 
@@ -30,6 +31,29 @@ pub struct ThroughGateway {
 }
 
 impl Rpcs for ThroughGateway {
+    fn reserve(
+        &self,
+        peer: &PeerInfo,
+        stage: Stage,
+        bytes: u64,
+    ) -> BoxFuture<'static, Result<Reserved, Status>> {
+        let kind = match stage {
+            Stage::Reading => Use::Request,
+            Stage::Decoding => Use::Decoded,
+        };
+        let share = self.port.reserve(peer, kind, bytes);
+        Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })
+    }
+
+    fn run_long(
+        &self,
+        peer: &PeerInfo,
+        bytes: u64,
+        work: Box<dyn FnOnce() + Send>,
+    ) -> BoxFuture<'static, Result<(), Status>> {
+        self.port.run_long(peer, bytes, work)
+    }
+
     fn call(
         &self,
         path: &str,

@@ -7,9 +7,11 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
 use kvd_server::limits::MEMORY_PERCENT;
+use kvd_server::telemetry::metrics::recent_private_bytes;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -23,6 +25,29 @@ const WITHOUT_INDEX: u64 = 128 << 20;
 /// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry takes 128 bytes,
 /// of which the key is about half.
 const STORE_TO_INDEX: u64 = 8;
+
+/// Part of the memory that is for events which wait for their watchers.
+const EVENTS_PART: u64 = 8;
+/// Part of the limit by which the process may pass it before connections lose streams.
+const TOLERANCE_PART: u64 = 10;
+
+/// The memory above which the process [is short of it](is_short), in bytes.
+static SHORT_ABOVE: OnceLock<u64> = OnceLock::new();
+
+/// Sets the limit for [`is_short`]. Only the first call counts.
+pub fn set_limit(limit: u64) {
+    SHORT_ABOVE.get_or_init(|| limit.saturating_add(limit / TOLERANCE_PART));
+}
+
+/// Returns true if the process is clearly above its limit, so that waiting has not been enough.
+pub fn is_short() -> bool {
+    (SHORT_ABOVE.get()).is_some_and(|most| recent_private_bytes() > *most)
+}
+
+/// Returns how many bytes of events may wait for their watchers, in a process with `limit` bytes.
+pub fn watch_bytes(limit: u64) -> usize {
+    usize::try_from(limit / EVENTS_PART).unwrap_or(usize::MAX)
+}
 
 /// Returns the default of `--memory-limit`, in bytes.
 pub fn usual_limit() -> u64 {

@@ -559,6 +559,7 @@ fn config(settings: &Settings, security: &Security) -> Config {
         0 => memory::usual_limit(),
         limit => limit,
     };
+    memory::set_limit(memory_limit);
     Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
@@ -567,6 +568,7 @@ fn config(settings: &Settings, security: &Security) -> Config {
         memory_limit,
         store: kvd_mvcc::Options {
             unflushed_bytes_max: memory::write_back_bytes(memory_limit),
+            watch_bytes: memory::watch_bytes(memory_limit),
             ..settings.member.store.clone()
         },
         ..settings.member.clone()

@@ -70,12 +70,9 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
     note_waiting(parts, awaited);
-    let kept = {
-        let _gate = parts.keep_gate.lock();
-        let is_interrupted = || parts.queue.is_interrupted();
-        parts.index.compact(job.revision, is_interrupted)
+    let Some(kept) = compact_index(parts, job.revision) else {
+        return Ok(false);
     };
-    let Some(kept) = kept else { return Ok(false) };
     let tell = |step| {
         if let Some(on_compaction) = &parts.options.on_compaction {
             on_compaction(step);
@@ -134,6 +131,20 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         "finished compaction"
     );
     Ok(true)
+}
+
+/// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if
+/// the job was interrupted.
+fn compact_index(parts: &StoreParts, revision: i64) -> Option<Vec<Revision>> {
+    while parts.index.holds.has_below(revision) {
+        if parts.queue.pause(HOLD_POLL) {
+            return None;
+        }
+    }
+    let _gate = parts.keep_gate.lock();
+    parts
+        .index
+        .compact(revision, || parts.queue.is_interrupted())
 }
 
 /// Begins a batch when no reader holds compaction back. Returns `None` if the job was interrupted.

@@ -6,18 +6,22 @@
 //! current revision, which publishes them. Every visit releases the lock after [`SLICE`] keys. The
 //! slices are consistent because they all read at the same revision, not because of the lock.
 
+mod bounded;
 mod content;
 mod meters;
 
 use std::ops::Bound;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockWriteGuard};
 
 use crate::error::{Error, Result};
 use crate::key_index::{KeyIndex, KeyState};
 use crate::key_tree::{CountLimits, Key, KeySlot, Span};
+use crate::pin::Holds;
 use crate::revision::Revision;
+pub(crate) use bounded::Place;
 pub(crate) use content::IndexContent;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
@@ -95,6 +99,10 @@ pub(crate) struct Index {
     // Copies for readers that need nothing else. Written under the lock.
     current: AtomicI64,
     compacted: AtomicI64,
+    /// Number of times that the content was replaced. Written under the lock.
+    installs: AtomicU64,
+    /// The revisions that compactions must leave readable.
+    pub(crate) holds: Arc<Holds>,
 }
 
 impl Index {
@@ -104,6 +112,8 @@ impl Index {
             current: AtomicI64::new(state.current),
             compacted: AtomicI64::new(state.compacted),
             state: RwLock::new(IndexContent::default()),
+            installs: AtomicU64::new(0),
+            holds: Arc::default(),
         };
         *index.state.write() = state;
         index
@@ -167,6 +177,7 @@ impl Index {
         state: IndexContent,
     ) {
         *guard = state;
+        self.installs.fetch_add(1, Ordering::Relaxed);
         self.store_revisions(&guard);
     }
 
@@ -200,13 +211,9 @@ impl Index {
         let mut resume = None;
         loop {
             resume = if count < limit {
-                state.slice(range, resume.as_deref(), slice, |key, entry| {
+                state.slice_at(range, resume.as_deref(), Some(at), slice, |key, entry| {
                     if let Some(key_state) = entry.get(at) {
-                        let latest = entry.latest();
-                        let lease = latest.and_then(|(latest, lease)| {
-                            (latest.modified == key_state.modified).then_some(lease)
-                        });
-                        each(key, key_state, lease);
+                        each(key, key_state, entry.lease_of(key_state));
                         count += 1;
                     }
                     count < limit
@@ -275,13 +282,19 @@ impl Index {
         let mut resume = None;
         while count < limit {
             let state = self.state.read();
-            resume = state.slice(range, resume.as_deref(), SLICE, |key, entry| {
-                if let Some((key_state, lease)) = entry.latest() {
-                    each(key, key_state, lease);
-                    count += 1;
-                }
-                count < limit
-            });
+            resume = state.slice_at(
+                range,
+                resume.as_deref(),
+                Some(i64::MAX),
+                SLICE,
+                |key, entry| {
+                    if let Some((key_state, lease)) = entry.latest() {
+                        each(key, key_state, lease);
+                        count += 1;
+                    }
+                    count < limit
+                },
+            );
             if resume.is_none() {
                 return count;
             }

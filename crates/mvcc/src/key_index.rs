@@ -192,18 +192,20 @@ impl History {
         if let Some(position) = self.open.position(at) {
             return Some(self.open.key_state(position));
         }
-        for generation in self.ended.iter().rev() {
-            if generation
-                .last()
-                .is_some_and(|tombstone| tombstone.main <= at)
-            {
-                return None;
-            }
-            if let Some(position) = generation.position(at) {
-                return Some(generation.key_state(position));
-            }
-        }
-        None
+        self.before(Revision::new(at, i64::MAX))
+    }
+
+    /// Returns the state that the changes below `bound` have left.
+    fn before(&self, bound: Revision) -> Option<KeyState> {
+        let is_below = |change: &Change| change.revision() < bound;
+        let has_ended = |generation: &Generation| generation.changes.last().is_some_and(is_below);
+        let current = self.ended.get(self.ended.partition_point(has_ended));
+        let generation = current.unwrap_or(&self.open);
+        let position = generation
+            .changes
+            .partition_point(is_below)
+            .checked_sub(1)?;
+        Some(generation.key_state(position))
     }
 
     /// Returns the index of the first generation that a compaction at `at` keeps. Also returns the
@@ -327,6 +329,20 @@ impl KeyIndex {
             KeyIndex::Head(_) => None,
             KeyIndex::History(history) => history.get(at),
         }
+    }
+
+    /// Returns the state that the changes below `bound` have left, or `None` if the key did not exist then.
+    pub(crate) fn before(&self, bound: Revision) -> Option<KeyState> {
+        match self {
+            KeyIndex::Head(head) => Some(head.key_state()).filter(|it| it.modified < bound),
+            KeyIndex::History(history) => history.before(bound),
+        }
+    }
+
+    /// Returns the lease that the key had in `key_state`, or `None` if it has changed since.
+    pub(crate) fn lease_of(&self, key_state: KeyState) -> Option<i64> {
+        let (latest, lease) = self.latest()?;
+        (latest.modified == key_state.modified).then_some(lease)
     }
 
     /// Returns true if the key exists after its newest change.

@@ -160,8 +160,14 @@ impl KeyTree {
     }
 
     /// Calls `each` for the entries in `span`, in order, until it returns false.
-    pub(crate) fn visit(&self, span: Span<'_>, mut each: impl FnMut(&Key, &KeyIndex) -> bool) {
-        self.root.visit(span, &mut each);
+    /// Given a revision `at`, it may skip entries that do not exist from then on.
+    pub(crate) fn visit(
+        &self,
+        span: Span<'_>,
+        at: Option<i64>,
+        mut each: impl FnMut(&Key, &KeyIndex) -> bool,
+    ) {
+        self.root.visit(span, at, &mut each);
     }
 
     /// Counts the keys in `span` that exist at revision `at`, up to the limits in `most`. If they end
@@ -278,15 +284,21 @@ impl Node {
     }
 
     /// Returns false if `each` did.
-    fn visit(&self, span: Span<'_>, each: &mut impl FnMut(&Key, &KeyIndex) -> bool) -> bool {
+    fn visit(
+        &self,
+        span: Span<'_>,
+        at: Option<i64>,
+        each: &mut impl FnMut(&Key, &KeyIndex) -> bool,
+    ) -> bool {
         match self {
             Node::Leaf(entries) => {
                 let mut entries = within(entries, span).iter();
                 entries.all(|(key, entry)| each(key, entry))
             }
-            Node::Inner(children) => {
-                parts(children, span).all(|(child, span)| child.node.visit(span, each))
-            }
+            Node::Inner(children) => parts(children, span).all(|(child, span)| {
+                let is_deleted = child.tally.live == 0 && Some(child.tally.changed) <= at;
+                is_deleted || child.node.visit(span, at, each)
+            }),
         }
     }
 

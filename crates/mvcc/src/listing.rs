@@ -5,12 +5,16 @@
 //! [`Hold`] keeps compaction from removing them in between.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use crate::error::{Error, Result};
 use crate::index::{Index, KeyRange, Visited};
+use crate::parts::StoreParts;
+use crate::pin::Hold;
 use crate::read::{self, Pairs, RangeOptions, RangeResult, View};
-use crate::records::{HoldGuard, Records};
+use crate::records::Records;
 use crate::revision::Revision;
+use crate::watch::Event;
 
 /// Options for listing a range of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +39,7 @@ pub enum Listing {
 pub struct LongRange {
     records: Records,
     revisions: Vec<Revision>,
-    /// The length of each encoded pair.
+    /// The length of each encoded pair. 0 stands for a place without a pair.
     pub lengths: Vec<u32>,
     /// Number of keys in the range, whatever the limit.
     pub count: i64,
@@ -45,9 +49,6 @@ pub struct LongRange {
     pub hold: Option<Hold>,
 }
 
-/// Delays the physical part of compaction while it lives.
-pub struct Hold(#[expect(dead_code, reason = "what counts is when it is dropped")] HoldGuard);
-
 impl LongRange {
     /// Passes the encoded pairs at `places` to `each`, with their places, in any order. Call it from
     /// a thread that may block.
@@ -55,13 +56,13 @@ impl LongRange {
     /// Errors: [`Error::Engine`] if a pair was compacted after the [`Hold`] was dropped, or if the
     /// store fails.
     pub fn read(&self, places: Range<usize>, mut each: impl FnMut(usize, &[u8])) -> Result<()> {
+        let places: Vec<usize> = places.filter(|place| self.lengths[*place] > 0).collect();
+        let revisions: Vec<Revision> = places.iter().map(|at| self.revisions[*at]).collect();
         let mut left = places.len();
-        let first = places.start;
-        self.records
-            .get_each(&self.revisions[places], |place, record| {
-                left -= 1;
-                each(first + place, record);
-            })?;
+        self.records.get_each(&revisions, |index, record| {
+            left -= 1;
+            each(places[index], record);
+        })?;
         if left > 0 {
             return Err(Error::Engine {
                 action: "read a range to its end",
@@ -83,10 +84,27 @@ pub struct RangeSize {
     pub bytes: u64,
 }
 
+/// The work of reading a short range.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Weight {
+    /// Number of visited keys, deleted ones included.
+    pub visited: usize,
+    /// The size of the returned pairs.
+    pub size: RangeSize,
+}
+
+impl RangeSize {
+    pub(crate) fn add(&mut self, key: &[u8], length: u32) {
+        self.pairs += 1;
+        self.key_bytes += key.len() as u64;
+        self.bytes += u64::from(length);
+    }
+}
+
 pub(crate) fn measure(
     index: &Index,
+    view: View,
     range: KeyRange<'_>,
-    revision: i64,
     limit: usize,
 ) -> Result<RangeSize> {
     let most = RangeOptions {
@@ -94,37 +112,54 @@ pub(crate) fn measure(
         count_max: limit,
         ..RangeOptions::default()
     };
-    let (size, _) = View::At(revision).visit(
+    let (size, _) = view.visit(
         index,
         range,
         most.most(),
-        |size: &mut RangeSize, key, key_state, _| {
-            size.pairs += 1;
-            size.key_bytes += key.len() as u64;
-            size.bytes += u64::from(key_state.length);
-        },
+        |size: &mut RangeSize, key, key_state, _| size.add(key, key_state.length),
     )?;
     Ok(size)
 }
 
+/// Lists the pairs that the `events` have replaced, one place for each event.
+pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
+    let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
+    let hold = parts.index.holds.hold(revision);
+    let state_before = |event: &Arc<Event>| {
+        let key_state = parts.index.get(&event.key(), event.mod_revision() - 1);
+        let key_state = key_state.filter(|_| !event.is_create());
+        key_state.map_or_else(Default::default, |it| (it.modified, it.length))
+    };
+    let (revisions, lengths) = events.iter().map(state_before).unzip();
+    LongRange {
+        records: parts.records.clone(),
+        revisions,
+        lengths,
+        count: events.len() as i64,
+        revision,
+        hold: Some(hold),
+    }
+}
+
+/// Lists a range. The `hold` comes first, so that all pairs in the index stay readable.
 pub(crate) fn list(
-    index: &Index,
-    records: &Records,
+    parts: &StoreParts,
+    view: View,
+    hold: Hold,
     range: KeyRange<'_>,
-    options: &ListOptions,
+    limit: usize,
+    whole_bytes: usize,
 ) -> Result<Listing> {
-    // The hold comes first, so that all pairs in the index stay readable.
-    let hold = records.compaction_hold();
+    let (index, records) = (&parts.index, &parts.records);
     let most = RangeOptions {
-        limit: options.limit,
+        limit,
         ..RangeOptions::default()
     }
     .most();
     let mut long = None;
     let whole = read::retry_if_compacted(|| {
-        let view = View::At(options.revision);
         let (pairs, visited) = read::revisions(index, view, range, most)?;
-        if pairs.bytes() <= options.whole_bytes as u64 {
+        if pairs.bytes() <= whole_bytes as u64 {
             return read::fetch(pairs, visited, records);
         }
         long = Some((pairs, visited));
@@ -139,6 +174,6 @@ pub(crate) fn list(
         lengths,
         count,
         revision: current,
-        hold: Some(Hold(hold)),
+        hold: Some(hold),
     }))
 }

@@ -33,7 +33,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let queue = Queue::default();
     queue.set_finished(state.compacted());
     let parts = Arc::new(StoreParts {
-        hub: Hub::new(state.current()),
+        hub: Hub::new(state.current()).within(options.watch_bytes),
         index: Index::new(state),
         records,
         ledger: Ledger::default(),

@@ -86,6 +86,8 @@ pub struct Options {
     /// Maximum number of bytes of committed units that wait for the flush thread. Above it, the
     /// writer waits.
     pub unflushed_bytes_max: usize,
+    /// Maximum size of the events that wait for all watch streams together, in bytes. 0 means no maximum.
+    pub watch_bytes: usize,
     /// Maximum number of records that a compaction checks between two pauses.
     pub compaction_batch_limit: usize,
     /// The pause between two batches of a compaction.
@@ -109,6 +111,7 @@ impl Default for Options {
             flush_interval: Duration::from_secs(1),
             flush_bytes: 4 << 20,
             unflushed_bytes_max: 64 << 20,
+            watch_bytes: 0,
             compaction_batch_limit: 1000,
             compaction_sleep: Duration::from_millis(10),
             is_backed_up: false,

@@ -10,7 +10,7 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
-use crate::index::{Index, KeyRange, VisitLimits, Visited};
+use crate::index::{Index, KeyRange, Place, VisitLimits, Visited};
 use crate::key_index::KeyState;
 use crate::records::Records;
 use crate::revision::Revision;
@@ -96,6 +96,8 @@ pub(crate) enum View {
     At(i64),
     /// The current state with all of the writer's changes, which have this revision.
     Pending(i64),
+    /// The state that a [`Pin`](crate::Pin) keeps.
+    Pinned(Place),
 }
 
 impl View {
@@ -111,6 +113,11 @@ impl View {
         let mut state = T::default();
         let at = match self {
             View::At(revision) => revision,
+            View::Pinned(place) => {
+                let visit = |key: &[u8], key_state, lease| each(&mut state, key, key_state, lease);
+                let visited = index.visit_pinned(range, place, most, visit)?;
+                return Ok((state, visited));
+            }
             View::Pending(current) => {
                 let visit =
                     |key: &[u8], key_state, lease| each(&mut state, key, key_state, Some(lease));

@@ -13,9 +13,10 @@ use crate::edits::Changes;
 use crate::error::{Error, Result};
 use crate::hash::{HashKv, Hasher};
 use crate::index::KeyRange;
-use crate::listing::{self, ListOptions, Listing, RangeSize};
+use crate::listing::{self, ListOptions, Listing, LongRange, RangeSize, Weight};
 use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
+use crate::pin::Pin;
 use crate::read::{self, RangeOptions, RangeResult, View};
 use crate::revision::{RevKey, Revision};
 use crate::snapshot::SnapshotReader;
@@ -82,12 +83,47 @@ impl Store {
     /// Errors: those of [`range`](Store::range).
     pub fn list(&self, key: &[u8], range_end: &[u8], options: &ListOptions) -> Result<Listing> {
         let parts = self.parts();
-        listing::list(
-            &parts.index,
-            &parts.records,
-            KeyRange::new(key, range_end),
-            options,
-        )
+        let hold = parts.index.holds.hold(self.revision_at(options.revision));
+        let (view, range) = (View::At(options.revision), KeyRange::new(key, range_end));
+        listing::list(parts, view, hold, range, options.limit, options.whole_bytes)
+    }
+
+    /// Keeps the state at `revision` readable, or the current one if it is 0 or less.
+    ///
+    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    pub fn pin(&self, revision: i64) -> Result<Pin> {
+        loop {
+            let after = self.revision_at(revision).saturating_add(1);
+            match Pin::new(&self.open.parts, Revision::new(after, 0)) {
+                Err(Error::Compacted { .. }) if revision <= 0 => {}
+                pin => return pin,
+            }
+        }
+    }
+
+    fn revision_at(&self, revision: i64) -> i64 {
+        match revision {
+            ..=0 => self.current_revision(),
+            revision => revision,
+        }
+    }
+
+    /// Returns the work of reading a range with the revision and the limits in `options`. Returns `None` if
+    /// it visits more than `visited_max` keys. Reads only the index, and no further than that.
+    pub fn weigh(
+        &self,
+        key: &[u8],
+        range_end: &[u8],
+        options: &RangeOptions,
+        visited_max: usize,
+    ) -> Option<Weight> {
+        let limit = match (options.count_only, options.limit) {
+            (true, _) => 0,
+            (false, 0) => u64::MAX,
+            (false, limit) => limit as u64,
+        };
+        let range = KeyRange::new(key, range_end);
+        (self.parts().index).weigh(range, options.revision, limit, visited_max)
     }
 
     /// Returns the size of the first `limit` pairs of a range, or of all if it is 0. Reads only the
@@ -102,7 +138,7 @@ impl Store {
         limit: usize,
     ) -> Result<RangeSize> {
         let range = KeyRange::new(key, range_end);
-        listing::measure(&self.parts().index, range, revision, limit)
+        listing::measure(&self.parts().index, View::At(revision), range, limit)
     }
 
     /// Returns the value of `key` in a small table, including the writer's latest changes.
@@ -350,7 +386,9 @@ impl Store {
         let parts = self.parts();
         let compacted = parts.index.compacted();
         parts.queue.wait_unless(compacted, || {
-            parts.records.compaction_held() || parts.edits.needs(compacted)
+            parts.records.compaction_held()
+                || parts.index.holds.has_below(compacted)
+                || parts.edits.needs(compacted)
         });
         parts.records.defragment()
     }
@@ -369,7 +407,24 @@ impl Store {
     /// Returns `event` as `mvccpb.Event` with the previous pair, unless there was none or it is
     /// compacted.
     pub fn event_with_prev(&self, event: &Event) -> Bytes {
-        watch::encode_with_prev(self.parts(), event)
+        let encoded = watch::encode_with_prev(self.parts(), event, 0);
+        encoded.unwrap_or_else(|| event.encoded())
+    }
+
+    /// The same as [`event_with_prev`](Store::event_with_prev), but returns `None` instead of reading a pair
+    /// of more than `bytes_max` bytes.
+    pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Option<Bytes> {
+        watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
+    }
+
+    /// Lists the previous pair of each event, without reading it. The events must be in order.
+    pub fn previous_pairs(&self, events: &[Arc<Event>]) -> LongRange {
+        listing::previous(self.parts(), events)
+    }
+
+    /// Number of watchers that a write may have to serve.
+    pub fn synced_watchers(&self) -> usize {
+        self.parts().hub.synced_count()
     }
 
     /// Returns counts of watchers and waiting events. Checks the queue of every client.

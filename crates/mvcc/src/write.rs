@@ -15,6 +15,7 @@ use crate::jobs::{self, FINISHED, Job, SCHEDULED};
 use crate::lease::LeaseChange;
 use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
+use crate::pin::Pin;
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
 use crate::records::TableChange;
 use crate::restore::restore;
@@ -237,6 +238,18 @@ impl WriteTxn<'_> {
         let mut result = read::range(index, view, range, options, self)?;
         result.revision = pending;
         Ok(result)
+    }
+
+    /// Keeps the state readable that [`Self::range`] would read at `revision`. Read it only after the end of
+    /// the transaction.
+    ///
+    /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
+    pub fn pin(&self, revision: i64) -> Result<Pin> {
+        let before = match revision <= 0 || revision == self.current() {
+            true => self.next(),
+            false => Revision::new(revision.saturating_add(1), 0),
+        };
+        Pin::new(&self.writer.store.parts, before)
     }
 
     /// Returns the current pair, including this transaction's changes.

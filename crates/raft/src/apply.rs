@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::error::{Error, Result};
 use crate::events::Events;
 use crate::log_store::LogStore;
+use crate::longest_turn;
 use crate::membership;
 use crate::snapshot::{Snapshot, SnapshotData};
 use crate::state_machine::{Committed, Fault, Payload, Position, StateMachine};
@@ -169,6 +170,9 @@ impl Applier {
         let mut machine = self.machine.lock();
         let applied = catch_panic(|| match machine.is_behind() {
             true => let_others_run(|| machine.apply(&run.entries, position)),
+            false if self.serving => {
+                longest_turn::measure(Instant::now(), || machine.apply(&run.entries, position))
+            }
             false => machine.apply(&run.entries, position),
         });
         drop(machine);
@@ -369,7 +373,10 @@ impl RaftStateMachine<TypeConfig> for Applier {
 pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
     match flavor {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(call),
+        Ok(RuntimeFlavor::MultiThread) => {
+            longest_turn::interrupt();
+            tokio::task::block_in_place(call)
+        }
         _ => call(),
     }
 }

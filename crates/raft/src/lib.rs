@@ -78,6 +78,7 @@ mod in_flight;
 mod leadership;
 mod limits;
 mod log_store;
+pub mod longest_turn;
 mod membership;
 mod network;
 mod node;

@@ -78,7 +78,7 @@ pub struct Config {
     pub request_bytes_max: usize,
     /// Most operations of a transaction.
     pub txn_ops_max: usize,
-    /// Bytes of memory above which long answers wait.
+    /// Bytes of memory above which long requests and answers wait.
     pub memory_limit: u64,
     /// Automatic compaction.
     pub auto_compaction: AutoCompaction,

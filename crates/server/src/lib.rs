@@ -38,6 +38,7 @@ pub mod cluster;
 pub mod config;
 pub mod datadir;
 pub mod error;
+pub mod fair;
 pub mod features;
 pub mod limits;
 mod open;

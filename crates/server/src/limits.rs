@@ -28,19 +28,28 @@ pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 pub const INFLIGHT_ENTRIES_MAX: usize = 16;
 /// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
 pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);
-/// Most keys of a range that is read on the connection's thread. Larger ranges use the blocking
-/// pool.
+/// Most keys that a request visits on the thread that it arrives on, deleted ones included. A larger request
+/// leaves the thread.
 pub const INLINE_RANGE_KEYS: usize = 2_000;
-/// Maximum size of a range that the thread of the connection reads, in bytes.
+/// Most bytes of pairs that a request reads on that thread.
 pub const INLINE_RANGE_BYTES: usize = 1024 * 1024;
+/// Most events for watchers that a command may cause on the thread of consensus.
+pub const INLINE_DELIVERIES: usize = 100_000;
+/// Largest request that needs no share of the memory, in bytes. It is also the most that a connection's
+/// thread compresses at once.
+pub const SHORT_REQUEST_BYTES: usize = 16 * 1024;
+/// Largest answer that needs no share of the memory, in bytes.
+pub const SHORT_ANSWER_BYTES: usize = 64 * 1024;
+/// Most operations and comparisons of a transaction and all that are nested in it, relative to
+/// `--max-txn-ops`.
+pub const TXN_OPS_FACTOR: usize = 256;
+/// Memory that a decoded operation of a transaction takes with its result, in bytes.
+pub const TXN_OP_BYTES: u64 = 512;
+/// Size of the pieces in which a long response to a watcher is sent, in bytes.
+pub const EVENTS_PIECE_BYTES: usize = 256 * 1024;
 /// Size of the pieces in which a long answer is sent, in bytes.
 pub const PIECE_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum size of a range that is read into memory, in bytes. A longer one is read while it is sent.
-pub const WHOLE_RANGE_BYTES: usize = 16 * 1024 * 1024;
-/// Memory that a long answer takes while it is read and sent, in bytes: a range that is read into memory,
-/// and the pieces that are encoded ahead.
-pub const LONG_ANSWER_BYTES: u64 = 32 * 1024 * 1024;
-/// Memory that a long range takes for each key of the store, in bytes.
+/// Memory that a long range takes for each pair, in bytes.
 pub const LONG_ANSWER_KEY_BYTES: u64 = 32;
 /// Memory that a range in another order than that of its keys takes for each pair, in bytes, besides the
 /// pair itself.
@@ -49,6 +58,10 @@ pub const SORTED_ANSWER_KEY_BYTES: u64 = 256;
 pub const JSON_ANSWER_FACTOR: u64 = 4;
 /// Time for which a long answer waits for memory.
 pub const MEMORY_WAIT: Duration = Duration::from_secs(5);
+/// Time for which a long request waits for memory. The window of its stream holds the client back.
+pub const REQUEST_MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// Time for which a client may pause in the middle of an answer while others wait for memory.
+pub const PAUSE_IN_NEED_MAX: Duration = Duration::from_secs(10);
 /// Part of the memory of the machine or the container that a member uses by default, in percent.
 pub const MEMORY_PERCENT: u64 = 80;
 /// Time for which compaction waits until a long range is sent. If the client takes longer, the rest

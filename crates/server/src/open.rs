@@ -75,7 +75,7 @@ pub(crate) async fn open(
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext {
             requests: Requests::new(&node, applied, waiters, &metrics),
-            budget: Budget::new(config.memory_limit, metrics::private_bytes),
+            budget: Budget::new(config.memory_limit, metrics::recent_private_bytes),
             upstream_link: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,

@@ -3,6 +3,7 @@
 #![allow(missing_docs)]
 
 mod bad_input;
+mod bounds;
 mod client;
 mod http;
 mod kvctl;

@@ -367,7 +367,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "worker-threads", Uint, "0", Works,
         "Threads that serve connections (0 means one per core)."),
     row(Own, "memory-limit", Uint, "0", Works,
-        "Bytes of memory above which long answers wait, and then fail with 'too many requests' (0 means \
+        "Bytes of memory above which long requests and answers wait, and then fail with 'too many requests' (0 means \
          80 % of the container's or machine's memory)."),
     row(Own, "audit-log-level", Choice(&["off", "metadata"]), "off", Works,
         "Content of the audit log: 'off', or 'metadata' with user, operation and keys of each request, \

@@ -34,6 +34,11 @@ use crate::tls::{Client, Closing, Live};
 /// Bytes of requests that a connection may send before their readers take them. This is only room: each
 /// stream has a window of 1 MiB of its own, which slow readers fill.
 const UNREAD_MAX: u32 = 256 * 1024 * 1024;
+/// The bounds of a client whose requests wait for memory.
+const THROTTLE: kvd_http2::Throttle = kvd_http2::Throttle {
+    unread_max: 1024 * 1024,
+    is_short_of_memory: crate::memory::is_short,
+};
 
 /// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). If there are many silent clients, the
 /// oldest lose their connections sooner (`pending_max`).
@@ -83,12 +88,15 @@ pub struct Options {
     pub head_bytes_max: u32,
     /// The start of the member. HTTP/2 connections wait until it serves requests.
     pub opening: Option<Arc<Opening>>,
+    /// True if clients that send more than the member can take are slowed down.
+    pub throttles: bool,
 }
 
 impl Options {
     /// Adds the limits of the peer port.
     pub fn for_peers(self) -> Options {
         Options {
+            throttles: false,
             pending_max: limits::PEERS_PENDING,
             pending_until_request: true,
             ..self
@@ -133,6 +141,7 @@ impl Default for Options {
             reserved: None,
             head_timeout: SILENCE_MAX,
             head_bytes_max: 64 * 1024,
+            throttles: true,
             opening: None,
         }
     }
@@ -336,7 +345,8 @@ impl<S: Connection> SniffedConnection<S> {
             unread_max: UNREAD_MAX,
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
-            ..kvd_http2::Options::default()
+            quick_bytes_max: kvd_server::limits::SHORT_REQUEST_BYTES,
+            throttle: options.throttles.then_some(THROTTLE),
         };
         let mut connection = kvd_http2::Connection::new(self.stream, handler, bounds);
         let Stop { drain, cut } = &self.stop;

@@ -69,8 +69,8 @@ impl Load {
     }
 
     /// Samples the calling thread, which belongs to `runtime` and does everything.
-    pub(super) fn observe(&self, runtime: &Handle) {
-        let (before, at) = (THREAD.get(), Instant::now());
+    pub(super) fn observe(&self, runtime: &Handle, at: Instant) {
+        let before = THREAD.get();
         if before.is_some_and(|before| at - before.at < SHORT_SAMPLE) {
             return;
         }

@@ -15,8 +15,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::task::{Context, Poll};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use kvd_raft::longest_turn;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
@@ -193,10 +194,13 @@ impl Future for MigratingConnection {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let mut turn_began = None;
         if let (Some(consensus_runtime), ThreadKind::Consensus) =
             (&self.runtimes.consensus_runtime, self.place)
         {
-            self.runtimes.load.observe(consensus_runtime);
+            self.runtimes
+                .load
+                .observe(consensus_runtime, *turn_began.insert(Instant::now()));
         }
         let place = self.runtimes.place(self.place);
         if place != self.place
@@ -204,9 +208,12 @@ impl Future for MigratingConnection {
         {
             self.runtimes.spawn(connection, place);
         }
-        match &mut self.connection {
-            Some(connection) => connection.as_mut().poll(context),
-            None => Poll::Ready(()),
+        match (&mut self.connection, turn_began) {
+            (Some(connection), Some(now)) => {
+                longest_turn::measure(now, || connection.as_mut().poll(context))
+            }
+            (Some(connection), None) => connection.as_mut().poll(context),
+            (None, _) => Poll::Ready(()),
         }
     }
 }

@@ -133,6 +133,18 @@ impl IndexContent {
         range: KeyRange<'_>,
         resume: Option<&[u8]>,
         most: usize,
+        each: impl FnMut(&[u8], &KeyIndex) -> bool,
+    ) -> Option<Key> {
+        self.slice_at(range, resume, None, most, each)
+    }
+
+    /// The same, but skips runs of keys that were deleted at or before the revision `at`.
+    pub(super) fn slice_at(
+        &self,
+        range: KeyRange<'_>,
+        resume: Option<&[u8]>,
+        at: Option<i64>,
+        most: usize,
         mut each: impl FnMut(&[u8], &KeyIndex) -> bool,
     ) -> Option<Key> {
         if let RangeEnd::Single = range.end {
@@ -142,7 +154,7 @@ impl IndexContent {
             return None;
         }
         let (mut left, mut last) = (most, None);
-        self.keys.visit(range.span(resume)?, |key, entry| {
+        self.keys.visit(range.span(resume)?, at, |key, entry| {
             left -= 1;
             let goes_on = each(key, entry) && left > 0;
             if !goes_on {

@@ -155,7 +155,7 @@ fn move_to_hub(
 fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
-    let mut bytes = 0;
+    let (mut bytes, bytes_max) = (0, SLICE_BYTES.min(parts.hub.room.for_each()));
     let mut next = Revision::new(from, 0);
     loop {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);
@@ -164,9 +164,14 @@ fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
             return Ok(Slice { records, end: to });
         };
         let after = key.revision().next();
-        bytes += page.iter().map(|(_, record)| record.len()).sum::<usize>();
-        records.extend(page);
-        if records.len() >= SLICE_RECORDS || bytes >= SLICE_BYTES {
+        for (key, record) in page {
+            bytes += record.len();
+            records.push((key, record));
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        if records.len() >= SLICE_RECORDS || bytes >= bytes_max {
             break;
         }
         let Some(after) = after else {

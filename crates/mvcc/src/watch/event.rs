@@ -80,6 +80,11 @@ impl Event {
         self.encoded.clone()
     }
 
+    /// Returns the same bytes as [`encoded`](Event::encoded), without counting a reference.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.encoded
+    }
+
     /// Returns the event with the previous pair, unless the event created the key. It calls
     /// `look_up` only once. Later calls return the same bytes.
     pub(crate) fn encoded_with_prev(&self, look_up: impl FnOnce() -> Option<Bytes>) -> Bytes {
@@ -98,7 +103,12 @@ impl Event {
         self.with_prev.get_or_init(encode).clone()
     }
 
-    fn is_create(&self) -> bool {
+    /// Returns the result of an earlier [`encoded_with_prev`](Event::encoded_with_prev).
+    pub(crate) fn cached_with_prev(&self) -> Option<Bytes> {
+        self.with_prev.get().cloned()
+    }
+
+    pub(crate) fn is_create(&self) -> bool {
         !self.is_delete()
             && KeyValue::decode(self.kv.clone())
                 .is_ok_and(|kv| kv.create_revision == kv.mod_revision)

@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::event::{Event, record_key};
 use super::group::Group;
-use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery};
+use super::outbox::{Delivery, Outbox, Pushed, QueuedDelivery, Room};
 use super::watcher::{SyncState, Watcher};
 use crate::lanes::Heaps;
 use crate::revision::RevKey;
@@ -70,7 +70,6 @@ struct Arrivals {
 
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
-    pub(crate) streams: AtomicI64,
     pub(crate) watchers: AtomicI64,
     pub(crate) slow: AtomicI64,
 }
@@ -88,6 +87,7 @@ pub(crate) struct Hub {
     /// only under the lock of `state`.
     behind: Mutex<HashMap<u64, Arc<Watcher>>>,
     pub(crate) counters: Counters,
+    pub(crate) room: Arc<Room>,
 }
 
 impl Hub {
@@ -104,7 +104,18 @@ impl Hub {
             outboxes: Mutex::default(),
             behind: Mutex::default(),
             counters: Counters::default(),
+            room: Arc::default(),
         }
+    }
+
+    /// Limits the bytes of events that wait for all clients together.
+    pub(crate) fn within(self, bytes: usize) -> Hub {
+        self.room.bytes.store(bytes, Ordering::Relaxed);
+        self
+    }
+
+    pub(crate) fn synced_count(&self) -> usize {
+        self.listening.load(Ordering::Acquire)
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, SyncedWatchers> {
@@ -117,7 +128,7 @@ impl Hub {
 
     /// Returns true if [`Self::publish`] needs the records.
     pub(crate) fn is_listened_to(&self) -> bool {
-        self.listening.load(Ordering::Acquire) > 0
+        self.synced_count() > 0
     }
 
     /// Sends the changes of revision `main` to its watchers. Readers can already see the revision.
@@ -338,8 +349,8 @@ impl Hub {
     }
 
     pub(crate) fn open_outbox(&self) -> Arc<Outbox> {
-        let outbox = Arc::new(Outbox::default());
-        self.counters.streams.fetch_add(1, Ordering::Relaxed);
+        let outbox = Arc::new(Outbox::new(Arc::clone(&self.room)));
+        self.room.streams.fetch_add(1, Ordering::Relaxed);
         let address = Arc::as_ptr(&outbox) as usize;
         let mut outboxes = self.outboxes.lock();
         outboxes.insert(address, Arc::downgrade(&outbox));
@@ -352,7 +363,7 @@ impl Hub {
     pub(crate) fn close_outbox(&self, outbox: &Arc<Outbox>) {
         let address = Arc::as_ptr(outbox) as usize;
         if self.outboxes.lock().remove(&address).is_some() {
-            self.counters.streams.fetch_sub(1, Ordering::Relaxed);
+            self.room.streams.fetch_sub(1, Ordering::Relaxed);
         }
         outbox.close();
     }
@@ -391,7 +402,7 @@ impl Hub {
     }
 
     pub(crate) fn streams(&self) -> i64 {
-        self.counters.streams.load(Ordering::Relaxed)
+        self.room.streams.load(Ordering::Relaxed) as i64
     }
 
     fn each_outbox(&self) -> impl Iterator<Item = Arc<Outbox>> {
@@ -404,7 +415,7 @@ impl Hub {
         let pending: usize = self.each_outbox().map(|outbox| outbox.pending()).sum();
         let read = |counter: &AtomicI64| counter.load(Ordering::Relaxed);
         WatchStats {
-            streams: read(&self.counters.streams),
+            streams: self.streams(),
             watchers: read(&self.counters.watchers),
             slow: read(&self.counters.slow),
             pending: i64::try_from(pending).unwrap_or(i64::MAX),

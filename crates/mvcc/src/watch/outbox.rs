@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::Mutex;
@@ -15,6 +15,26 @@ use crate::lanes::{Lane, OfThread};
 const RESPONSES_MAX: usize = 1024;
 /// Maximum number of bytes of events that wait for one client, unless a single response is larger.
 const BYTES_MAX: usize = 8 << 20;
+/// Number of bytes that may wait for a client however many others there are.
+const BYTES_MIN: usize = 32 << 10;
+
+/// Divides the memory for waiting events among the streams.
+#[derive(Debug, Default)]
+pub(crate) struct Room {
+    /// Bytes for all streams. 0 means no limit.
+    pub(crate) bytes: AtomicUsize,
+    pub(crate) streams: AtomicUsize,
+}
+
+impl Room {
+    /// Returns the number of bytes that may wait for one client.
+    pub(crate) fn for_each(&self) -> usize {
+        match self.bytes.load(Ordering::Relaxed) {
+            0 => BYTES_MAX,
+            all => (all / self.streams.load(Ordering::Relaxed).max(1)).clamp(BYTES_MIN, BYTES_MAX),
+        }
+    }
+}
 
 thread_local! {
     static LANE: OfThread<Waker> = const { RefCell::new(None) };
@@ -60,6 +80,7 @@ pub(crate) struct QueuedDelivery {
 struct Queue {
     items: VecDeque<(QueuedDelivery, usize)>,
     bytes: usize,
+    room: Arc<Room>,
     closed: bool,
     /// True if the catch-up thread found no room and must be woken when there is room.
     is_awaited: bool,
@@ -70,7 +91,8 @@ struct Queue {
 
 impl Queue {
     fn is_full(&self) -> bool {
-        self.items.len() >= RESPONSES_MAX || self.bytes >= BYTES_MAX
+        self.items.len() >= RESPONSES_MAX
+            || (self.bytes >= BYTES_MIN && self.bytes >= self.room.for_each())
     }
 
     fn take_waiter(&mut self) -> Option<Waiter> {
@@ -80,7 +102,7 @@ impl Queue {
     }
 
     fn is_half_empty(&self) -> bool {
-        self.items.len() <= RESPONSES_MAX / 2 && self.bytes <= BYTES_MAX / 2
+        self.items.len() <= RESPONSES_MAX / 2 && self.bytes <= self.room.for_each() / 2
     }
 }
 
@@ -118,6 +140,13 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    /// Makes an empty queue that takes its part of `room`.
+    pub(crate) fn new(room: Arc<Room>) -> Outbox {
+        let outbox = Outbox::default();
+        outbox.queue.lock().room = room;
+        outbox
+    }
+
     /// Adds a delivery of `bytes` bytes if there is room. `force` adds a small delivery that must
     /// not be lost, even without room.
     pub(crate) fn push(&self, item: QueuedDelivery, bytes: usize, force: bool) -> Pushed {

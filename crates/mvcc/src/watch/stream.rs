@@ -11,6 +11,7 @@ use super::event::Event;
 use super::hub::StreamState;
 use super::outbox::{Delivery, Outbox, QueuedDelivery};
 use super::watcher::{End, Keys, SyncState, Watcher};
+use crate::error::Error;
 use crate::index::KeyRange;
 use crate::parts::StoreParts;
 use crate::read::{self, RangeOptions, View};
@@ -133,6 +134,13 @@ impl WatchStream {
         true
     }
 
+    /// Ends all watchers.
+    pub fn cancel_all(&mut self) {
+        for (_, watcher) in self.watchers.drain() {
+            self.parts.hub.remove(&watcher);
+        }
+    }
+
     /// Requests [`Delivery::Progress`] for the watcher `id`. Does nothing if it is behind.
     pub fn request_progress(&self, id: i64) {
         if let Some(watcher) = self.watchers.get(&id) {
@@ -194,28 +202,36 @@ impl WatchStream {
     }
 }
 
-/// Returns `event` as `mvccpb.Event` with the previous pair, if that exists.
-pub(crate) fn encode_with_prev(parts: &StoreParts, event: &Event) -> Bytes {
-    event.encoded_with_prev(|| {
-        let options = RangeOptions::default();
-        let key = event.key();
-        let range = KeyRange::new(&key, &[]);
-        let view = View::At(event.mod_revision() - 1);
-        match read::range(&parts.index, view, range, &options, &parts.records) {
-            Ok(mut result) => result.kvs.pop(),
-            Err(error) => {
-                tracing::debug!(%error, "cannot read the pair before an event");
-                None
-            }
+/// Returns `event` as `mvccpb.Event` with the previous pair, if that exists. Returns `None` instead of
+/// reading more than `bytes_max` bytes, unless that is 0.
+pub(crate) fn encode_with_prev(
+    parts: &StoreParts,
+    event: &Event,
+    bytes_max: usize,
+) -> Option<Bytes> {
+    if let Some(encoded) = event.cached_with_prev() {
+        return Some(encoded);
+    }
+    let options = RangeOptions {
+        bytes_max,
+        ..RangeOptions::default()
+    };
+    let key = event.key();
+    let (range, view) = (KeyRange::new(&key, &[]), View::At(event.mod_revision() - 1));
+    let previous = match read::range(&parts.index, view, range, &options, &parts.records) {
+        Ok(mut result) => result.kvs.pop(),
+        Err(Error::TooLong) => return None,
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the pair before an event");
+            None
         }
-    })
+    };
+    Some(event.encoded_with_prev(|| previous))
 }
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        for watcher in self.watchers.values() {
-            self.parts.hub.remove(watcher);
-        }
+        self.cancel_all();
         self.parts.hub.close_outbox(&self.outbox);
     }
 }

@@ -16,6 +16,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::secret::Secret;
 
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 use crate::state::auth::{ROOT_ROLE, ROOT_USER};
@@ -68,7 +69,9 @@ async fn take_step(member: &MemberContext, password: &Secret) -> Result<bool> {
             let passwords = member.auth.passwords();
             Request::AuthUserAdd(AuthUserAddRequest {
                 name: ROOT_USER.to_owned(),
-                hashed_password: passwords.hash(password.expose().to_owned()).await?,
+                hashed_password: passwords
+                    .hash(ClientId::default(), password.expose().to_owned())
+                    .await?,
                 ..AuthUserAddRequest::default()
             })
         }

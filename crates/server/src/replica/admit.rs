@@ -16,18 +16,20 @@ use kvd_raft::Role;
 use super::context::MemberContext;
 use crate::datadir::space::Room;
 use crate::error::{Error, Result};
-use crate::state::apply::Reply;
+use crate::fair::ClientId;
 use crate::state::apply::commands::{self, Scope};
+use crate::state::apply::{Reply, Work};
 use crate::state::auth::{Caller, View};
 
 impl MemberContext {
     /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's
-    /// permission again. `form` is the result of validating the request.
+    /// permission again. It waits for the turn of `client`. `form` is the result of validating the request.
     ///
     /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
     /// [`MemberContext::propose`] and of the upstream.
     pub async fn submit(
         &self,
+        client: ClientId,
         caller: Option<Caller>,
         request: command::Request,
         form: Result<(), WireError>,
@@ -49,12 +51,23 @@ impl MemberContext {
         if grows_store {
             self.check_alarms()?;
         }
+        let is_heavy =
+            matches!(
+                request,
+                command::Request::DeleteRange(_) | command::Request::Txn(_)
+            ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
+        let window = &self.requests.window;
+        let turn = window
+            .enter(client, request.encoded_len(), is_heavy)
+            .await?;
         match self.upstream() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
             _ => {
-                let reply = self.propose_as(caller.clone(), request).await;
+                let reply = self
+                    .propose_in_turn(caller.clone(), request, Some(turn))
+                    .await;
                 reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
             }
         }

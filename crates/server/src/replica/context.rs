@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::datadir::space::Space;
 use crate::error::{Error, Result};
+use crate::fair::Turn;
 use crate::limits;
 use crate::replica::budget::Budget;
 use crate::replica::clock::{Clock, unix_seconds};
@@ -29,6 +30,7 @@ use crate::replica::scans::Scans;
 use crate::replica::standings::Standings;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
+use crate::replica::window::Window;
 use crate::state::apply::commands::{self, Durations, Row, Scope};
 use crate::state::apply::{Alarms, Reply};
 use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
@@ -61,7 +63,7 @@ pub struct MemberContext {
     pub rate_limits: Arc<RateLimits>,
     /// The audit log.
     pub audit: Audit,
-    /// The memory for long answers.
+    /// The memory for long requests and answers.
     pub budget: Arc<Budget>,
     /// The queues for work that reads the whole store.
     pub scans: Scans,
@@ -99,6 +101,8 @@ pub(crate) struct Requests {
     applied: watch::Receiver<u64>,
     /// The requests that wait for their result.
     waiters: Arc<Waiters>,
+    /// The proposals of clients that are in flight.
+    pub(super) window: Window,
     clock: Clock,
     durations: Durations,
     /// True when new requests are refused.
@@ -118,6 +122,7 @@ impl Requests {
             status: node.status(),
             applied,
             waiters,
+            window: Window::new(),
             clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
             is_stopped: AtomicBool::new(false),
@@ -253,10 +258,26 @@ impl MemberContext {
         caller: Option<Caller>,
         request: command::Request,
     ) -> Result<Reply> {
+        self.propose_in_turn(caller, request, None).await
+    }
+
+    /// Does the same, and keeps `turn` while the request is in flight.
+    pub(super) async fn propose_in_turn(
+        &self,
+        caller: Option<Caller>,
+        request: command::Request,
+        turn: Option<Turn>,
+    ) -> Result<Reply> {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
         }
-        let committed = self.requests.status.borrow().commit_index;
+        let (committed, epoch) = {
+            let status = self.requests.status.borrow();
+            (
+                status.commit_index,
+                status.term << 8 | status.voters.len() as u64,
+            )
+        };
         if committed > self.applied_index() + limits::APPLY_GAP_MAX {
             return Err(WireError::TooManyRequests.into());
         }
@@ -264,13 +285,17 @@ impl MemberContext {
         if row.level > 0 {
             Box::pin(self.require_level(row.name, row.level)).await?;
         }
-        let result = self.replicate(row, caller, request).await;
+        let result = self.replicate(row, caller, request, turn).await;
         // An error of applying the request counts as success, because it went through the log.
         let ok = !matches!(
             result,
             Err(Error::Proposal(_) | Error::Wire(WireError::Timeout))
         );
-        self.requests.durations.observe(row, ok, started.elapsed());
+        let took = started.elapsed();
+        self.requests.durations.observe(row, ok, took);
+        if result.is_ok() {
+            self.requests.window.observe(epoch, took);
+        }
         result
     }
 
@@ -282,6 +307,7 @@ impl MemberContext {
         row: &Row,
         caller: Option<Caller>,
         request: command::Request,
+        turn: Option<Turn>,
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
         // The revisions in the snapshot of an upstream are older than their copy.
@@ -297,8 +323,9 @@ impl MemberContext {
         }
         let pending = self.metrics.proposal_started();
         let timeout = self.request_timeout();
-        self.node
-            .propose(request_id, command, Instant::now() + timeout)?;
+        let deadline = Instant::now() + timeout;
+        self.node.propose(request_id, command, deadline)?;
+        waiting.keep(turn, deadline);
         ticks::before_limit();
         let outcome = tokio::time::timeout(timeout, waiting.result()).await;
         drop(pending);

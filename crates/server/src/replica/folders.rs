@@ -6,6 +6,7 @@ use super::context::MemberContext;
 use super::off_thread::read_off_thread;
 use super::upstream::Freshness;
 use crate::error::Result;
+use crate::fair::ClientId;
 use crate::state::apply::v2;
 
 /// Counts keys by folder. It includes everything that was acknowledged before the call. The caller checks the
@@ -17,5 +18,6 @@ pub async fn folders(member: &MemberContext, mut query: FolderQuery) -> Result<F
     if !member.config.v2_keys_visible {
         v2::hide(&query.key, &mut query.range_end);
     }
-    read_off_thread(&member.store, move |store| Ok(store.folders(&query)?)).await
+    let count = move |store: &kvd_mvcc::Store| Ok(store.folders(&query)?);
+    read_off_thread(&member.store, ClientId::default(), count).await
 }

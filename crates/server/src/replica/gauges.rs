@@ -72,6 +72,9 @@ impl MemberContext {
                 .with_label_values(&[&revisions.to_string()])
                 .set(watchers);
         }
+        let longest_turn = kvd_raft::longest_turn::get().as_micros();
+        metrics.longest_turn.set(gauge(longest_turn as u64));
+        metrics.client_memory.set(gauge(self.budget.shared()));
         metrics.set_alarms(&self.active_alarms());
         metrics
             .protocol_level

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! write:  admit ──► upstream, if another cluster owns the data
-//!           └─────► protocol ──► context: propose ──► waiters
+//!           └─────► window ──► protocol ──► context: propose ──► waiters
 //! read:   upstream, or else the read barrier ──► the store, perhaps off_thread within the budget
 //! ```
 //!
@@ -25,3 +25,4 @@ pub(crate) mod status;
 mod throttle;
 pub(crate) mod upstream;
 pub mod waiters;
+mod window;

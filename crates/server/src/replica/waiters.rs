@@ -10,13 +10,16 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use kvd_mvcc::lanes::{Heaps, Lane, OfThread, Parcel};
 use kvd_raft::ProposeFailure;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
+use crate::fair::Turn;
 use crate::state::apply::{Answers, Reply};
 
 /// Number of shards, so that handlers on different cores seldom wait for each other.
@@ -85,7 +88,7 @@ impl Default for Waiters {
 impl Waiters {
     /// Returns a new request ID and the wait for its result. Dropping the [`Waiting`] ends the
     /// wait, but a proposal may still be applied.
-    pub fn register(&self) -> (u64, Waiting<'_>) {
+    pub fn register(self: &Arc<Self>) -> (u64, Waiting<'_>) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
@@ -96,6 +99,7 @@ impl Waiters {
                 id,
                 receiver,
                 done: false,
+                turn: None,
                 waiters: self,
             },
         )
@@ -153,10 +157,18 @@ pub struct Waiting<'a> {
     receiver: oneshot::Receiver<Result<Reply>>,
     /// True after the answer, when the caller is no longer in the table.
     done: bool,
-    waiters: &'a Waiters,
+    /// The turn of the proposal, and its deadline.
+    turn: Option<(Turn, Instant)>,
+    waiters: &'a Arc<Waiters>,
 }
 
 impl Waiting<'_> {
+    /// Keeps `turn` until the result or the `deadline`, even if the caller leaves. Otherwise a client could
+    /// fill the log by cancelling its requests.
+    pub fn keep(&mut self, turn: Option<Turn>, deadline: Instant) {
+        self.turn = turn.map(|turn| (turn, deadline));
+    }
+
     /// Waits for the result of the request.
     ///
     /// Errors: those of applying the request; [`Error::Proposal`] if the proposal was lost.
@@ -172,9 +184,22 @@ impl Waiting<'_> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        if !self.done {
-            self.waiters.shard(self.id).lock().remove(&self.id);
+        if self.done {
+            return;
         }
+        let (id, waiters) = (self.id, Arc::clone(self.waiters));
+        let (Some((turn, deadline)), Ok(runtime)) = (self.turn.take(), Handle::try_current())
+        else {
+            waiters.shard(id).lock().remove(&id);
+            return;
+        };
+        let receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
+        runtime.spawn(async move {
+            // No caller wants the result.
+            drop(tokio::time::timeout_at(deadline.into(), receiver).await);
+            waiters.shard(id).lock().remove(&id);
+            drop(turn);
+        });
     }
 }
 
@@ -184,7 +209,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_caller_of_a_lost_proposal_gets_an_error() {
-        let waiters = Waiters::default();
+        let waiters = Arc::new(Waiters::default());
         let (lost, mut waiting) = waiters.register();
         let (_, other) = waiters.register();
         waiters.fail(&[lost, waiters.next_id()], ProposeFailure::LeaderChanged);
@@ -193,6 +218,22 @@ mod tests {
         assert!(is_it, "{result:?}");
         assert_eq!(waiters.len(), 1, "the other waits on");
         drop(other);
+        assert!(waiters.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_proposal_keeps_its_turn_until_its_result() {
+        use crate::fair::{ClientId, Turns};
+        let (waiters, turns) = (Arc::new(Waiters::default()), Turns::new(1, 1));
+        let client = ClientId::default();
+        let (id, mut waiting) = waiters.register();
+        let deadline = Instant::now() + std::time::Duration::from_secs(3600);
+        waiting.keep(turns.try_take(client, 1), deadline);
+        drop(waiting);
+        tokio::task::yield_now().await;
+        assert!(turns.try_take(client, 1).is_none());
+        waiters.fail(&[id], ProposeFailure::LeaderChanged);
+        turns.take(client, 1, 1).await;
         assert!(waiters.is_empty());
     }
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use kvd_api::call::parse_timeout;
+use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_api::error::unsupported_encoding;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
+use crate::fair::ClientId;
 use crate::features::{Features, migration};
 use crate::replica::context::MemberContext;
 use crate::services::leader_check;
@@ -92,6 +93,23 @@ impl Head {
     pub(super) fn deadline(&self) -> Option<Instant> {
         let timeout = self.timeout?;
         Instant::now().checked_add(timeout)
+    }
+
+    /// Returns the name under which a call takes its turns before it is admitted. A user that is not known
+    /// here at once counts by its connection.
+    pub(super) fn client(&self, member: &MemberContext, peer: &PeerInfo) -> ClientId {
+        let auth = &member.auth;
+        let identify = || {
+            let credentials = Credentials {
+                token: self.token.clone(),
+                common_name: None,
+            };
+            auth.identify(&credentials, member.applied_index()).ok()?
+        };
+        let caller = (self.token.is_some() && auth.is_enabled())
+            .then(identify)
+            .flatten();
+        ClientId::new(caller.as_ref().map(|caller| &*caller.user), peer)
     }
 
     /// Refuses a call whose messages cannot be read.

@@ -13,6 +13,9 @@
 mod admission;
 mod count;
 mod head;
+mod incoming;
+mod operations;
+mod outgoing;
 mod port;
 mod rpcs;
 mod streams;

@@ -22,7 +22,10 @@ use super::rpcs::Rpcs;
 use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::features::Features;
+use crate::replica::budget::{Share, Use};
+use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
 use crate::telemetry::audit::Pending;
@@ -96,6 +99,38 @@ impl ClientPort {
         }
     }
 
+    /// Waits for memory for a request that the client at `peer` sends through the gateway.
+    ///
+    /// Errors: those of [`Budget::share`](crate::replica::budget::Budget::share).
+    pub fn reserve(
+        &self,
+        peer: &PeerInfo,
+        kind: Use,
+        bytes: u64,
+    ) -> BoxFuture<'static, Result<Share, Status>> {
+        let (budget, client) = (
+            Arc::clone(&self.0.host.member.budget),
+            ClientId::new(None, peer),
+        );
+        Box::pin(async move { Ok(budget.share(client, kind, bytes).await?) })
+    }
+
+    /// Runs `work` on so many bytes on another thread, in a turn of the client at `peer`.
+    ///
+    /// Errors: the work has panicked.
+    pub fn run_long(
+        &self,
+        peer: &PeerInfo,
+        bytes: u64,
+        work: Box<dyn FnOnce() + Send>,
+    ) -> BoxFuture<'static, Result<(), Status>> {
+        let running = in_turn(ClientId::new(None, peer), bytes, move || {
+            work();
+            Ok(())
+        });
+        Box::pin(async move { Ok(running.await?) })
+    }
+
     fn route(&self, path: &str, headers: &HeaderMap) -> Option<Route> {
         let (rpc, handler) = self.0.rpcs.unary.get(path)?;
         Some(Route {
@@ -130,7 +165,7 @@ impl UnaryCalls {
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Response<Body>>> {
         let (route, peer) = (Arc::clone(&self.0), peer.clone());
-        let message = route.arrived(body);
+        let message = route.arrived(&peer, body);
         Box::pin(async move { route.reply(peer, message).await })
     }
 }
@@ -154,10 +189,13 @@ where
             .unwrap_or_default();
         let (path, headers) = (request.uri().path(), request.headers());
         if let Some(route) = self.route(path, headers) {
-            let message = route.arriving(request.into_body());
+            let message = route.arriving(&peer, request.into_body());
             return Box::pin(async move {
                 let reply = route.reply(peer, message).await;
-                Ok(reply.map_or_else(|it| it, |framed| unary::whole(stream::iter([Ok(framed)]))))
+                Ok(reply.map_or_else(
+                    |it| it,
+                    |framed| unary::whole(None, stream::iter([Ok(framed)])),
+                ))
             });
         }
         if let Some((opening, handler)) = self.opening(path, headers, peer.clone()) {

@@ -1,31 +1,66 @@
-//! RPCs with streams. tonic frames their messages.
+//! RPCs with streams.
 
 use std::future::Future;
-use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{Stream, StreamExt, TryStreamExt};
 use http::Response;
+use http_body_util::StreamBody;
 use kvd_api::call::{PeerInfo, before};
-use kvd_api::error::{deadline_exceeded, in_words_of_go, undecodable};
+use kvd_api::error::{deadline_exceeded, undecodable};
+use kvd_api::unread;
 use prost::Message;
 use tokio::time::sleep_until;
 use tonic::body::Body;
-use tonic::codec::{DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder, Streaming};
 use tonic::{Code, Status};
 
 use super::count::Count;
 use super::head::{Head, Host};
+use super::incoming;
+use super::outgoing::{Framed, with_trailers};
 use super::unary::{only, response};
+use crate::fair::ClientId;
+use crate::limits;
+use crate::replica::budget::{Budget, Use};
+use crate::replica::off_thread::in_turn;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
+use crate::services::long::Answer;
 use crate::state::auth::Rule;
 use crate::telemetry::audit::{About, Describe};
 use crate::telemetry::metrics::Method;
+
+/// The RPC whose replies keep a share of the memory between them.
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+
+/// An item of a service's stream.
+pub(super) trait Reply: Send + 'static {
+    /// The type of its message.
+    type Message: Message + 'static;
+
+    /// Returns the item as an answer.
+    fn into_answer(self) -> Answer<Self::Message>;
+}
+
+impl<M: Message + 'static> Reply for M {
+    type Message = M;
+
+    fn into_answer(self) -> Answer<M> {
+        Answer::Short(self)
+    }
+}
+
+impl<M: Message + 'static> Reply for Answer<M> {
+    type Message = M;
+
+    fn into_answer(self) -> Answer<M> {
+        self
+    }
+}
 
 /// A call that begins.
 pub(super) struct Opening {
@@ -50,7 +85,7 @@ pub(super) type Passing = BoxFuture<'static, Result<Replies<Bytes>, Status>>;
 pub(super) fn of_one<T, M, E, F>(service: fn(Call, T) -> F) -> Handler
 where
     T: Message + Default + Clone + Describe + 'static,
-    M: Message + 'static,
+    M: Reply,
     E: Into<Status> + 'static,
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
 {
@@ -66,7 +101,7 @@ where
 pub(super) fn of_many<T, M, E, F>(service: fn(Call, Requests<T>) -> F) -> Handler
 where
     T: Message + Default + 'static,
-    M: Message + 'static,
+    M: Reply,
     E: Into<Status> + 'static,
     F: Future<Output = Result<Replies<M>, E>> + Send + 'static,
 {
@@ -85,41 +120,39 @@ fn handler<T, M, F>(
 ) -> Handler
 where
     T: Message + Default + 'static,
-    M: Message + 'static,
+    M: Reply,
     F: Future<Output = Result<Counted<M>, Status>> + Send + 'static,
 {
     let respond = move |opening: Opening, body| -> BoxFuture<'static, Response<Body>> {
-        let encoding = opening.head.encoding;
-        let messages = Messages::<M>::new(&opening.head.rpc.counters);
-        let requests = opening.requests(body);
+        let (member, head) = (&opening.host.member, &opening.head);
+        let (encoding, client) = (head.encoding, head.client(member, &opening.peer));
+        let budget = (head.rpc.path == RANGE_STREAM).then(|| Arc::clone(&member.budget));
+        let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));
         let opened = open(opening, requests);
         Box::pin(async move {
-            match opened.await {
-                Ok(replies) => {
-                    let (most, unchanged) = (Some(usize::MAX), Default::default());
-                    let body = EncodeBody::new_server(messages, replies, encoding, unchanged, most);
-                    response(encoding, body)
-                }
-                Err(status) => status.into_http(),
-            }
+            let framed = match opened.await {
+                Ok(replies) => Framed::new(replies, encoding.map(|_| client)),
+                Err(status) => return status.into_http(),
+            };
+            let Some(budget) = budget else {
+                return response(encoding, StreamBody::new(with_trailers(framed)));
+            };
+            let framed = unread::with_deadline(framed.boxed(), move |it| budget.is_wanted_back(it));
+            response(encoding, StreamBody::new(with_trailers(framed)))
         })
     };
     let pass = move |opening: Opening, messages: Requests<Bytes>| -> Passing {
-        let counters = Arc::clone(&opening.head.rpc.counters);
-        let received = Arc::clone(&counters);
-        let requests = messages.map(move |message| {
-            let message = message?;
-            received.received(message.len());
-            T::decode(message).map_err(|error| undecodable(&error))
-        });
-        let opened = open(opening, requests.boxed());
+        let member = &opening.host.member;
+        let (budget, client) = (
+            Arc::clone(&member.budget),
+            opening.head.client(member, &opening.peer),
+        );
+        let requests = opening.decode(messages);
+        let opened = open(opening, requests);
         Box::pin(async move {
-            let replies = opened.await?.map_ok(move |reply| {
-                let message = Bytes::from(reply.encode_to_vec());
-                counters.sent(message.len() as u64);
-                message
-            });
-            Ok(replies.boxed())
+            let replies = opened.await?;
+            let encode = move |(reply, _)| for_gateway(reply, Arc::clone(&budget), client);
+            Ok(replies.and_then(encode).boxed())
         })
     };
     Handler {
@@ -128,14 +161,46 @@ where
     }
 }
 
+/// Returns the whole message of a reply. A long one holds the memory that its JSON takes.
+///
+/// Errors: those of the pieces, and of waiting for the memory.
+async fn for_gateway<M: Message>(
+    reply: Answer<M>,
+    budget: Arc<Budget>,
+    client: ClientId,
+) -> Result<Bytes, Status> {
+    let pieces = match reply {
+        Answer::Short(message) => return Ok(message.encode_to_vec().into()),
+        Answer::Held(held) => return Ok(held.1.attach(held.0.encode_to_vec())),
+        Answer::Long(pieces) => pieces,
+    };
+    let whole = async move {
+        // The pieces have shares of their own, which must not wait for this one.
+        let bytes = pieces.length * limits::JSON_ANSWER_FACTOR;
+        let share = budget.share(client, Use::of_answer(bytes), bytes).await?;
+        Ok(share.attach(pieces.whole().await?))
+    };
+    Box::pin(whole).await
+}
+
 impl Opening {
-    /// Returns the messages in the body of a request.
-    fn requests<T: Message + Default + 'static>(&self, body: Body) -> Requests<T> {
-        let limit = self.host.member.config.message_bytes_max();
-        let messages = Messages::new(&self.head.rpc.counters);
-        let requests = Streaming::new_request(messages, body, self.head.encoding, Some(limit))
-            .map_err(move |status| in_words_of_go(status, limit));
-        requests.boxed()
+    /// Decodes and counts the messages of a client. The results are copies, so that a watcher's key does not
+    /// keep the message that it came in.
+    fn decode<T: Message + Default + 'static>(&self, messages: Requests<Bytes>) -> Requests<T> {
+        let counters: Arc<Method> = Arc::clone(&self.head.rpc.counters);
+        let client = ClientId::new(None, &self.peer);
+        let decode = move |message: Bytes| {
+            let length = message.len();
+            counters.received(length);
+            let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
+            async move {
+                match length <= limits::SHORT_REQUEST_BYTES {
+                    true => decode(),
+                    false => Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?,
+                }
+            }
+        };
+        messages.and_then(decode).boxed()
     }
 
     /// Admits the call and opens the stream of replies.
@@ -174,7 +239,12 @@ impl Opening {
                 }
                 let end = deadline.map(|at| sleep_until(at).map(|()| deadline_exceeded()).boxed());
                 let replies = leader_check::until(end, replies);
-                Ok(Counted { replies, count })
+                let counters = Arc::clone(&head.rpc.counters);
+                Ok(Counted {
+                    replies,
+                    count,
+                    counters,
+                })
             }
             Err(status) => {
                 count.ended(status.code());
@@ -184,61 +254,35 @@ impl Opening {
     }
 }
 
-/// The replies of a call that is counted when they end.
+/// The replies of a call with their lengths. It counts them, and the call when they end.
 struct Counted<M> {
     replies: Replies<M>,
     count: Count,
+    counters: Arc<Method>,
 }
 
-impl<M: Message> Stream for Counted<M> {
-    type Item = Result<M, Status>;
+impl<M: Reply> Stream for Counted<M> {
+    type Item = Result<(Answer<M::Message>, usize), Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let reply = ready!(self.replies.as_mut().poll_next(context));
-        match &reply {
-            Some(Ok(message)) => self.count.visited(|| message.encoded_len() as u64),
-            Some(Err(status)) => self.count.ended(status.code()),
-            None => self.count.ended(Code::Ok),
-        }
-        Poll::Ready(reply)
-    }
-}
-
-/// Encodes or decodes messages, and counts them.
-struct Messages<M> {
-    counters: Arc<Method>,
-    kind: PhantomData<fn() -> M>,
-}
-
-impl<M> Messages<M> {
-    fn new(counters: &Arc<Method>) -> Messages<M> {
-        Messages {
-            counters: Arc::clone(counters),
-            kind: PhantomData,
-        }
-    }
-}
-
-impl<M: Message + Default> Decoder for Messages<M> {
-    type Item = M;
-    type Error = Status;
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<M>, Status> {
-        self.counters.received(source.remaining());
-        let decoded = M::decode(source);
-        decoded.map(Some).map_err(|error| undecodable(&error))
-    }
-}
-
-impl<M: Message> Encoder for Messages<M> {
-    type Item = M;
-    type Error = Status;
-
-    fn encode(&mut self, message: M, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        let length = message.encoded_len();
-        into.reserve(length);
-        message.encode_raw(into);
+        let answer = match ready!(self.replies.as_mut().poll_next(context)) {
+            Some(Ok(reply)) => reply.into_answer(),
+            Some(Err(status)) => {
+                self.count.ended(status.code());
+                return Poll::Ready(Some(Err(status)));
+            }
+            None => {
+                self.count.ended(Code::Ok);
+                return Poll::Ready(None);
+            }
+        };
+        let length = match &answer {
+            Answer::Short(message) => message.encoded_len(),
+            Answer::Held(held) => held.0.encoded_len(),
+            Answer::Long(pieces) => pieces.length as usize,
+        };
         self.counters.sent(length as u64);
-        Ok(())
+        self.count.visited(|| length as u64);
+        Poll::Ready(Some(Ok((answer, length))))
     }
 }

@@ -1,34 +1,43 @@
 //! RPCs with one message each way.
 //!
 //! A short answer is encoded at once, together with its prefix. A [long](crate::services::long) one is sent
-//! in pieces. An answer is compressed if the request names a compression, as in gRPC for Go.
+//! in pieces. An answer is compressed if the request names a compression, as in gRPC for Go. A client that
+//! stops reading an answer with a share of the memory loses it after a [deadline](kvd_api::unread).
 
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{Full, StreamBody};
-use kvd_api::call::{PREFIX_BYTES, PeerInfo, before, prefix};
-use kvd_api::error::{WireError, in_words_of_go, internal, undecodable};
+use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
+use kvd_api::error::{internal, undecodable};
+use kvd_api::unread;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{
-    CompressionEncoding, DecodeBuf, Decoder, EncodeBody, EncodeBuf, Encoder, Streaming,
-};
+use tonic::codec::CompressionEncoding;
 use tonic::{Code, Status};
 
 use super::count::Count;
 use super::head::{Head, Host};
+use super::{incoming, operations, outgoing};
+use crate::fair::ClientId;
+use crate::limits;
+use crate::replica::budget::{Share, Use};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
 use crate::services::long::{Answer, Pieces};
 use crate::telemetry::audit::{About, Describe};
+
+/// The RPC whose message may be much larger in memory than on the wire.
+const TXN: &str = "/etcdserverpb.KV/Txn";
+/// Size up to which that does not matter, in bytes.
+const SMALL_TXN_BYTES: usize = 512;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -54,18 +63,13 @@ impl Encoded {
 pub(super) trait Encode {
     /// Encodes the answer.
     ///
-    /// Errors: [`WireError::AnswerTooLong`].
+    /// Errors: those of [`outgoing::frame`].
     fn encode(self) -> Result<Encoded, Status>;
 }
 
 impl<M: Message> Encode for M {
     fn encode(self) -> Result<Encoded, Status> {
-        let length = self.encoded_len();
-        let prefix = prefix(length as u64).ok_or(WireError::AnswerTooLong)?;
-        let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
-        framed.extend(prefix);
-        self.encode_raw(&mut framed);
-        Ok(Encoded::Whole(framed.into()))
+        Ok(Encoded::Whole(framed(&self)?.into()))
     }
 }
 
@@ -73,9 +77,22 @@ impl<M: Message> Encode for Answer<M> {
     fn encode(self) -> Result<Encoded, Status> {
         match self {
             Answer::Short(message) => message.encode(),
+            Answer::Held(held) => Ok(Encoded::Whole(held.1.attach(framed(&held.0)?))),
             Answer::Long(pieces) => Ok(Encoded::Long(pieces)),
         }
     }
+}
+
+/// Encodes a message with its prefix.
+fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
+    let length = message.encoded_len();
+    let mut framed = Vec::with_capacity(PREFIX_BYTES + length);
+    let mut encode = || outgoing::frame(message, length, &mut framed);
+    match length <= limits::PIECE_BYTES {
+        true => encode(),
+        false => kvd_raft::let_others_run(encode),
+    }?;
+    Ok(framed)
 }
 
 /// The work of a handler.
@@ -126,21 +143,19 @@ pub(super) enum Incoming {
 
 impl Route {
     /// Returns the message in a body that has arrived.
-    pub(super) fn arrived(&self, body: Bytes) -> Incoming {
+    pub(super) fn arrived(&self, peer: &PeerInfo, body: Bytes) -> Incoming {
         match plain(&body, self.limit()) {
             Some(message) => Incoming::Whole(message),
-            None => self.arriving(Full::new(body)),
+            None => self.arriving(peer, Full::new(body)),
         }
     }
 
     /// Reads the message in any body.
-    pub(super) fn arriving<B>(&self, body: B) -> Incoming
+    pub(super) fn arriving<B>(&self, peer: &PeerInfo, body: B) -> Incoming
     where
         B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        let limit = self.limit();
-        let messages = Streaming::new_request(Raw, body, self.head.encoding, Some(limit))
-            .map_err(move |status| in_words_of_go(status, limit));
+        let messages = incoming::messages(&self.host.member, &self.head, peer, Body::new(body));
         Incoming::Reading(Box::pin(only(messages)))
     }
 
@@ -171,13 +186,21 @@ impl Route {
                 let call = match head.admit(host, peer, &mut count).await {
                     Ok(call) => call,
                     Err(refusal) => {
-                        count.note_refused(|| (handler.describe)(message));
+                        let describe = || {
+                            self.operations(&message)
+                                .map(|_| (handler.describe)(message.clone()))
+                        };
+                        count.note_refused(|| describe().unwrap_or_default());
                         return Err(refusal);
                     }
                 };
                 if host.member.rate_limits.is_any() {
                     Box::pin(head.throttle(&call, &message, &mut count)).await?;
                 }
+                let _decoded = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
+                    bytes if bytes <= limits::SHORT_ANSWER_BYTES as u64 => None,
+                    bytes => Some(Box::pin(reserve_decoded(&call, bytes)).await?),
+                };
                 if call.caller.is_some() {
                     return Box::pin(self.answer_user(call, message, &mut count)).await;
                 }
@@ -197,6 +220,19 @@ impl Route {
         };
         count.ended(code);
         answer
+    }
+
+    /// Returns the number of operations in the message of a transaction, or 0 if they cannot be many.
+    ///
+    /// Errors: those of [`operations::count`].
+    fn operations(&self, message: &[u8]) -> Result<usize, Status> {
+        if message.len() <= SMALL_TXN_BYTES || self.head.rpc.path != TXN {
+            return Ok(0);
+        }
+        Ok(operations::count(
+            message,
+            self.host.member.config.txn_ops_max,
+        )?)
     }
 
     /// Answers the call of a user, who may become outdated on the way.
@@ -221,23 +257,35 @@ impl Route {
         peer: PeerInfo,
         message: Incoming,
     ) -> Result<Bytes, Response<Body>> {
-        let encoding = self.head.encoding;
+        let client = self.head.encoding.map(|_| ClientId::new(None, &peer));
         match self.answer(peer, message).await {
-            Ok(Encoded::Whole(framed)) if encoding.is_none() => Ok(framed),
-            Ok(Encoded::Whole(mut framed)) => {
-                framed.advance(PREFIX_BYTES);
-                let message = stream::iter([Ok(framed)]);
-                let most = Some(usize::MAX);
-                let body = EncodeBody::new_server(Raw, message, encoding, Default::default(), most);
-                Err(response(encoding, body))
+            Ok(Encoded::Whole(framed))
+                if client.is_none() && framed.len() <= limits::SHORT_ANSWER_BYTES =>
+            {
+                Ok(framed)
             }
-            Ok(Encoded::Long(pieces)) => {
-                let prefix = prefix(pieces.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
-                let frames = stream::iter(prefix).chain(pieces.stream().map_err(Status::from));
-                Err(whole(frames))
-            }
+            Ok(answer) => Err(self.long_response(answer, client)),
             Err(status) => Err(status.into_http()),
         }
+    }
+
+    /// Makes the response for an answer that is long, or that is compressed for a client.
+    fn long_response(&self, answer: Encoded, compresses_for: Option<ClientId>) -> Response<Body> {
+        let is_short = answer.length() <= limits::SHORT_ANSWER_BYTES as u64;
+        let mut pieces = match (answer, compresses_for) {
+            (Encoded::Whole(framed), Some(client)) => {
+                stream::once(outgoing::compress(client, framed)).boxed()
+            }
+            (Encoded::Whole(framed), None) => stream::iter([Ok(framed)]).boxed(),
+            (Encoded::Long(pieces), _) => pieces.framed().map_err(Status::from).boxed(),
+        };
+        if !is_short {
+            let budget = Arc::clone(&self.host.member.budget);
+            let is_too_long =
+                move |pause| pause >= unread::PAUSE_MAX || budget.is_wanted_back(pause);
+            pieces = unread::with_deadline(pieces, is_too_long);
+        }
+        whole(self.head.encoding, pieces)
     }
 
     /// Answers a call in process. The reply holds the memory that it takes.
@@ -247,24 +295,32 @@ impl Route {
         messages: Requests<Bytes>,
     ) -> Result<Replies<Bytes>, Status> {
         let message = Incoming::Reading(Box::pin(only(messages)));
-        let (message, shares) = match self.answer(peer, message).await? {
-            Encoded::Whole(framed) => (framed.slice(PREFIX_BYTES..), Vec::new()),
+        let message = match self.answer(peer, message).await? {
+            Encoded::Whole(framed) => framed.slice(PREFIX_BYTES..),
             Encoded::Long(pieces) => pieces.whole().await?,
         };
-        let reply = stream::iter([Ok(message)]).inspect(move |_| {
-            let _until_sent = &shares;
-        });
-        Ok(reply.boxed())
+        Ok(stream::iter([Ok(message)]).boxed())
     }
+}
+
+/// Waits for the memory that the decoded message of `call` takes. Its encoded form may have a share already,
+/// so this is in another account.
+async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Share, Status> {
+    let budget = &call.member.budget;
+    Ok(budget.share(call.client(), Use::Decoded, bytes).await?)
 }
 
 /// Makes a response without an error from the frames of its body.
 pub(super) fn whole(
+    encoding: Option<CompressionEncoding>,
     frames: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<Body> {
     let status = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
     let end = stream::once(ready(Ok(Frame::trailers(status))));
-    response(None, StreamBody::new(frames.map_ok(Frame::data).chain(end)))
+    response(
+        encoding,
+        StreamBody::new(frames.map_ok(Frame::data).chain(end)),
+    )
 }
 
 /// Makes a response whose messages have this compression.
@@ -302,27 +358,5 @@ pub(super) async fn only<T>(
     match messages.try_next().await? {
         None => Ok(message),
         Some(_) => Err(internal("More than one request message.")),
-    }
-}
-
-/// Leaves messages encoded.
-struct Raw;
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(source.copy_to_bytes(source.remaining())))
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        bytes::BufMut::put(into, message);
-        Ok(())
     }
 }

@@ -17,6 +17,7 @@ use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 
 use super::call::Call;
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::{ChangedBy, Routed};
 use crate::state::apply::{Applied, Reply};
@@ -40,7 +41,7 @@ async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeade
 
 /// Proposes a change. Returns the header of the answer.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
-    let member = &call.member;
+    let (member, client) = (&call.member, call.client());
     let changed_by = match member.upstream() {
         Some(upstream) => upstream.change_users(call.caller.as_ref(), &change).await?,
         None => ChangedBy::Here,
@@ -48,8 +49,8 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
     if let ChangedBy::Upstream(revision) = changed_by {
         return Ok(Some(member.header(revision)));
     }
-    hash_password(member, &mut change).await?;
-    let revision = match member.submit(call.caller, change, Ok(())).await {
+    hash_password(member, client, &mut change).await?;
+    let revision = match member.submit(client, call.caller, change, Ok(())).await {
         Ok(Reply {
             revision,
             applied: Applied::AuthChanged,
@@ -82,7 +83,11 @@ fn is_repetition(error: WireError) -> bool {
 }
 
 /// Replaces the password in a change by its hash, so that it never gets into the log.
-async fn hash_password(member: &MemberContext, change: &mut command::Request) -> Result<()> {
+async fn hash_password(
+    member: &MemberContext,
+    client: ClientId,
+    change: &mut command::Request,
+) -> Result<()> {
     let (password, hash) = match change {
         command::Request::AuthUserAdd(add) if add.options.is_some_and(|it| it.no_password) => {
             add.password.clear();
@@ -98,7 +103,7 @@ async fn hash_password(member: &MemberContext, change: &mut command::Request) ->
     *hash = member
         .auth
         .passwords()
-        .hash(std::mem::take(password))
+        .hash(client, std::mem::take(password))
         .await?;
     Ok(())
 }
@@ -153,7 +158,7 @@ pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    let (token, revision) = new_token(&call.member, request).await?;
+    let (token, revision) = new_token(&call, request).await?;
     Ok(AuthenticateResponse {
         header: Some(call.member.header(revision)),
         token,
@@ -164,7 +169,8 @@ pub(crate) async fn authenticate(
 ///
 /// The error does not show if the name or the password is wrong. Differs from etcd, which has a
 /// separate error for a user without a password.
-async fn new_token(member: &MemberContext, request: AuthenticateRequest) -> Result<(String, i64)> {
+async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
+    let (member, client) = (&call.member, call.client());
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
     let mut adopted = None;
@@ -190,7 +196,7 @@ async fn new_token(member: &MemberContext, request: AuthenticateRequest) -> Resu
         if hash.is_none() || hash != checked {
             if !auth
                 .passwords()
-                .verify(password.clone(), hash.clone())
+                .verify(client, password.clone(), hash.clone())
                 .await?
             {
                 tracing::warn!(user = name, "invalid authentication was requested");

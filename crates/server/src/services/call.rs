@@ -12,6 +12,7 @@ use kvd_api::error::WireError;
 use tonic::Status;
 
 use crate::error::Result;
+use crate::fair::ClientId;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
 use crate::state::auth::{Caller, Credentials, Rule};
@@ -108,6 +109,12 @@ impl Call {
             user: user.or_else(|| Credentials::name(&self.peer, true)),
             address: self.peer.address.map(|address| address.ip()),
         }
+    }
+
+    /// Returns the name under which the call takes its turns.
+    pub(crate) fn client(&self) -> ClientId {
+        let user = self.caller.as_ref().map(|caller| &*caller.user);
+        ClientId::new(user, &self.peer)
     }
 
     /// Begins the line of one message of a stream in the audit log, if there is one.

@@ -1,37 +1,27 @@
 //! Cuts large watch responses, for clients that ask for fragments.
 
-use bytes::Bytes;
+use std::ops::Range;
+
 use kvd_api::wire::WatchResponse;
 use prost::Message;
-use prost::encoding::encoded_len_varint;
 
-/// Cuts a response into parts below `limit` bytes, as far as single events allow.
+use super::long::cuts;
+
+/// Cuts events into parts below `limit` bytes, as far as single events allow. `lengths` are those of their
+/// fields. Returns each part's response without events, and the places of its events.
 pub(super) fn fragments(
-    empty: WatchResponse,
-    events: Vec<Bytes>,
+    empty: &WatchResponse,
+    lengths: impl Iterator<Item = usize>,
     limit: usize,
-) -> Vec<WatchResponse> {
-    let overhead = WatchResponse {
+) -> Vec<(WatchResponse, Range<usize>)> {
+    let part = WatchResponse {
         fragment: true,
         ..empty.clone()
-    }
-    .encoded_len();
-    let mut parts = vec![empty.clone()];
-    let mut bytes = overhead;
-    for event in events {
-        let size = 1 + encoded_len_varint(event.len() as u64) + event.len();
-        if let Some(last) = parts.last_mut()
-            && !last.events.is_empty()
-            && bytes + size >= limit
-        {
-            last.fragment = true;
-            parts.push(empty.clone());
-            bytes = overhead;
-        }
-        bytes += size;
-        if let Some(last) = parts.last_mut() {
-            last.events.push(event);
-        }
+    };
+    let places = cuts(lengths, limit.saturating_sub(part.encoded_len() + 1));
+    let mut parts: Vec<_> = places.into_iter().map(|at| (part.clone(), at)).collect();
+    if let Some((last, _)) = parts.last_mut() {
+        last.fragment = false;
     }
     parts
 }
@@ -46,18 +36,12 @@ mod tests {
             watch_id: 7,
             ..WatchResponse::default()
         };
-        let events: Vec<Bytes> = [10, 10, 10, 100, 10]
-            .map(|size| Bytes::from(vec![0; size]))
-            .to_vec();
-        let parts = fragments(empty.clone(), events.clone(), 32);
-        let sizes: Vec<usize> = parts.iter().map(|part| part.events.len()).collect();
-        assert_eq!(sizes, [2, 1, 1, 1]);
-        let marks: Vec<bool> = parts.iter().map(|part| part.fragment).collect();
-        assert_eq!(marks, [true, true, true, false]);
-        for part in parts.iter().filter(|part| part.events.len() > 1) {
-            assert!(part.encoded_len() < 32);
-        }
-        let whole = fragments(empty, events, 1 << 20);
-        assert_eq!((whole.len(), whole[0].fragment), (1, false));
+        let cut = |limit| -> Vec<_> {
+            let parts = fragments(&empty, [12, 12, 12, 102, 12].into_iter(), limit).into_iter();
+            parts.map(|(part, at)| (part.fragment, at.len())).collect()
+        };
+        assert_eq!(cut(29), [(true, 2), (true, 1), (true, 1), (false, 1)]);
+        assert_eq!(cut(28).len(), 5);
+        assert_eq!(cut(1 << 20), [(false, 5)]);
     }
 }

@@ -11,27 +11,29 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest,
-    TxnResponse, request_op,
+    PutResponse, RangeRequest, RangeStreamResponse, RequestOp, TxnRequest, TxnResponse, request_op,
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{ListOptions, Listing, LongRange, RangeOptions, Store};
+use kvd_mvcc::{RangeOptions, Store};
+use prost::Message;
 
 use super::call::Call;
+use super::layout::Layout;
 use super::leader_check::Replies;
-use super::long::{self, Answer};
-use super::{header, range_stream, validate};
+use super::long::Answer;
+use super::{header, range_stream, reads, validate};
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::budget::Share;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{off_thread, read_off_thread};
 use crate::replica::upstream::Freshness;
-use crate::state::apply::{self, Applied, v2};
+use crate::state::apply::{self, Applied, Deferred, Work, commands, v2};
 use crate::state::auth::{Held, View};
 use crate::telemetry::traces;
 
@@ -55,80 +57,73 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeRes
             view.read(caller, &request.key, &request.range_end)
         })?;
     let started = Instant::now();
-    let result = local_range(member, request, call.peer.gateway).await;
+    let result = local_range(&call, request).await;
     let durations = &member.metrics.reads.range;
     durations.observe(result.is_ok(), started.elapsed());
     reading.finish(&member.auth)?;
     result
 }
 
-async fn local_range(
-    member: &MemberContext,
-    mut request: RangeRequest,
-    for_gateway: bool,
-) -> Result<Answer<RangeResponse>> {
+async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<RangeResponse>> {
     let _span = traces::span("storage.range");
+    let member = &call.member;
     hide_v2(member, &mut request);
     member.metrics.mvcc_range.inc();
-    let store = &member.store;
-    if apply::reads_few_keys(store, &request) {
-        let bounds = RangeOptions {
-            bytes_max: limits::INLINE_RANGE_BYTES,
-            ..RangeOptions::default()
-        };
-        match apply::range_within(store, &request, bounds) {
-            Err(kvd_mvcc::Error::TooLong) => {}
-            response => {
-                let mut response = response?;
-                header::fill(&mut response.header, member);
-                return Ok(Answer::Short(response));
-            }
+    let is_small = request.range_end.is_empty() || Work::new(true).range(&member.store, &request);
+    if is_small && let Some(response) = read_within(member, &request, limits::SHORT_ANSWER_BYTES)? {
+        // Keys alone are read whatever their size.
+        if !request.keys_only || response.encoded_len() <= limits::SHORT_ANSWER_BYTES {
+            return Ok(Answer::Short(response));
         }
     }
-    let share = memory_for(member, &request).await?;
-    let (mut response, long) = read_off_thread(store, move |store| list(store, &request)).await?;
-    header::fill(&mut response.header, member);
-    let mut answer = match long {
-        Some(long) => long::long_range(store, response, long),
-        None => long::range(store, response),
-    }?;
-    if let Some(share) = share {
-        answer.hold(member, share, for_gateway).await?;
-    }
-    Ok(answer)
+    Box::pin(long_range(call, request, is_small)).await
 }
 
-/// Waits for the memory that the answer takes. Counts and short answers need none of their own.
-///
-/// Errors: [`WireError::NoMemory`].
-async fn memory_for(member: &MemberContext, request: &RangeRequest) -> Result<Option<Share>> {
-    if request.count_only {
-        return Ok(None);
-    }
-    let (store, budget) = (&member.store, &member.budget);
-    let is_page = (1..=limits::INLINE_RANGE_KEYS as i64).contains(&request.limit);
-    let bytes = match (apply::is_plain(request), is_page) {
-        (true, true) => long::memory_for(store, request)?,
-        (true, false) => {
-            let keys = store.keys_count();
-            let most = limits::LONG_ANSWER_BYTES + limits::LONG_ANSWER_KEY_BYTES * keys;
-            if let Some(share) = budget.take(most) {
-                // Enough for any range, so this one need not be measured.
-                return Ok(Some(share));
-            }
-            measured(store, request).await?
-        }
-        (false, _) => measured(store, request).await?,
+/// Reads a range on this thread. Returns `None` if it has more than `bytes_max` bytes, unless that is 0.
+fn read_within(
+    member: &MemberContext,
+    request: &RangeRequest,
+    bytes_max: usize,
+) -> Result<Option<RangeResponse>> {
+    let bounds = RangeOptions {
+        bytes_max,
+        ..RangeOptions::default()
     };
-    if bytes <= limits::INLINE_RANGE_BYTES as u64 {
-        return Ok(None);
+    match apply::range_within(&member.store, request, bounds) {
+        Err(kvd_mvcc::Error::TooLong) => Ok(None),
+        response => {
+            let mut response = response?;
+            header::fill(&mut response.header, member);
+            Ok(Some(response))
+        }
     }
-    Ok(Some(budget.share(bytes).await?))
 }
 
-async fn measured(store: &Store, request: &RangeRequest) -> Result<u64> {
-    let request = request.clone();
-    read_off_thread(store, move |store| long::memory_for(store, &request)).await
+/// Reads a range whose answer needs a share of the memory, or that takes long.
+async fn long_range(
+    call: &Call,
+    request: RangeRequest,
+    is_small: bool,
+) -> Result<Answer<RangeResponse>> {
+    let member = &call.member;
+    if is_small {
+        let share = reads::reserve_for(call, vec![request.clone()]).await?;
+        // The range may have grown during the wait.
+        let is_one_key = request.range_end.is_empty();
+        let bytes_max = if is_one_key {
+            0
+        } else {
+            limits::INLINE_RANGE_BYTES
+        };
+        if let Some(response) = read_within(member, &request, bytes_max)? {
+            return Ok(Answer::new(response, share));
+        }
+    }
+    let share = reads::reserve_long(call, vec![request.clone()]).await?;
+    let (client, context) = (call.client(), Arc::clone(member));
+    let lay_out = move |store: &Store| Layout::of_range(store, &request, |at| context.header(at));
+    let layout = read_off_thread(&member.store, client, lay_out).await?;
+    Ok(Answer::Long(layout.pieces(client, share)?))
 }
 
 /// Answers RangeStream.
@@ -147,18 +142,33 @@ pub(crate) async fn range_stream(
     reading.finish(&member.auth)?;
     let held = Held::new(&member.auth, caller)?;
     hide_v2(member, &mut request);
-    Ok(range_stream::stream(call.member, held, request))
+    // One chunk is sent while the next one is read.
+    let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
+    let share = reads::reserve(&call, false, chunks).await?;
+    let client = call.client();
+    Ok(range_stream::stream(
+        call.member,
+        held,
+        client,
+        share,
+        request,
+    ))
 }
 
 /// Answers Put.
-pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse> {
-    let Call { member, caller, .. } = call;
+pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Answer<PutResponse>> {
     let form = validate::put(&request);
+    let previous = (request.prev_kv).then(|| apply::previous_pairs(&request.key, &Bytes::new()));
     let request = command::Request::Put(request);
-    match member.submit(caller, request, form).await?.applied {
+    let share = match previous.filter(|_| form.is_ok()) {
+        Some(read) => Box::pin(reserve_before(&call, &request, vec![read])).await?,
+        None => None,
+    };
+    let (client, Call { member, caller, .. }) = (call.client(), call);
+    match member.submit(client, caller, request, form).await?.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
-            Ok(response)
+            Ok(Answer::new(response, share))
         }
         other => Err(mismatch("put", &other)),
     }
@@ -168,75 +178,123 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse> 
 pub(crate) async fn delete_range(
     call: Call,
     request: DeleteRangeRequest,
-) -> Result<DeleteRangeResponse> {
-    let Call { member, caller, .. } = call;
+) -> Result<Answer<DeleteRangeResponse>> {
     let form = validate::delete_range(&request);
+    let previous = || apply::previous_pairs(&request.key, &request.range_end);
+    let reads = request.prev_kv.then(previous).into_iter().collect();
     let request = command::Request::DeleteRange(request);
-    match member.submit(caller, request, form).await?.applied {
-        Applied::DeleteRange(mut response) => {
-            header::fill(&mut response.header, &member);
-            Ok(response)
-        }
-        other => Err(mismatch("delete", &other)),
+    let (applied, deferred, share) = write(&call, request, form, reads).await?;
+    let Applied::DeleteRange(mut response) = applied else {
+        return Err(mismatch("delete", &applied));
+    };
+    header::fill(&mut response.header, &call.member);
+    if deferred.is_empty() {
+        return Ok(Answer::new(response, share));
     }
+    let lay_out = move |deferred| Layout::of_delete(&response, deferred);
+    Box::pin(reads::complete(&call, deferred, share, lay_out)).await
+}
+
+/// Carries out a write whose answer may have the results of `reads`. Returns its response, the reads that it
+/// lacks, and the memory for them.
+async fn write(
+    call: &Call,
+    request: command::Request,
+    form: Result<(), WireError>,
+    reads: Vec<RangeRequest>,
+) -> Result<(Applied, Vec<Deferred>, Option<Share>)> {
+    let share = match form.is_ok() && !reads.is_empty() {
+        true => Box::pin(reserve_before(call, &request, reads)).await?,
+        false => None,
+    };
+    let submitted = (call.member).submit(call.client(), call.caller.clone(), request, form);
+    Ok(match submitted.await?.applied {
+        Applied::Unread(applied, deferred) => (*applied, deferred, share),
+        applied => (applied, Vec::new(), share),
+    })
+}
+
+/// Waits for the memory that the `reads` of a write take. A caller without permission gets none.
+async fn reserve_before(
+    call: &Call,
+    request: &command::Request,
+    reads: Vec<RangeRequest>,
+) -> Result<Option<Share>> {
+    let Call { member, caller, .. } = call;
+    let permit = |view: &View| commands::permit(view, &*member.leases, request, caller.as_ref());
+    member.authorize(permit).await?;
+    reads::reserve_for(call, reads).await
 }
 
 /// Answers Txn.
 pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnResponse>> {
     let Call { member, caller, .. } = &call;
     let form = validate::txn(&request, member.config.txn_ops_max);
-    let mut response = if apply::is_read_only(&request) {
+    let mut reads = Vec::new();
+    apply::possible_reads(&request, &mut reads);
+    let (mut response, deferred, share) = if apply::is_read_only(&request) {
         form?;
         let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
         member.authorize(check).await?;
         let started = Instant::now();
-        let result = read_only_txn(&call, request).await;
+        let result = read_only_txn(&call, request, reads).await;
         let durations = &member.metrics.reads.read_only_txn_request;
         durations.observe(result.is_ok(), started.elapsed());
         result?
     } else {
-        let request = command::Request::Txn(request);
-        match member.submit(caller.clone(), request, form).await?.applied {
-            Applied::Txn(response) => response,
-            other => return Err(mismatch("transaction", &other)),
+        match write(&call, command::Request::Txn(request), form, reads).await? {
+            (Applied::Txn(response), deferred, share) => (response, deferred, share),
+            (other, ..) => return Err(mismatch("transaction", &other)),
         }
     };
     header::fill(&mut response.header, member);
-    long::txn(&member.store, response).await
+    // A transaction may read its own puts many times, which no reservation has seen.
+    let length = response.encoded_len();
+    let is_reserved = share.is_some() || length <= limits::SHORT_ANSWER_BYTES;
+    if deferred.is_empty() && is_reserved && length <= limits::INLINE_RANGE_BYTES {
+        return Ok(Answer::new(response, share));
+    }
+    let share = share.or_else(|| {
+        deferred
+            .is_empty()
+            .then(|| reads::force(&call, length as u64))
+    });
+    let lay_out = move |deferred| Layout::of_txn(response, deferred);
+    Box::pin(reads::complete(&call, deferred, share, lay_out)).await
 }
 
-async fn read_only_txn(call: &Call, request: TxnRequest) -> Result<TxnResponse> {
+async fn read_only_txn(
+    call: &Call,
+    request: TxnRequest,
+    reads: Vec<RangeRequest>,
+) -> Result<(TxnResponse, Vec<Deferred>, Option<Share>)> {
     let member = &call.member;
     prepare_read(call, apply::is_serializable(&request), || request.clone()).await?;
+    let share = reads::reserve_for(call, reads).await?;
     let reading = member
         .auth
         .reading(call.current_caller()?, |view, caller| {
             view.txn(caller, &request, &*member.leases)
         })?;
     let store = &member.store;
-    let small = apply::txn_is_small(store, &request)
-        .then(|| apply::read_only_txn_within(store, &request, limits::INLINE_RANGE_BYTES));
-    let response = match small {
-        Some(Err(kvd_mvcc::Error::TooLong)) | None => {
-            read_off_thread(store, move |store| {
-                Ok(apply::read_only_txn(store, &request)?)
-            })
-            .await?
-        }
-        Some(response) => response?,
+    let (response, deferred) = if Work::new(true).txn(store, &request) {
+        (apply::read_only_txn(store, &request)?, Vec::new())
+    } else {
+        let choose = move |store: &Store| Ok(apply::deferred_txn(store, &request)?);
+        read_off_thread(store, call.client(), choose).await?
     };
     let ranges = &member.metrics.mvcc_range;
     ranges.inc_by(response.responses.len() as u64);
     reading.finish(&member.auth)?;
-    Ok(response)
+    Ok((response, deferred, share))
 }
 
 /// Answers Compact.
 pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<CompactionResponse> {
-    let Call { member, caller, .. } = call;
+    let (client, Call { member, caller, .. }) = (call.client().urgent(), call);
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
-    let result = member.submit(caller, request, Ok(())).await;
+    let result = member.submit(client, caller, request, Ok(())).await;
     // As in etcd, who asks again for a compaction that is under way waits for it, too, before
     // being told that the revision is compacted.
     let scrubbed = match &result {
@@ -298,38 +356,6 @@ fn as_txn(range: &RangeRequest) -> TxnRequest {
         failure: vec![RequestOp { request }],
         ..TxnRequest::default()
     }
-}
-
-/// Reads a range of any length. Returns the answer and, if they do not fit into memory, its pairs.
-fn list(store: &Store, request: &RangeRequest) -> Result<(RangeResponse, Option<LongRange>)> {
-    if !apply::is_plain(request) {
-        return Ok((apply::range(store, request)?, None));
-    }
-    let limit = usize::try_from(request.limit).unwrap_or(0);
-    let options = ListOptions {
-        revision: request.revision,
-        limit,
-        whole_bytes: limits::WHOLE_RANGE_BYTES,
-    };
-    let (kvs, long, count, revision) =
-        match store.list(&request.key, &request.range_end, &options)? {
-            Listing::Whole(whole) => (whole.kvs, None, whole.count, whole.revision),
-            Listing::Long(long) => {
-                let (count, revision) = (long.count, long.revision);
-                (Vec::new(), Some(long), count, revision)
-            }
-        };
-    let header = Some(ResponseHeader {
-        revision,
-        ..ResponseHeader::default()
-    });
-    let response = RangeResponse {
-        header,
-        kvs,
-        more: limit > 0 && count > limit as i64,
-        count,
-    };
-    Ok((response, long))
 }
 
 fn mismatch(what: &str, applied: &Applied) -> Error {

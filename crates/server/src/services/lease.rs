@@ -16,6 +16,8 @@ use tonic::{Code, Status};
 
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
+use super::long::Answer;
+use super::reads;
 use crate::cluster::lease;
 use crate::error::{Error, Result};
 use crate::limits;
@@ -31,7 +33,7 @@ pub(crate) async fn grant(
     call: Call,
     mut request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
-    let Call { member, caller, .. } = call;
+    let (client, Call { member, caller, .. }) = (call.client(), call);
     let chooses = request.id == 0;
     // Raised here, as members may be started with different timeouts.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
@@ -40,7 +42,7 @@ pub(crate) async fn grant(
             request.id = member.new_lease_id();
         }
         let grant = command::Request::LeaseGrant(request);
-        match member.submit(caller.clone(), grant, Ok(())).await {
+        match member.submit(client, caller.clone(), grant, Ok(())).await {
             Ok(Reply {
                 revision,
                 applied: Applied::LeaseGranted { id, ttl },
@@ -61,9 +63,9 @@ pub(crate) async fn grant(
 
 /// Answers LeaseRevoke.
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-    let Call { member, caller, .. } = call;
+    let (client, Call { member, caller, .. }) = (call.client().urgent(), call);
     let request = command::Request::LeaseRevoke(request);
-    let Reply { revision, applied } = member.submit(caller, request, Ok(())).await?;
+    let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
         Applied::LeaseRevoked => Ok(LeaseRevokeResponse {
             header: Some(member.header(revision)),
@@ -76,10 +78,10 @@ pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<Le
 pub(crate) async fn time_to_live(
     call: Call,
     request: LeaseTimeToLiveRequest,
-) -> Result<LeaseTimeToLiveResponse> {
-    let Call { member, caller, .. } = call;
+) -> Result<Answer<LeaseTimeToLiveResponse>> {
+    let Call { member, caller, .. } = &call;
     let LeaseTimeToLiveRequest { id, keys } = request;
-    let (ttl, granted_ttl, keys) = match lease::time_to_live(&member, id, keys).await? {
+    let (ttl, granted_ttl, keys) = match lease::time_to_live(member, id, keys).await? {
         TimeToLive::Known {
             ttl,
             granted_ttl,
@@ -90,18 +92,22 @@ pub(crate) async fn time_to_live(
     // These are the leader's keys, which may be more than this member knows.
     let check = |view: &View| view.each_key(caller.as_ref(), Access::Read, &keys);
     member.authorize(check).await?;
-    Ok(LeaseTimeToLiveResponse {
-        header: header(&member),
+    let response = LeaseTimeToLiveResponse {
+        header: header(member),
         id,
         ttl,
         granted_ttl,
         keys,
-    })
+    };
+    reads::keep(&call, response)
 }
 
 /// Answers LeaseLeases.
-pub(crate) async fn leases(call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
-    let Call { member, caller, .. } = call;
+pub(crate) async fn leases(
+    call: Call,
+    _: LeaseLeasesRequest,
+) -> Result<Answer<LeaseLeasesResponse>> {
+    let Call { member, caller, .. } = &call;
     let routed = match member.upstream() {
         Some(upstream) => upstream.leases().await?,
         None => Routed::Here,
@@ -110,7 +116,7 @@ pub(crate) async fn leases(call: Call, _: LeaseLeasesRequest) -> Result<LeaseLea
         Routed::Answered(ids) => (ids, false),
         Routed::Here => (member.leases.ids(), true),
     };
-    let reading = member.auth.reading(caller, |view, caller| {
+    let reading = member.auth.reading(caller.clone(), |view, caller| {
         if view.admin(caller).is_ok() {
             return Ok(());
         }
@@ -118,13 +124,16 @@ pub(crate) async fn leases(call: Call, _: LeaseLeasesRequest) -> Result<LeaseLea
             return Err(WireError::PermissionDenied);
         }
         let mut keys = ids.iter().map(|id| member.leases.lease_keys(*id));
-        keys.try_for_each(|keys| view.each_key(caller, Access::Read, &keys))
+        kvd_raft::let_others_run(|| {
+            keys.try_for_each(|keys| view.each_key(caller, Access::Read, &keys))
+        })
     })?;
     reading.finish(&member.auth)?;
-    Ok(LeaseLeasesResponse {
-        header: header(&member),
+    let response = LeaseLeasesResponse {
+        header: header(member),
         leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),
-    })
+    };
+    reads::keep(&call, response)
 }
 
 /// Answers LeaseKeepAlive.

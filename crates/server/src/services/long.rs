@@ -12,16 +12,13 @@
 //! never compressed.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
-use kvd_api::pb::etcdserverpb::{RangeRequest, TxnResponse};
-use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{LongRange, Store};
+use kvd_mvcc::Hold;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use tokio::sync::oneshot;
@@ -29,19 +26,13 @@ use tokio::sync::oneshot;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::budget::Share;
-use crate::replica::context::MemberContext;
-use crate::replica::off_thread::read_off_thread;
-use crate::state::apply;
-
-/// Number of the field `kvs` in a `RangeResponse`.
-const KVS: u32 = 2;
-/// Number of pieces that are encoded before the connection needs them.
-const AHEAD: usize = 2;
 
 /// An answer of any length.
 pub(crate) enum Answer<M> {
     /// A message that the thread of the connection encodes.
     Short(M),
+    /// The same, with the memory that it keeps until it is sent.
+    Held(Box<(M, Share)>),
     /// A message that is encoded while it is sent.
     Long(Pieces),
 }
@@ -52,28 +43,16 @@ pub(crate) struct Pieces {
     pub(crate) length: u64,
     pieces: BoxStream<'static, Result<Bytes>>,
     /// Memory for the answer.
-    shares: Vec<Share>,
+    share: Option<Share>,
 }
 
 impl<M> Answer<M> {
-    /// Keeps the memory for the answer until it is sent. The JSON gateway needs memory for the whole answer.
-    ///
-    /// Errors: [`WireError::NoMemory`].
-    pub(super) async fn hold(
-        &mut self,
-        member: &MemberContext,
-        share: Share,
-        for_gateway: bool,
-    ) -> Result<()> {
-        let Answer::Long(pieces) = self else {
-            return Ok(());
-        };
-        pieces.shares.push(share);
-        if for_gateway {
-            let bytes = pieces.length.saturating_mul(limits::JSON_ANSWER_FACTOR);
-            pieces.shares.push(member.budget.share(bytes).await?);
+    /// Answers with a message that the thread of the connection encodes.
+    pub(super) fn new(message: M, share: Option<Share>) -> Answer<M> {
+        match share {
+            None => Answer::Short(message),
+            Some(share) => Answer::Held(Box::new((message, share))),
         }
-        Ok(())
     }
 }
 
@@ -84,8 +63,9 @@ impl<M: Message + Default> Answer<M> {
     pub(super) async fn message(self) -> Result<M> {
         match self {
             Answer::Short(message) => Ok(message),
+            Answer::Held(held) => Ok(held.0),
             Answer::Long(pieces) => {
-                let decoded = M::decode(pieces.whole().await?.0);
+                let decoded = M::decode(&pieces.whole().await?[..]);
                 decoded.map_err(|error| Error::Internal(format!("an own answer: {error}")))
             }
         }
@@ -93,123 +73,77 @@ impl<M: Message + Default> Answer<M> {
 }
 
 impl Pieces {
-    /// Returns the pieces. The stream holds the memory for them.
-    pub(crate) fn stream(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
-        let Pieces { pieces, shares, .. } = self;
-        pieces.inspect(move |_| {
-            let _until_sent = &shares;
+    /// Makes a message of `length` bytes that keeps `share` until it is sent.
+    ///
+    /// Errors: [`WireError::AnswerTooLong`].
+    pub(crate) fn new(
+        length: u64,
+        pieces: impl Stream<Item = Result<Bytes>> + Send + 'static,
+        share: Option<Share>,
+    ) -> Result<Pieces> {
+        prefix(length).ok_or(WireError::AnswerTooLong)?;
+        Ok(Pieces {
+            length,
+            pieces: pieces.boxed(),
+            share,
         })
     }
 
-    /// Returns the whole message, with the memory for it.
+    /// Returns the gRPC prefix and the pieces. The stream holds the memory for them.
+    pub(crate) fn framed(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
+        let Pieces {
+            length,
+            pieces,
+            share,
+        } = self;
+        let prefix = prefix(length).map(|prefix| Ok(Bytes::from_owner(prefix)));
+        futures_util::stream::iter(prefix)
+            .chain(pieces)
+            .inspect(move |_| {
+                let _until_sent = &share;
+            })
+    }
+
+    /// Returns the whole message. It holds the memory for it.
     ///
     /// Errors: those of reading the pieces.
-    pub(crate) async fn whole(self) -> Result<(Bytes, Vec<Share>)> {
+    pub(crate) async fn whole(mut self) -> Result<Bytes> {
         let mut whole = BytesMut::with_capacity(usize::try_from(self.length).unwrap_or(0));
-        let mut pieces = self.pieces;
-        while let Some(piece) = pieces.try_next().await? {
+        while let Some(piece) = self.pieces.try_next().await? {
             whole.extend_from_slice(&piece);
+            drop(piece);
+            // The next piece may be ready at once.
+            tokio::task::yield_now().await;
         }
-        Ok((whole.freeze(), self.shares))
+        Ok(match self.share {
+            Some(share) => share.attach(whole),
+            None => whole.freeze(),
+        })
     }
 }
 
-/// Returns the memory that the answer to a range takes while it is read and sent, in bytes. Reads only
-/// the index.
-///
-/// Errors: those of the range itself.
-pub(super) fn memory_for(store: &Store, request: &RangeRequest) -> Result<u64> {
-    let is_plain = apply::is_plain(request);
-    let limit = match is_plain {
-        true => usize::try_from(request.limit).unwrap_or(0),
-        false => 0,
-    };
-    let (key, end) = (&request.key, &request.range_end);
-    let size = store.measure(key, end, request.revision, limit)?;
-    let content = match request.keys_only {
-        true => size.key_bytes,
-        false => size.bytes,
-    };
-    // Only a plain range can be read while it is sent.
-    let (whole, each) = match is_plain {
-        true => (
-            limits::WHOLE_RANGE_BYTES as u64,
-            limits::LONG_ANSWER_KEY_BYTES,
-        ),
-        false => (u64::MAX, limits::SORTED_ANSWER_KEY_BYTES),
-    };
-    let pieces = (AHEAD + 1) * limits::PIECE_BYTES;
-    Ok(content.min(whole) + content.min(pieces as u64) + each * size.pairs)
-}
-
-/// Answers with the result of a transaction. Encodes a long one on another thread.
-pub(super) async fn txn(store: &Store, response: TxnResponse) -> Result<Answer<TxnResponse>> {
-    let length = response.encoded_len();
-    if length <= limits::INLINE_RANGE_BYTES {
-        return Ok(Answer::Short(response));
-    }
-    let encode = move |_: &Store| Ok(Bytes::from(response.encode_to_vec()));
-    let encoded = read_off_thread(store, encode).await?;
-    in_pieces(length as u64, stream::iter([Ok(encoded)]))
-}
-
-/// Answers with `response`, whose pairs are in memory.
-pub(super) fn range(store: &Store, mut response: RangeResponse) -> Result<Answer<RangeResponse>> {
-    let length = response.encoded_len();
-    if length <= limits::INLINE_RANGE_BYTES {
-        return Ok(Answer::Short(response));
-    }
-    let pairs = std::mem::take(&mut response.kvs);
-    let cuts = cuts(pairs.iter().map(Bytes::len));
-    let mut pairs = pairs.into_iter();
-    let pieces = cuts.into_iter().map(move |places| {
-        let piece: Vec<Bytes> = pairs.by_ref().take(places.len()).collect();
-        piece
-    });
-    let store = store.clone();
-    let pieces = stream::iter(pieces).map(move |piece| {
-        let store = store.clone();
-        async move { read_off_thread(&store, move |_| Ok(encode(piece))).await }
-    });
-    around(response, length as u64, pieces.buffered(AHEAD))
-}
-
-/// Answers with `response` and the pairs of `long`, which are read on the way.
-pub(super) fn long_range(
-    store: &Store,
-    response: RangeResponse,
-    mut long: LongRange,
-) -> Result<Answer<RangeResponse>> {
-    let pairs = long.lengths.iter().map(|length| field_length(*length));
-    let length = response.encoded_len() as u64 + pairs.sum::<u64>();
-    // Compaction waits until the answer is sent, but not for a client that does not read.
-    let (sending, sent) = oneshot::channel::<()>();
-    if let Some(hold) = long.hold.take() {
+/// Delays compaction until the result is dropped, but not for long: the client may never read.
+pub(super) fn hold_for_a_while(holds: Vec<Hold>) -> oneshot::Sender<()> {
+    let (sending, sent) = oneshot::channel();
+    if !holds.is_empty() {
         tokio::spawn(async move {
-            // The result does not matter: the hold ends in any case.
+            // The result does not matter: the holds end in any case.
             let _over = tokio::time::timeout(limits::LONG_RANGE_HOLD, sent).await;
-            drop(hold);
+            drop(holds);
         });
     }
-    let cuts = cuts(long.lengths.iter().map(|length| *length as usize));
-    let (store, long) = (store.clone(), Arc::new(long));
-    let pieces = stream::iter(cuts).map(move |places| {
-        let _until_sent = &sending;
-        let (store, long) = (store.clone(), Arc::clone(&long));
-        async move { read_off_thread(&store, move |_| read_piece(&long, places)).await }
-    });
-    around(response, length, pieces.buffered(AHEAD))
+    sending
 }
 
-/// Divides pairs of these lengths into pieces of [`limits::PIECE_BYTES`], and returns the places of
-/// each piece.
-fn cuts(lengths: impl Iterator<Item = usize>) -> Vec<Range<usize>> {
+/// Divides fields of these lengths into pieces of up to `most` bytes, and returns the places of each piece.
+/// A longer field is a piece of its own.
+pub(super) fn cuts(lengths: impl Iterator<Item = usize>, most: usize) -> Vec<Range<usize>> {
     let mut cuts: Vec<Range<usize>> = Vec::new();
     let mut bytes = 0;
     for (place, length) in lengths.enumerate() {
         bytes += length;
         match cuts.last_mut() {
-            Some(piece) if bytes <= limits::PIECE_BYTES => piece.end = place + 1,
+            Some(piece) if bytes <= most => piece.end = place + 1,
             _ => {
                 cuts.push(place..place + 1);
                 bytes = length;
@@ -219,63 +153,13 @@ fn cuts(lengths: impl Iterator<Item = usize>) -> Vec<Range<usize>> {
     cuts
 }
 
-/// Returns the length of a field that has an encoded pair of this length.
-fn field_length(pair: u32) -> u64 {
-    1 + encoded_len_varint(pair.into()) as u64 + u64::from(pair)
+/// Returns the length of a field with so many bytes of content. Its number must be below 16.
+pub(super) fn field_length(content: usize) -> usize {
+    1 + encoded_len_varint(content as u64) + content
 }
 
-/// Reads the pairs at `places` as a part of the message. Each is copied once, to its final place.
-fn read_piece(long: &LongRange, places: Range<usize>) -> Result<Bytes> {
-    let lengths = &long.lengths[places.clone()];
-    let length: u64 = lengths.iter().map(|length| field_length(*length)).sum();
-    let mut message = Vec::with_capacity(usize::try_from(length).unwrap_or(usize::MAX));
-    let mut starts = Vec::with_capacity(lengths.len());
-    for length in lengths {
-        encode_key(KVS, WireType::LengthDelimited, &mut message);
-        encode_varint((*length).into(), &mut message);
-        starts.push(message.len());
-        message.resize(message.len() + *length as usize, 0);
-    }
-    let first = places.start;
-    long.read(places, |place, pair| {
-        message[starts[place - first]..][..pair.len()].copy_from_slice(pair);
-    })?;
-    Ok(message.into())
-}
-
-fn encode(kvs: Vec<Bytes>) -> Bytes {
-    let part = RangeResponse {
-        kvs,
-        ..RangeResponse::default()
-    };
-    part.encode_to_vec().into()
-}
-
-/// Sends the fields of `response` before and after its `pairs`.
-fn around(
-    mut response: RangeResponse,
-    length: u64,
-    pairs: impl Stream<Item = Result<Bytes>> + Send + 'static,
-) -> Result<Answer<RangeResponse>> {
-    let first = RangeResponse {
-        header: response.header.take(),
-        ..RangeResponse::default()
-    };
-    let part = |part: RangeResponse| stream::iter([Ok(Bytes::from(part.encode_to_vec()))]);
-    in_pieces(length, part(first).chain(pairs).chain(part(response)))
-}
-
-/// Makes an answer whose message has `length` bytes and consists of the `pieces`.
-///
-/// Errors: [`WireError::AnswerTooLong`].
-fn in_pieces<M>(
-    length: u64,
-    pieces: impl Stream<Item = Result<Bytes>> + Send + 'static,
-) -> Result<Answer<M>> {
-    prefix(length).ok_or(WireError::AnswerTooLong)?;
-    Ok(Answer::Long(Pieces {
-        length,
-        pieces: pieces.boxed(),
-        shares: Vec::new(),
-    }))
+/// Writes the beginning of a field with so many bytes of content.
+pub(super) fn begin_field(number: u32, content: usize, message: &mut Vec<u8>) {
+    encode_key(number, WireType::LengthDelimited, message);
+    encode_varint(content as u64, message);
 }

@@ -21,7 +21,7 @@ use crate::state::auth::View;
 
 /// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {
-    let Call { member, caller, .. } = call;
+    let (client, Call { member, caller, .. }) = (call.client(), call);
     if request.action != AlarmAction::Get as i32 {
         let check = |view: &View| {
             view.admin(caller.as_ref())?;
@@ -37,7 +37,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     }
     // As in etcd, listing alarms is replicated too, so the answer is linearizable.
     let request = command::Request::Alarm(request);
-    let Reply { revision, applied } = member.submit(caller, request, Ok(())).await?;
+    let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
         Applied::Alarm(response) => Ok(AlarmResponse {
             header: Some(member.header(revision)),

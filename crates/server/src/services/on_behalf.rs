@@ -91,7 +91,7 @@ impl OnBehalf {
         &self,
         delete: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
-        self.call(kv::delete_range, delete).await
+        Ok(self.call(kv::delete_range, delete).await?.message().await?)
     }
 
     /// Reads a range linearizably. Returns its header and pairs.

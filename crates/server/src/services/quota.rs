@@ -6,6 +6,7 @@ use kvd_mvcc::Usage;
 
 use super::call::Call;
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::state::apply::{self, Applied, v2};
 
@@ -30,10 +31,17 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
         let count = Request::CountPrefix(Prefix {
             prefix: prefix.clone(),
         });
-        member.submit(caller.clone(), count, Ok(())).await?;
+        member
+            .submit(ClientId::default(), caller.clone(), count, Ok(()))
+            .await?;
     }
     member
-        .submit(caller, Request::SetQuota(quota.clone()), Ok(()))
+        .submit(
+            ClientId::default(),
+            caller,
+            Request::SetQuota(quota.clone()),
+            Ok(()),
+        )
         .await?;
     let Usage {
         keys,
@@ -60,7 +68,12 @@ pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     }
     let reply = call
         .member
-        .submit(call.caller, Request::DeleteQuota(prefix), Ok(()))
+        .submit(
+            ClientId::default(),
+            call.caller,
+            Request::DeleteQuota(prefix),
+            Ok(()),
+        )
         .await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })

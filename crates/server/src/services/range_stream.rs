@@ -12,10 +12,8 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::stream;
 use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader};
-use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{RangeOptions, Store};
 use prost::Message;
@@ -23,6 +21,8 @@ use tonic::Status;
 
 use super::leader_check::Replies;
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
+use crate::replica::budget::Share;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply;
@@ -39,12 +39,22 @@ const TOO_LONG: usize = 16;
 pub(super) fn stream(
     member: Arc<MemberContext>,
     held: Held,
+    client: ClientId,
+    share: Option<Share>,
     request: RangeRequest,
 ) -> Replies<RangeStreamResponse> {
     let cursor = Cursor::new(request, member.config.request_bytes_max);
-    let read = move |cursor| tokio::spawn(read_chunk(Arc::clone(&member), held.clone(), cursor));
+    let read = move |cursor| {
+        tokio::spawn(read_chunk(
+            Arc::clone(&member),
+            held.clone(),
+            client,
+            cursor,
+        ))
+    };
     let first = read(cursor);
     Box::pin(stream::try_unfold(Some(first), move |reading| {
+        let _until_sent = &share;
         let read = read.clone();
         async move {
             let Some(reading) = reading else {
@@ -66,11 +76,13 @@ pub(super) fn stream(
 async fn read_chunk(
     member: Arc<MemberContext>,
     held: Held,
+    client: ClientId,
     cursor: Cursor,
 ) -> Result<(RangeResponse, Option<Cursor>)> {
     let Cursor { request, .. } = &cursor;
     held.check(&member.auth, &request.key, &request.range_end)?;
-    let (mut chunk, cursor) = read_off_thread(&member.store, |store| cursor.chunk(store)).await?;
+    let (mut chunk, cursor) =
+        read_off_thread(&member.store, client, |store| cursor.chunk(store)).await?;
     if let Some(header) = &mut chunk.header {
         *header = member.header(header.revision);
     }
@@ -148,7 +160,7 @@ impl Cursor {
         }
         self.sent += i64::try_from(chunk.kvs.len()).unwrap_or(i64::MAX);
         let next_key = match chunk.kvs.last() {
-            Some(last) if chunk.more => Some(key_after(last)?),
+            Some(last) if chunk.more => Some(apply::key_after(last)?),
             _ => None,
         };
         chunk.count = 0;
@@ -184,16 +196,6 @@ fn next_limit(limit: i64, chunk_bytes: usize, wanted_bytes: usize) -> i64 {
     } else {
         limit
     }
-}
-
-/// Returns the first key after that of an encoded pair.
-fn key_after(encoded: &Bytes) -> Result<Bytes> {
-    let kv = KeyValue::decode(encoded.clone())
-        .map_err(|error| Error::Internal(format!("a stored pair is damaged: {error}")))?;
-    let mut key = BytesMut::with_capacity(kv.key.len() + 1);
-    key.put_slice(&kv.key);
-    key.put_u8(0);
-    Ok(key.freeze())
 }
 
 #[cfg(test)]

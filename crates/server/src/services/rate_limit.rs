@@ -13,6 +13,7 @@ use prost::Message;
 
 use super::call::{Call, Requests};
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::state::apply::Applied;
 use crate::state::rate_limits;
@@ -26,7 +27,9 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
         ));
     }
     let request = Request::SetRateLimit(limit.clone());
-    call.member.submit(call.caller, request, Ok(())).await?;
+    call.member
+        .submit(ClientId::default(), call.caller, request, Ok(()))
+        .await?;
     Ok(limit)
 }
 
@@ -49,7 +52,12 @@ pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     }
     let reply = call
         .member
-        .submit(call.caller, Request::SetRateLimit(limit), Ok(()))
+        .submit(
+            ClientId::default(),
+            call.caller,
+            Request::SetRateLimit(limit),
+            Ok(()),
+        )
         .await?;
     let existed = reply.applied == Applied::LimitChanged { existed: true };
     Ok(Deletion { existed })

@@ -12,6 +12,8 @@
 //!
 //! Source: etcd `server/etcdserver/api/v3rpc/{watch,interceptor}.go`.
 
+mod permission;
+
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,16 +33,19 @@ use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
 
+use self::permission::{auth_refusal, go_text, permitted};
 use super::call::{Call, Requests};
-use super::fragments::fragments;
+use super::events::LongEvents;
 use super::leader_check::{LeaderCheck, Replies, every};
+use super::long::Answer;
 use super::rate_limit;
-use crate::error::{Error, Result};
+use crate::error::Result;
+use crate::fair::ClientId;
+use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::replica::off_thread::off_thread;
 use crate::replica::upstream::Freshness;
 use crate::state::apply::v2;
-use crate::state::auth::{Held, View};
+use crate::state::auth::Held;
 use crate::telemetry::audit::{About, Describe};
 use crate::telemetry::busiest::{Client, Load};
 
@@ -48,6 +53,8 @@ use crate::telemetry::busiest::{Client, Load};
 const NO_WATCHER: i64 = -1;
 /// Events whose pairs before are looked up on the thread of the connection.
 const INLINE_LOOK_UPS: usize = 16;
+/// Memory that a watcher takes besides its keys, in bytes.
+const WATCHER_BYTES: usize = 512;
 /// So often something else than an event is looked for first: a client that reads as fast as events
 /// come must be heard, too.
 const RARE_TURN: u32 = 16;
@@ -56,7 +63,7 @@ const RARE_TURN: u32 = 16;
 pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
-) -> Result<Replies<WatchResponse>> {
+) -> Result<Replies<Answer<WatchResponse>>> {
     let requests = rate_limit::pace_watchers(&call, requests);
     let session = Session::new(call, requests);
     Ok(Box::pin(Responses::Idle(Box::new(session))))
@@ -90,6 +97,10 @@ struct Session {
     wishes: HashMap<i64, Wish>,
     /// Responses that are made and not yet taken.
     ready: VecDeque<WatchResponse>,
+    /// Long responses, which come after those.
+    long: VecDeque<Answer<WatchResponse>>,
+    /// Size of the keys of the `wishes`.
+    key_bytes: usize,
 }
 
 /// An occurrence that a session reacts to.
@@ -106,13 +117,13 @@ enum Happened {
 /// Work that may take long: see [`Session::finish`].
 enum Work {
     Request(WatchRequest),
-    /// Pairs before many events.
-    LookUps(WatchResponse, Arc<[Arc<Event>]>, bool),
+    /// Many or large events for the watcher with this ID, at this revision of the store.
+    Events(i64, i64, Arc<[Arc<Event>]>),
 }
 
 /// The next step of a stream.
 enum Step {
-    Response(WatchResponse),
+    Response(Answer<WatchResponse>),
     Work(Work),
 }
 
@@ -124,12 +135,9 @@ enum Responses {
 }
 
 impl Stream for Responses {
-    type Item = Result<WatchResponse, Status>;
+    type Item = Result<Answer<WatchResponse>, Status>;
 
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<WatchResponse, Status>>> {
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             match &mut *self {
                 Responses::Over => return Poll::Ready(None),
@@ -195,6 +203,8 @@ impl Session {
             auth_changes,
             wishes: HashMap::new(),
             ready: VecDeque::new(),
+            long: VecDeque::new(),
+            key_bytes: 0,
             call,
         }
     }
@@ -203,6 +213,9 @@ impl Session {
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<Result<Step, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
+                return Poll::Ready(Ok(Step::Response(Answer::Short(response))));
+            }
+            if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));
             }
             let happened = std::task::ready!(self.poll_happens(context));
@@ -219,11 +232,11 @@ impl Session {
                 Happened::LeaderLost => return Poll::Ready(Err(WireError::NoLeader.into())),
                 Happened::Tie => return Poll::Ready(Err(WireError::CorruptCluster.into())),
                 Happened::AuthChanged => {
-                    self.drop_forbidden();
+                    self.for_all_watchers(Session::drop_forbidden);
                     None
                 }
                 Happened::Progress => {
-                    self.tell_progress();
+                    self.for_all_watchers(Session::tell_progress);
                     None
                 }
             };
@@ -256,14 +269,25 @@ impl Session {
     async fn finish(&mut self, work: Work) -> Result<(), Status> {
         match work {
             Work::Request(request) => self.request(request).await?,
-            Work::LookUps(response, events, fragment) => {
-                let encoded: Vec<Bytes> = off_thread(&self.call.member.store, move |store| {
-                    let encode = |event: &Arc<Event>| store.event_with_prev(event);
-                    Ok(events.iter().map(encode).collect())
-                })
-                .await?;
-                self.count(response.watch_id, &encoded);
-                self.respond(response, encoded, fragment);
+            Work::Events(id, revision, events) => {
+                let Some(wish) = self.wishes.get(&id) else {
+                    return Ok(());
+                };
+                let (member, count) = (&self.call.member, events.len());
+                let client = ClientId::new(wish.held.user().as_deref(), &self.call.peer);
+                let limit = if wish.fragment {
+                    self.message_max()
+                } else {
+                    usize::MAX
+                };
+                let long = LongEvents::new(&member.store, client, events, wish.prev_kv).await?;
+                self.count(id, count, || long.bytes());
+                let empty = WatchResponse {
+                    watch_id: id,
+                    ..self.response(revision)
+                };
+                let responses = long.responses(&self.call.member, client, &empty, limit)?;
+                self.long.extend(responses);
             }
         }
         Ok(())
@@ -293,7 +317,7 @@ impl Session {
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 if self.watches.cancel(cancel.watch_id) {
-                    self.wishes.remove(&cancel.watch_id);
+                    self.forget(cancel.watch_id);
                     self.ready.push_back(WatchResponse {
                         watch_id: cancel.watch_id,
                         canceled: true,
@@ -301,7 +325,9 @@ impl Session {
                     });
                 }
             }
-            Some(RequestUnion::ProgressRequest(_)) => self.watches.request_progress_all(),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.for_all_watchers(|session| session.watches.request_progress_all());
+            }
             None => tracing::debug!("a watch request that asks for nothing known"),
         }
         Ok(())
@@ -334,6 +360,12 @@ impl Session {
             let reason = format!("kvd: a stream may have {most} watchers at most");
             return Err((Code::ResourceExhausted, reason));
         }
+        let key_bytes = self.key_bytes + request.key.len() + request.range_end.len();
+        let is_few = key_bytes + WATCHER_BYTES * self.watches.len() <= limits::SHORT_ANSWER_BYTES;
+        if !is_few && self.call.member.budget.is_exceeded() {
+            let reason = "kvd: the member is above its --memory-limit: cancel some watchers";
+            return Err((Code::ResourceExhausted, reason.to_owned()));
+        }
         let filters = |filter| request.filters.contains(&(filter as i32));
         let mut options = WatchOptions {
             start_revision: request.start_revision,
@@ -358,6 +390,7 @@ impl Session {
                     progress: request.progress_notify.then_some(true),
                 };
                 self.wishes.insert(made.id, wish);
+                self.key_bytes = key_bytes;
                 Ok(WatchResponse {
                     watch_id: made.id,
                     created: true,
@@ -365,6 +398,21 @@ impl Session {
                 })
             }
             Err(error) => Err((Code::InvalidArgument, error.to_string())),
+        }
+    }
+
+    /// Removes the options of a watcher.
+    fn forget(&mut self, id: i64) -> Option<Wish> {
+        let wish = self.wishes.remove(&id)?;
+        self.key_bytes -= wish.key.len() + wish.range_end.len();
+        Some(wish)
+    }
+
+    /// Runs `work`, which visits all watchers. Lets other tasks run if they are many.
+    fn for_all_watchers(&mut self, work: fn(&mut Session)) {
+        match self.wishes.len() <= limits::INLINE_RANGE_KEYS {
+            true => work(self),
+            false => kvd_raft::let_others_run(|| work(self)),
         }
     }
 
@@ -379,7 +427,7 @@ impl Session {
         }
         forbidden.sort_by_key(|(id, _)| *id);
         for (id, refusal) in forbidden {
-            if let Some(wish) = self.wishes.remove(&id)
+            if let Some(wish) = self.forget(id)
                 && let Some(mut line) = self.call.audit(|| About::of_key("watch", &wish.key))
             {
                 line.called_by(wish.held.user());
@@ -434,7 +482,7 @@ impl Session {
         // be known here only now.
         if self.auth_changes.has_changed().unwrap_or(false) {
             self.auth_changes.mark_unchanged();
-            self.drop_forbidden();
+            self.for_all_watchers(Session::drop_forbidden);
         }
         let wish = self.wishes.get_mut(&id)?;
         wish.progress = wish.progress.map(|_| false);
@@ -444,26 +492,55 @@ impl Session {
             .metrics
             .debugging_mvcc_events
             .inc_by(events.len() as u64);
-        let response = WatchResponse {
+        let mut room = limits::SHORT_ANSWER_BYTES;
+        if fragment {
+            // Leaves room for the other fields.
+            room = room.min(self.message_max() / 2);
+        }
+        let Some(encoded) = self.encode_short(&events, prev_kv, room) else {
+            return Some(Work::Events(id, revision, events));
+        };
+        let bytes = || encoded.iter().map(|event| event.len() as u64).sum();
+        self.count(id, encoded.len(), bytes);
+        self.ready.push_back(WatchResponse {
             watch_id: id,
+            events: encoded,
             ..self.response(revision)
-        };
-        let encoded: Vec<Bytes> = if !prev_kv {
-            events.iter().map(|event| event.encoded()).collect()
-        } else if events.len() <= INLINE_LOOK_UPS {
-            let store = &self.call.member.store;
-            let encode = |event: &Arc<Event>| store.event_with_prev(event);
-            events.iter().map(encode).collect()
-        } else {
-            return Some(Work::LookUps(response, events, fragment));
-        };
-        self.count(id, &encoded);
-        self.respond(response, encoded, fragment);
+        });
         None
     }
 
+    /// Encodes events. Returns `None` if that takes long, or if they do not fit into `room` bytes.
+    fn encode_short(
+        &self,
+        events: &[Arc<Event>],
+        prev_kv: bool,
+        mut room: usize,
+    ) -> Option<Vec<Bytes>> {
+        if events.len()
+            > if prev_kv {
+                INLINE_LOOK_UPS
+            } else {
+                limits::INLINE_RANGE_KEYS
+            }
+        {
+            return None;
+        }
+        let mut encoded = Vec::with_capacity(events.len());
+        for event in events {
+            room = room.checked_sub(event.as_bytes().len())?;
+            let whole = match prev_kv {
+                true => self.call.member.store.event_with_short_prev(event, room)?,
+                false => event.encoded(),
+            };
+            room = room.checked_sub(whole.len() - event.as_bytes().len())?;
+            encoded.push(whole);
+        }
+        Some(encoded)
+    }
+
     /// Counts the events of a watcher, if someone wants to know the busiest clients.
-    fn count(&self, id: i64, events: &[Bytes]) {
+    fn count(&self, id: i64, events: usize, bytes: impl FnOnce() -> u64) {
         let busiest = &self.call.member.busiest;
         if let Some(wish) = self.wishes.get(&id).filter(|_| busiest.is_on()) {
             let address = self.call.peer.address;
@@ -472,23 +549,11 @@ impl Session {
                 address: address.map(|it| it.ip()),
             };
             let load = Load {
-                events: events.len() as u64,
-                bytes: events.iter().map(|event| event.len() as u64).sum(),
+                events: events as u64,
+                bytes: bytes(),
                 ..Load::default()
             };
             busiest.add(&client, &wish.key, load);
-        }
-    }
-
-    fn respond(&mut self, response: WatchResponse, encoded: Vec<Bytes>, fragment: bool) {
-        if fragment {
-            let limit = self.message_max();
-            self.ready.extend(fragments(response, encoded, limit));
-        } else {
-            self.ready.push_back(WatchResponse {
-                events: encoded,
-                ..response
-            });
         }
     }
 
@@ -515,35 +580,13 @@ impl Session {
     }
 }
 
-/// Returns the caller if it may watch the range.
-///
-/// Errors: the credentials are not valid, or the caller may not read the range.
-async fn permitted(call: Result<Call>, request: &WatchCreateRequest) -> Result<Held, Status> {
-    let (key, range_end) = (&request.key, &request.range_end);
-    let attempt = |Call { member, caller, .. }| async move {
-        let check = |view: &View| view.read(caller.as_ref(), key, range_end);
-        member.authorize(check).await?;
-        Ok::<_, Error>(Held::new(&member.auth, caller)?)
-    };
-    call?.retrying(attempt).await
-}
-
-/// Returns the reason why a watcher is refused. Like etcd, it names three errors and reports all
-/// others as a lack of permission.
-fn auth_refusal(refusal: &Status) -> WireError {
-    match WireError::of(refusal) {
-        Some(
-            known @ (WireError::InvalidAuthToken
-            | WireError::RevisionOfAuthStoreIsOld
-            | WireError::UserNameIsEmpty),
-        ) => known,
-        _ => WireError::PermissionDenied,
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.for_all_watchers(|session| {
+            session.watches.cancel_all();
+            session.wishes.clear();
+        });
     }
-}
-
-/// A status as Go prints it.
-fn go_text(error: WireError) -> String {
-    format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
 /// Up to a tenth of the period, so that not all streams tell their progress at once.

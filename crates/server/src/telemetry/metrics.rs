@@ -34,7 +34,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
 pub use grpc::{Method, OpenCall};
 pub use history::SAMPLE_INTERVAL;
-pub use process::{ProcessStats, private_bytes};
+pub use process::{ProcessStats, recent_private_bytes};
 pub use slow::Slow;
 pub use table::Table;
 

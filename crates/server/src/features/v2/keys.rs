@@ -11,6 +11,7 @@ use kvd_mvcc::Store;
 
 use super::watch::{self, Watch, Wish};
 use crate::error::{Error, Result};
+use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 use crate::state::apply::v2::{self, Refusal};
@@ -64,6 +65,7 @@ impl V2Keys {
             match self
                 .member
                 .submit(
+                    ClientId::default(),
                     caller.clone(),
                     command::Request::V2(request.clone()),
                     Ok(()),

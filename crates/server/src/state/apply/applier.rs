@@ -14,8 +14,10 @@ use prost::Message;
 
 use super::alarm::Alarms;
 use super::commands::{self, Durations};
+use super::deferred::Reads;
 use super::follow::Following;
 use super::outcome::{Applied, Failure, Outcome, Reply};
+use super::size::Work;
 use super::{auth, cluster, protocol};
 use crate::error::Error;
 use crate::state::auth::{Auth, Verdict};
@@ -67,6 +69,8 @@ pub struct ApplierParts {
 pub struct Applier {
     pub(super) parts: ApplierParts,
     durations: Durations,
+    /// The work of the commands in one call of [`StateMachine::apply`].
+    work: Work,
     /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
     results: Vec<(u64, Result<Reply, Error>)>,
 }
@@ -81,6 +85,7 @@ impl Applier {
         Applier {
             parts,
             durations,
+            work: Work::new(false),
             results: Vec::new(),
         }
     }
@@ -105,9 +110,9 @@ impl Applier {
         let row = commands::row(&request);
         let ApplierParts { auth, leases, .. } = &self.parts;
         let admitted = auth::admit(auth, leases, &request, command.caller);
-        let is_small = commands::is_small(&self.parts.store, leases, &request);
-        let apply = || self.request(request, admitted, entry, is_awaited);
-        let result = match is_small {
+        let (reads, is_brief) = self.plan(&request, is_awaited);
+        let apply = || self.request(request, admitted, entry, reads);
+        let result = match is_brief {
             true => apply(),
             false => kvd_raft::let_others_run(apply),
         };
@@ -140,18 +145,32 @@ impl Applier {
         Ok(())
     }
 
+    /// Returns when a command reads for its caller, and true if it may stay on the thread of consensus.
+    fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
+        let ApplierParts { store, leases, .. } = &self.parts;
+        let mut work = Work::new(is_awaited);
+        let is_small = commands::is_small(store, leases, request, &mut work);
+        let reads = match (is_awaited, is_small) {
+            (false, _) => Reads::Never,
+            (true, true) => Reads::Now,
+            (true, false) => Reads::Later,
+        };
+        self.work.add(work.keys, work.bytes);
+        (reads, is_small && work.is_brief(store))
+    }
+
     fn request(
         &mut self,
         request: Request,
         admitted: Verdict,
         entry: &Committed,
-        is_awaited: bool,
+        reads: Reads,
     ) -> Outcome<Applied> {
         let parts = &mut self.parts;
         parts.alarms.admit(&request)?;
         admitted?;
         parts.following.admit(&mut parts.writer, &request)?;
-        commands::apply(parts, request, entry, is_awaited)
+        commands::apply(parts, request, entry, reads)
     }
 
     fn entry(&mut self, entry: &Committed) -> Result<(), Fault> {
@@ -159,7 +178,14 @@ impl Applier {
         match &entry.payload {
             Payload::Blank => Ok(()),
             Payload::Commands(commands) => {
-                for (request_id, command) in commands {
+                let mut commands = commands.into_iter();
+                while let Some((request_id, command)) = commands.next() {
+                    // Many small commands add up.
+                    if !self.work.is_brief(&self.parts.store) {
+                        let mut rest = [(request_id, command)].into_iter().chain(commands);
+                        let apply = |(id, command)| self.command(entry, id, command);
+                        return kvd_raft::let_others_run(|| rest.try_for_each(apply));
+                    }
                     self.command(entry, request_id, command)?;
                 }
                 Ok(())
@@ -180,6 +206,7 @@ impl StateMachine for Applier {
 
     fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
         let before = self.parts.store.current_revision();
+        self.work = Work::new(false);
         for entry in entries {
             self.entry(entry)?;
             self.parts.writer.end_entry(entry.index);
@@ -263,6 +290,7 @@ fn count(metrics: &Metrics, applied: &Applied) {
             }
             count_operations(metrics, &txn.responses);
         }
+        Applied::Unread(applied, _) => count(metrics, applied),
         Applied::LeaseGranted { ttl, .. } => {
             metrics.lease_granted.inc();
             // A histogram needs no exact seconds.

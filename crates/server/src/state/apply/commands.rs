@@ -7,7 +7,7 @@
 //! | `scope` | the part of the state that it changes: see [`Scope`] |
 //! | `timed` | true if it carries the proposer's time for its revision |
 //! | `cost` | the bytes that it may add to the store. With 0 it passes a full store |
-//! | `small` | true if it touches few keys. Others leave the thread of consensus while they are applied |
+//! | `small` | true if it takes little [`Work`]. Others are applied off the thread of consensus |
 //! | `permit` | the caller's permission while authentication is on, checked at admission and at apply |
 //! | `apply` | the change |
 //!
@@ -16,7 +16,6 @@
 
 use std::time::Duration;
 
-use kvd_api::pb::etcdserverpb::DeleteRangeRequest;
 use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -24,10 +23,11 @@ use kvd_mvcc::Store;
 use kvd_raft::Committed;
 
 use super::applier::ApplierParts;
+use super::deferred::Reads;
 use super::outcome::{Applied, Failure, Outcome};
+use super::size::Work;
 use super::{
-    auth, backup, cluster, downgrade, follow, kv, lease, protocol, quotas, rate_limit, size, txn,
-    v2,
+    auth, backup, cluster, downgrade, follow, kv, lease, protocol, quotas, rate_limit, txn, v2,
 };
 use crate::state::auth::{Caller, LeaseKeys, Verdict, View};
 use crate::state::leases::Leases;
@@ -68,7 +68,7 @@ pub(crate) struct Row {
 macro_rules! commands {
     (
         |$message:ident, $view:ident, $caller:ident, $writer:ident, $store:ident, $leases:ident,
-         $state:ident, $entry:ident, $is_awaited:ident|
+         $state:ident, $entry:ident, $reads:ident, $work:ident|
         $($command:ident {
             name: $name:literal, level: $level:literal, scope: $scope:ident, timed: $timed:literal,
             cost: $cost:expr, small: $small:expr, permit: $permit:expr, apply: $apply:expr,
@@ -92,9 +92,14 @@ macro_rules! commands {
             match request { $(Request::$command($message) => $cost,)* }
         }
 
-        /// Returns true if applying a command touches few keys.
+        /// Returns true if applying a command takes little work, and adds that to `work`.
         #[allow(unused_variables, reason = "each row uses other values")]
-        pub(super) fn is_small($store: &Store, $leases: &Leases, request: &Request) -> bool {
+        pub(crate) fn is_small(
+            $store: &Store,
+            $leases: &Leases,
+            request: &Request,
+            $work: &mut Work,
+        ) -> bool {
             match request { $(Request::$command($message) => $small,)* }
         }
 
@@ -111,14 +116,13 @@ macro_rules! commands {
             match request { $(Request::$command($message) => $permit,)* }
         }
 
-        /// Applies a command that was admitted. Without `is_awaited`, the result may lack what only a caller
-        /// would read.
+        /// Applies a command that was admitted.
         #[allow(unused_variables, reason = "each row uses other values")]
         pub(super) fn apply(
             $state: &mut ApplierParts,
             request: Request,
             $entry: &Committed,
-            $is_awaited: bool,
+            $reads: Reads,
         ) -> Outcome<Applied> {
             let ($writer, $store, $leases) = (&mut $state.writer, &$state.store, &*$state.leases);
             match request { $(Request::$command($message) => $apply,)* }
@@ -127,30 +131,28 @@ macro_rules! commands {
 }
 
 commands! {
-    |message, view, caller, writer, store, leases, state, entry, is_awaited|
+    |message, view, caller, writer, store, leases, state, entry, reads, work|
 
     Put {
         name: "Put", level: 0, scope: Data, timed: true,
-        cost: quota::put_cost(message), small: true, permit: view.put(caller, message, leases),
+        cost: quota::put_cost(message), small: work.put(store, message),
+        permit: view.put(caller, message, leases),
         apply: {
-            let prev_kv = message.prev_kv && is_awaited;
+            let prev_kv = message.prev_kv && reads != Reads::Never;
             kv::put(writer, store, leases, &state.metrics, PutRequest { prev_kv, ..message })
         },
     }
     DeleteRange {
         name: "DeleteRange", level: 0, scope: Data, timed: true,
-        cost: 0, small: size::holds_few_keys(store, &message.key, &message.range_end, 0),
+        cost: 0, small: work.delete(store, message),
         permit: view.delete_range(caller, message),
-        apply: {
-            let prev_kv = message.prev_kv && is_awaited;
-            kv::delete_range(writer, leases, &DeleteRangeRequest { prev_kv, ..message })
-        },
+        apply: kv::delete_range(writer, leases, message, reads),
     }
     Txn {
         name: "Txn", level: 0, scope: Data, timed: true,
-        cost: quota::txn_cost(message), small: size::txn_is_small(store, message),
+        cost: quota::txn_cost(message), small: work.txn(store, message),
         permit: view.txn(caller, message, leases),
-        apply: txn::txn(writer, store, leases, &state.metrics, message, is_awaited),
+        apply: txn::txn(writer, store, leases, &state.metrics, message, reads),
     }
     Compaction {
         name: "Compaction", level: 0, scope: Data, timed: false,
@@ -165,13 +167,13 @@ commands! {
     }
     LeaseRevoke {
         name: "LeaseRevoke", level: 0, scope: Data, timed: true,
-        cost: 0, small: size::has_few_keys(leases, message.id),
+        cost: 0, small: work.lease(leases, message.id),
         permit: view.lease(caller, message.id, leases),
         apply: lease::revoke(writer, leases, message.id),
     }
     LeaseExpire {
         name: "LeaseRevoke", level: 0, scope: LocalData, timed: true,
-        cost: 0, small: size::has_few_keys(leases, message.id), permit: Ok(()),
+        cost: 0, small: work.lease(leases, message.id), permit: Ok(()),
         apply: lease::expire(writer, leases, &state.metrics, &message, entry.term),
     }
     LeaseCheckpoint {

@@ -10,6 +10,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Store, Table, WriteTxn, Writer};
 
+use super::deferred::{Deferred, Reads, lacking, previous_pairs};
 use super::outcome::{Applied, Failure, Outcome};
 use super::quotas::{self, Write};
 use super::range::decode;
@@ -109,13 +110,20 @@ pub(super) fn put_in(
 pub(super) fn delete_range(
     writer: &mut Writer,
     leases: &Leases,
-    request: &DeleteRangeRequest,
+    mut request: DeleteRangeRequest,
+    reads: Reads,
 ) -> Outcome<Applied> {
     let mut txn = writer.txn();
-    let response = delete_range_in(&mut txn, request)?;
+    let mut deferred = Vec::new();
+    if request.prev_kv && reads == Reads::Later {
+        let previous = previous_pairs(&request.key, &request.range_end);
+        deferred.push(Deferred::new(&txn, 0, previous)?);
+    }
+    request.prev_kv &= reads == Reads::Now;
+    let response = delete_range_in(&mut txn, &request)?;
     leases.change(txn.lease_changes());
     txn.end();
-    Ok(Applied::DeleteRange(response))
+    Ok(lacking(Applied::DeleteRange(response), deferred))
 }
 
 /// Deletes a range of keys as a part of `txn`.

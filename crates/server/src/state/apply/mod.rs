@@ -26,6 +26,7 @@ mod auth;
 mod backup;
 mod cluster;
 pub(crate) mod commands;
+mod deferred;
 mod downgrade;
 mod follow;
 mod kv;
@@ -43,6 +44,8 @@ pub use alarm::Alarms;
 pub use applier::{Answers, Applier, ApplierParts};
 pub use backup::backup;
 pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
+pub use deferred::Deferred;
+pub(crate) use deferred::{possible_reads, previous_pairs};
 pub use downgrade::{Downgrade, downgrade};
 pub use follow::{Following, Owner};
 pub(crate) use follow::{has_followed, is_copy, key_prefix, stored_leases};
@@ -50,10 +53,13 @@ pub use outcome::{Applied, Reply};
 pub use protocol::protocol_level;
 pub(crate) use protocol::{check_supported, level_entry};
 pub(crate) use quotas::quotas;
-pub(crate) use range::{Pinned, has_revision_filters, is_default_order, is_plain, range_within};
+pub(crate) use range::{
+    Pinned, has_revision_filters, is_default_order, is_plain, key_after, limit_at_store,
+    pair_bytes, range_within,
+};
 pub use range::{View, range};
-pub(crate) use size::{reads_few_keys, txn_is_small};
-pub(crate) use txn::read_only_txn_within;
+pub(crate) use size::Work;
+pub(crate) use txn::deferred_txn;
 pub use txn::{is_read_only, is_serializable, read_only_txn};
 
 #[cfg(test)]

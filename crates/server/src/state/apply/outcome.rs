@@ -5,6 +5,7 @@ use kvd_api::pb::etcdserverpb::{AlarmResponse, DeleteRangeResponse, PutResponse,
 use kvd_api::pb::kvdcommandpb::V2Reply;
 use kvd_raft::Fault;
 
+use super::deferred::Deferred;
 use crate::error::Error;
 
 /// The answer to a command that succeeded.
@@ -28,6 +29,8 @@ pub enum Applied {
     DeleteRange(DeleteRangeResponse),
     /// A transaction was run.
     Txn(TxnResponse),
+    /// A deletion or a transaction was run, and its response lacks these pairs.
+    Unread(Box<Applied>, Vec<Deferred>),
     /// A compaction was scheduled. Reads below its revision fail at once, and space is freed later.
     Compacted {
         /// The current revision, which a compaction does not change.

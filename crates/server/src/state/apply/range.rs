@@ -7,12 +7,12 @@
 
 use std::cmp::Ordering;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::{RangeRequest, ResponseHeader};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{Error, RangeOptions, RangeResult, Result, Store, WriteTxn};
+use kvd_mvcc::{Error, Pin, RangeOptions, RangeResult, RangeSize, Result, Store, WriteTxn};
 use prost::Message;
 
 /// A source of keys.
@@ -36,12 +36,17 @@ impl View for WriteTxn<'_> {
     }
 }
 
+/// Ignores the revision of a request, because the pin was made for it.
+impl View for Pin {
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        Pin::range(self, key, range_end, options)
+    }
+}
+
 /// The store at one revision, for several reads that must be consistent.
 pub(crate) struct Pinned<'a> {
     store: &'a Store,
     revision: i64,
-    /// Maximum size of one range, in bytes. Zero means no maximum.
-    bytes_max: usize,
 }
 
 impl<'a> Pinned<'a> {
@@ -50,13 +55,7 @@ impl<'a> Pinned<'a> {
         Pinned {
             store,
             revision: store.current_revision(),
-            bytes_max: 0,
         }
-    }
-
-    /// Limits the size of a range. A longer one is [`Error::TooLong`].
-    pub(crate) fn within(self, bytes_max: usize) -> Pinned<'a> {
-        Pinned { bytes_max, ..self }
     }
 
     /// The pinned revision.
@@ -67,10 +66,7 @@ impl<'a> Pinned<'a> {
 
 impl View for Pinned<'_> {
     fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
-        let mut options = RangeOptions {
-            bytes_max: self.bytes_max,
-            ..*options
-        };
+        let mut options = *options;
         if options.revision <= 0 {
             options.revision = self.revision;
         }
@@ -172,13 +168,32 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
 
 /// Returns the number of pairs to read from the store; 0 means all. It is one more than the
 /// request's limit, which shows if there are more.
-pub(super) fn limit_at_store(request: &RangeRequest) -> usize {
+pub(crate) fn limit_at_store(request: &RangeRequest) -> usize {
     if request.limit <= 0 || !is_default_order(request) || has_revision_filters(request) {
         return 0;
     }
     usize::try_from(request.limit)
         .unwrap_or(usize::MAX)
         .saturating_add(1)
+}
+
+/// Returns the bytes of the pairs that `request` reads from a range of this `size`.
+pub(crate) fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
+    /// Most bytes of the numbers in a pair.
+    const NUMBERS: u64 = 48;
+    match request.keys_only && request.sort_target != SortTarget::Value as i32 {
+        true => size.key_bytes + NUMBERS * size.pairs,
+        false => size.bytes,
+    }
+}
+
+/// Returns the first key after that of an encoded pair.
+///
+/// Errors: those of [`decode`].
+pub(crate) fn key_after(encoded: &Bytes) -> Result<Bytes> {
+    let mut key = BytesMut::from(&decode(encoded)?.key[..]);
+    key.put_u8(0);
+    Ok(key.freeze())
 }
 
 /// Filters and sorts encoded pairs. They come in order of keys.

@@ -1,64 +1,124 @@
-//! Tells requests that touch few keys from those that may take long.
+//! Tells requests that take little work from those that may take long.
 //!
 //! The first run on the thread that they arrive on. The others leave it, so that other requests, and
-//! heartbeats, need not wait for them.
+//! heartbeats, need not wait for them. The work is what a request visits, not what it returns: deleted keys
+//! count, and all parts of a transaction add up.
 
-use kvd_api::pb::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
+use kvd_api::pb::etcdserverpb::compare::CompareTarget;
+use kvd_api::pb::etcdserverpb::request_op::Request;
+use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 use kvd_mvcc::{RangeOptions, Store};
 
-use super::range::limit_at_store;
+use super::kv::keeps_something;
+use super::range::{limit_at_store, pair_bytes};
 use crate::limits;
 use crate::state::leases::Leases;
 
-/// Returns true if a range has at most [`limits::INLINE_RANGE_KEYS`] keys. Looks into the index, and
-/// there no further than the answer needs.
-pub(super) fn holds_few_keys(store: &Store, key: &[u8], range_end: &[u8], revision: i64) -> bool {
-    let few = limits::INLINE_RANGE_KEYS;
-    if range_end.is_empty() || store.keys_count() <= few as u64 {
-        return true;
-    }
-    let options = RangeOptions {
-        revision,
-        count_only: true,
-        count_max: few + 1,
-        ..RangeOptions::default()
-    };
-    match store.range(key, range_end, &options) {
-        Ok(result) => result.count <= few as i64,
-        // The request itself meets the error again, at once.
-        Err(_) => true,
-    }
+/// The work of a request. Each method adds a part, and returns true while the sum is small. It looks into the
+/// index, and there no further than that answer needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Work {
+    /// False if the work leaves out what only a caller would read.
+    is_awaited: bool,
+    /// Number of visited keys.
+    pub(crate) keys: usize,
+    /// Size of the pairs that are read.
+    pub(crate) bytes: u64,
 }
 
-/// Returns true if the answer to `request` takes few keys. The rest of a long list is only counted, which
-/// is quick at the current revision.
-pub(crate) fn reads_few_keys(store: &Store, request: &RangeRequest) -> bool {
-    let is_current = request.revision <= 0 || request.revision == store.current_revision();
-    let is_page = (1..=limits::INLINE_RANGE_KEYS + 1).contains(&limit_at_store(request));
-    (is_current && (is_page || request.count_only))
-        || holds_few_keys(store, &request.key, &request.range_end, request.revision)
-}
-
-/// Returns true if each comparison and operation of a transaction touches few keys.
-pub(crate) fn txn_is_small(store: &Store, txn: &TxnRequest) -> bool {
-    let mut compares = txn.compare.iter();
-    let mut ops = txn.success.iter().chain(&txn.failure);
-    compares.all(|compare| holds_few_keys(store, &compare.key, &compare.range_end, 0))
-        && ops.all(|op| op_is_small(store, op))
-}
-
-fn op_is_small(store: &Store, op: &RequestOp) -> bool {
-    match &op.request {
-        Some(request_op::Request::RequestRange(range)) => reads_few_keys(store, range),
-        Some(request_op::Request::RequestDeleteRange(delete)) => {
-            holds_few_keys(store, &delete.key, &delete.range_end, 0)
+impl Work {
+    /// Begins with no work.
+    pub(crate) fn new(is_awaited: bool) -> Work {
+        Work {
+            is_awaited,
+            keys: 0,
+            bytes: 0,
         }
-        Some(request_op::Request::RequestTxn(txn)) => txn_is_small(store, txn),
-        Some(request_op::Request::RequestPut(_)) | None => true,
     }
-}
 
-/// Returns true if the lease has few keys.
-pub(super) fn has_few_keys(leases: &Leases, id: i64) -> bool {
-    leases.keys_count(id) <= limits::INLINE_RANGE_KEYS
+    /// Adds visited keys and read bytes.
+    pub(super) fn add(&mut self, keys: usize, bytes: u64) -> bool {
+        self.keys += keys;
+        self.bytes += bytes;
+        self.is_small()
+    }
+
+    fn is_small(&self) -> bool {
+        self.keys <= limits::INLINE_RANGE_KEYS && self.bytes <= limits::INLINE_RANGE_BYTES as u64
+    }
+
+    /// Returns true if the work is small even if each key changes, and each watcher watches it.
+    pub(super) fn is_brief(&self, store: &Store) -> bool {
+        self.keys == 0
+            || (self.is_small() && self.keys * store.synced_watchers() <= limits::INLINE_DELIVERIES)
+    }
+
+    /// Adds a range request.
+    pub(crate) fn range(&mut self, store: &Store, request: &RangeRequest) -> bool {
+        let options = RangeOptions {
+            revision: request.revision,
+            limit: limit_at_store(request),
+            count_only: request.count_only,
+            ..RangeOptions::default()
+        };
+        let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
+        let weight = store.weigh(&request.key, &request.range_end, &options, left);
+        weight.is_some_and(|it| {
+            // Even without its value, a pair that has changed since is read for its lease.
+            let read = if request.revision > 0 {
+                it.size.bytes
+            } else {
+                0
+            };
+            self.add(it.visited.max(1), pair_bytes(request, it.size).max(read))
+        })
+    }
+
+    /// Adds a visit of all keys in a range, and perhaps of their values.
+    fn keys(&mut self, store: &Store, key: &[u8], range_end: &[u8], reads_values: bool) -> bool {
+        if range_end.is_empty() && !reads_values {
+            return self.add(1, 0);
+        }
+        let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
+        let weight = store.weigh(key, range_end, &RangeOptions::default(), left);
+        weight.is_some_and(|it| match reads_values {
+            true => self.add(it.visited.max(1), it.size.bytes),
+            false => self.add(it.visited.max(1), it.size.key_bytes),
+        })
+    }
+
+    /// Adds a put.
+    pub(super) fn put(&mut self, store: &Store, put: &PutRequest) -> bool {
+        let reads_value = keeps_something(put) || (put.prev_kv && self.is_awaited);
+        self.keys(store, &put.key, &[], reads_value)
+    }
+
+    /// Adds a deletion.
+    pub(super) fn delete(&mut self, store: &Store, delete: &DeleteRangeRequest) -> bool {
+        let reads_values = delete.prev_kv && self.is_awaited;
+        self.keys(store, &delete.key, &delete.range_end, reads_values)
+    }
+
+    /// Adds all comparisons of a transaction, and the operations of both branches.
+    pub(crate) fn txn(&mut self, store: &Store, txn: &TxnRequest) -> bool {
+        let is_small = txn.compare.iter().all(|compare| {
+            let reads_values =
+                [CompareTarget::Value, CompareTarget::Lease].contains(&compare.target());
+            self.keys(store, &compare.key, &compare.range_end, reads_values)
+        });
+        let mut ops = txn.success.iter().chain(&txn.failure);
+        is_small
+            && ops.all(|op| match &op.request {
+                Some(Request::RequestRange(range)) if self.is_awaited => self.range(store, range),
+                Some(Request::RequestPut(put)) => self.put(store, put),
+                Some(Request::RequestDeleteRange(delete)) => self.delete(store, delete),
+                Some(Request::RequestTxn(txn)) => self.add(1, 0) && self.txn(store, txn),
+                Some(Request::RequestRange(_)) | None => self.add(1, 0),
+            })
+    }
+
+    /// Adds the deletion of the keys of a lease.
+    pub(super) fn lease(&mut self, leases: &Leases, id: i64) -> bool {
+        self.add(leases.keys_count(id), 0)
+    }
 }

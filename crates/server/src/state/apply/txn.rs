@@ -18,6 +18,7 @@
 use std::cmp::Ordering;
 use std::slice;
 
+use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::request_op::Request;
@@ -30,13 +31,15 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Error, RangeOptions, Store, WriteTxn, Writer};
 
+use super::deferred::{Deferred, Reads, lacking, previous_pairs, without_v2};
 use super::kv::{
     check_lease, delete_range_in, header, keeps_something, previous, put_in, revision_in,
 };
 use super::outcome::{Applied, Failure, Outcome};
 use super::quotas::{self, Write};
-use super::range::{Pinned, View, decode, range};
+use super::range::{Pinned, View, decode, key_after, range};
 use super::v2;
+use crate::limits;
 use crate::state::leases::Leases;
 use crate::telemetry::metrics::Metrics;
 
@@ -69,22 +72,11 @@ fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 /// Errors: [`Error::Compacted`] and [`Error::FutureRevision`] for the revision of a range; faults
 /// of the store.
 pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse, Error> {
-    read_only_txn_within(store, request, 0)
-}
-
-/// Does the same as [`read_only_txn`], but limits each range to `bytes_max` bytes. Zero means no
-/// maximum.
-///
-/// Errors: also [`Error::TooLong`].
-pub(crate) fn read_only_txn_within(
-    store: &Store,
-    request: &TxnRequest,
-    bytes_max: usize,
-) -> Result<TxnResponse, Error> {
     let mut pins = 1;
     loop {
-        let pinned = Pinned::new(store).within(bytes_max);
-        match read_at(&pinned, store, request) {
+        let pinned = Pinned::new(store);
+        let read = |request: &RangeRequest| range(&pinned, &without_v2(request));
+        match read_at(&pinned, pinned.revision(), store, request, read) {
             // The pinned revision was compacted, not a revision that the request names.
             Err(Error::Compacted { requested, .. })
                 if requested == pinned.revision() && pins < PINS_MAX =>
@@ -96,8 +88,39 @@ pub(crate) fn read_only_txn_within(
     }
 }
 
-fn read_at(pinned: &Pinned<'_>, store: &Store, request: &TxnRequest) -> Result<TxnResponse, Error> {
-    let succeeded = holds(pinned, &request.compare)?;
+/// Answers a read-only transaction without the pairs of its ranges, and returns where they are.
+///
+/// Errors: those of [`read_only_txn`].
+pub(crate) fn deferred_txn(
+    store: &Store,
+    request: &TxnRequest,
+) -> Result<(TxnResponse, Vec<Deferred>), Error> {
+    let (current, mut deferred) = (store.pin(0)?, Vec::new());
+    let defer = |request: &RangeRequest| {
+        let pin = match request.revision {
+            ..=0 => current.clone(),
+            revision => store.pin(revision)?,
+        };
+        let (op, request) = (deferred.len(), without_v2(request));
+        deferred.push(Deferred { op, request, pin });
+        Ok(RangeResponse {
+            header: Some(header(current.revision())),
+            ..RangeResponse::default()
+        })
+    };
+    let response = read_at(&current, current.revision(), store, request, defer)?;
+    Ok((response, deferred))
+}
+
+/// Answers a read-only transaction from a `view` at `revision`. `read` answers its ranges.
+fn read_at(
+    view: &impl View,
+    revision: i64,
+    store: &Store,
+    request: &TxnRequest,
+    mut read: impl FnMut(&RangeRequest) -> Result<RangeResponse, Error>,
+) -> Result<TxnResponse, Error> {
+    let succeeded = holds(view, &request.compare)?;
     let branch = if succeeded {
         &request.success
     } else {
@@ -110,28 +133,22 @@ fn read_at(pinned: &Pinned<'_>, store: &Store, request: &TxnRequest) -> Result<T
         })
     };
     for request in ranges() {
-        check_range(request, pinned.revision(), store.compacted_revision())?;
+        check_range(request, revision, store.compacted_revision())?;
     }
     let mut responses = Vec::with_capacity(branch.len());
     for request in ranges() {
         responses.push(ResponseOp {
-            response: Some(Response::ResponseRange(range(
-                pinned,
-                &without_v2(request),
-            )?)),
+            response: Some(Response::ResponseRange(read(request)?)),
         });
     }
     Ok(TxnResponse {
-        header: Some(header(pinned.revision())),
+        header: Some(header(revision)),
         succeeded,
         responses,
     })
 }
 
 /// Runs a transaction at one revision.
-///
-/// Without `is_awaited` no caller sees the response, so ranges are not run and previous pairs are
-/// not fetched.
 ///
 /// Answers: [`Error::Compacted`] and [`Error::FutureRevision`] of ranges;
 /// [`WireError::RequestedLeaseNotFound`] and [`WireError::KeyNotFound`] of puts; those of [`quotas::admit`].
@@ -141,7 +158,7 @@ pub(super) fn txn(
     leases: &Leases,
     metrics: &Metrics,
     request: TxnRequest,
-    is_awaited: bool,
+    reads: Reads,
 ) -> Outcome<Applied> {
     let mut choices = Vec::new();
     choose(store, &request, &mut choices)?;
@@ -158,13 +175,15 @@ pub(super) fn txn(
     }
     let mut run = Run {
         txn: writer.txn(),
-        is_awaited,
+        reads,
+        ops: 0,
+        deferred: Vec::new(),
     };
     let mut response = run.txn(request, &mut choices.iter())?;
     leases.change(run.txn.lease_changes());
     let revision = run.txn.end();
     response.header = Some(header(revision));
-    Ok(Applied::Txn(response))
+    Ok(lacking(Applied::Txn(response), run.deferred))
 }
 
 /// The chosen branches, in order. Each later step consumes them in the same order.
@@ -260,14 +279,6 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Hides the v2 tree from a range. Transactions ignore the flag that shows the tree, because
-/// members with different flags must compute the same result.
-fn without_v2(request: &RangeRequest) -> RangeRequest {
-    let mut request = request.clone();
-    v2::hide(&request.key, &mut request.range_end);
-    request
-}
-
 /// Returns true if `[begin, end)` contains `key`. `end` follows etcd's rules for `range_end`.
 fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
     match end {
@@ -299,7 +310,10 @@ fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(
 
 struct Run<'a> {
     txn: WriteTxn<'a>,
-    is_awaited: bool,
+    reads: Reads,
+    /// Number of operations that have begun.
+    ops: usize,
+    deferred: Vec<Deferred>,
 }
 
 impl Run<'_> {
@@ -312,6 +326,7 @@ impl Run<'_> {
         };
         let mut responses = Vec::with_capacity(branch.len());
         for op in branch {
+            self.ops += 1;
             let response = match op.request {
                 Some(request) => Some(self.op(request, choices)?),
                 None => None,
@@ -331,20 +346,31 @@ impl Run<'_> {
         Ok(match request {
             Request::RequestRange(request) => Response::ResponseRange(self.range(&request)?),
             Request::RequestPut(mut request) => {
-                request.prev_kv &= self.is_awaited;
+                request.prev_kv = request.prev_kv
+                    && self.reads_now(|| previous_pairs(&request.key, &Bytes::new()))?;
                 let previous = previous(&self.txn, &request)?;
                 Response::ResponsePut(put_in(&mut self.txn, request, previous)?)
             }
             Request::RequestDeleteRange(mut request) => {
-                request.prev_kv &= self.is_awaited;
+                request.prev_kv = request.prev_kv
+                    && self.reads_now(|| previous_pairs(&request.key, &request.range_end))?;
                 Response::ResponseDeleteRange(delete_range_in(&mut self.txn, &request)?)
             }
             Request::RequestTxn(request) => Response::ResponseTxn(self.txn(request, choices)?),
         })
     }
 
-    fn range(&self, request: &RangeRequest) -> Outcome<RangeResponse> {
-        let mut response = if self.is_awaited {
+    /// Returns true if the current operation must read its pairs at once. Defers the `read` if it is for
+    /// later.
+    fn reads_now(&mut self, read: impl FnOnce() -> RangeRequest) -> Outcome<bool> {
+        if self.reads == Reads::Later {
+            (self.deferred).push(Deferred::new(&self.txn, self.ops - 1, read())?);
+        }
+        Ok(self.reads == Reads::Now)
+    }
+
+    fn range(&mut self, request: &RangeRequest) -> Outcome<RangeResponse> {
+        let mut response = if self.reads_now(|| request.clone())? {
             range(&self.txn, &without_v2(request))?
         } else {
             RangeResponse::default()
@@ -370,24 +396,50 @@ fn holds(view: &(impl View + ?Sized), compares: &[Compare]) -> Result<bool, Erro
 /// holds there.
 fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool, Error> {
     let target = CompareTarget::try_from(compare.target).ok();
-    let options = RangeOptions {
+    let mut options = RangeOptions {
+        // A long range is read in pages.
+        limit: if compare.range_end.is_empty() {
+            0
+        } else {
+            limits::INLINE_RANGE_KEYS
+        },
+        count_max: 1,
         // The index has revisions and versions. Values and leases must be fetched.
         keys_only: !matches!(target, Some(CompareTarget::Value | CompareTarget::Lease)),
         ..RangeOptions::default()
     };
     let mut range_end = compare.range_end.clone();
     v2::hide(&compare.key, &mut range_end);
-    let kvs = view.range(&compare.key, &range_end, &options)?.kvs;
-    if kvs.is_empty() {
-        let is_value = target == Some(CompareTarget::Value);
-        return Ok(!is_value && kv_matches(compare, target, &KeyValue::default()));
-    }
-    for encoded in &kvs {
-        if !kv_matches(compare, target, &decode(encoded)?) {
-            return Ok(false);
+    let mut resume: Option<Bytes> = None;
+    loop {
+        options.bytes_max = if options.limit > 1 {
+            limits::PIECE_BYTES
+        } else {
+            0
+        };
+        let key = resume.as_ref().unwrap_or(&compare.key);
+        let kvs = match view.range(key, &range_end, &options) {
+            Err(Error::TooLong) => {
+                options.limit /= 2;
+                continue;
+            }
+            page => page?.kvs,
+        };
+        let Some(last) = kvs.last() else {
+            let is_value = target == Some(CompareTarget::Value);
+            let holds_for_none = !is_value && kv_matches(compare, target, &KeyValue::default());
+            return Ok(resume.is_some() || holds_for_none);
+        };
+        for encoded in &kvs {
+            if !kv_matches(compare, target, &decode(encoded)?) {
+                return Ok(false);
+            }
         }
+        if kvs.len() != options.limit || range_end.is_empty() {
+            return Ok(true);
+        }
+        resume = Some(key_after(last)?);
     }
-    Ok(true)
 }
 
 /// Compares one pair. A missing operand counts as zero or empty. An unknown target compares as

@@ -1,8 +1,8 @@
 //! Hashes and compares passwords with bcrypt, on blocking threads.
 //!
 //! A hash takes tens of milliseconds of a core by design. At most one runs for each core, so
-//! guessing passwords does not starve other work. Further ones wait, and above a limit they are
-//! refused.
+//! guessing passwords does not starve other work. Further ones wait, and clients take turns. A
+//! connection with too many is refused.
 //!
 //! The time of an answer must not show if a user exists. So a password without a stored hash is
 //! compared with a dummy hash, at the same cost.
@@ -24,9 +24,10 @@ use bcrypt::Version;
 use kvd_api::error::WireError;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
+use crate::fair::{ClientId, Turns};
 
 /// Default of `--bcrypt-cost`, as in etcd.
 pub const COST: u32 = 10;
@@ -34,7 +35,7 @@ pub const COST: u32 = 10;
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 /// Longest password, in bytes. Go's bcrypt refuses longer ones, because it would ignore the rest.
 pub const BYTES_MAX: usize = 72;
-/// Most passwords that may wait or be hashed at once.
+/// Most passwords of one connection that may wait.
 const WAITING_MAX: usize = 1_024;
 
 /// Time for which a correct password is remembered after its client gave up, and the most of them.
@@ -89,8 +90,7 @@ impl Missed {
 /// Hashes and compares passwords.
 pub struct Passwords {
     cost: u32,
-    running: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
+    places: Arc<Turns>,
     missed: Arc<Missed>,
 }
 
@@ -110,11 +110,9 @@ impl Passwords {
                 "use default bcrypt cost instead of the invalid given cost"
             );
         }
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Passwords {
             cost,
-            running: Arc::new(Semaphore::new(cores)),
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
+            places: Turns::for_each_cpu(),
             missed: Arc::new(Missed::new()),
         }
     }
@@ -122,26 +120,33 @@ impl Passwords {
     /// Hashes a password for the log: bcrypt's text in base64.
     ///
     /// Errors: [`Error::Unknown`] for a password above 72 bytes; [`WireError::TooManyRequests`].
-    pub async fn hash(&self, password: String) -> Result<String> {
+    pub async fn hash(&self, client: ClientId, password: String) -> Result<String> {
         if password.len() > BYTES_MAX {
             let text = "bcrypt: password length exceeds 72 bytes";
             return Err(Error::Unknown(text.into()));
         }
         let cost = self.cost;
-        let hash = self.run(move || hash(&password, cost)).await??;
+        let hash = self.run(client, move || hash(&password, cost)).await??;
         Ok(STANDARD.encode(hash))
     }
 
     /// Returns true if `password` matches `hash`. Takes as long without a hash.
     ///
     /// Errors: [`WireError::TooManyRequests`].
-    pub async fn verify(&self, password: String, hash: Option<bytes::Bytes>) -> Result<bool> {
+    pub async fn verify(
+        &self,
+        client: ClientId,
+        password: String,
+        hash: Option<bytes::Bytes>,
+    ) -> Result<bool> {
         let stored = hash.and_then(|hash| String::from_utf8(hash.to_vec()).ok());
         // A user without a password has a value here that is not a hash.
         let stored = stored.filter(|hash| hash.starts_with("$2"));
         let Some(stored) = stored else {
             let nobody = nobody(self.cost);
-            let _compared = self.run(move || bcrypt::verify(&password, &nobody)).await?;
+            let _compared = self
+                .run(client, move || bcrypt::verify(&password, &nobody))
+                .await?;
             return Ok(false);
         };
         let missed = Arc::clone(&self.missed);
@@ -150,7 +155,7 @@ impl Passwords {
             return Ok(true);
         }
         let (answer, answered) = oneshot::channel();
-        self.run(move || {
+        self.run(client, move || {
             let matches = bcrypt::verify(&password, &stored).unwrap_or(false);
             if answer.send(matches).is_err() && matches {
                 missed.keep(digest);
@@ -162,14 +167,18 @@ impl Passwords {
             .map_err(|_| Error::Internal("a password was not compared".into()))
     }
 
-    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned();
-        let waiting = waiting.map_err(|_| WireError::TooManyRequests)?;
-        let running = Arc::clone(&self.running).acquire_owned().await;
-        let running = running.map_err(|_| WireError::ServerStopped)?;
-        // The work goes on if the caller gives up, so it keeps its permits until it is done.
+    async fn run<T: Send + 'static>(
+        &self,
+        client: ClientId,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        if self.places.waiting(client) >= WAITING_MAX {
+            return Err(WireError::TooManyRequests.into());
+        }
+        let turn = self.places.take(client, 1, 1).await;
+        // The work goes on if the caller gives up, so it keeps its place until it is done.
         let done = tokio::task::spawn_blocking(move || {
-            let _places = (waiting, running);
+            let _turn = turn;
             work()
         })
         .await;
@@ -213,7 +222,10 @@ mod tests {
     const CHEAP: u32 = 4;
 
     async fn stored(passwords: &Passwords, password: &str) -> Option<bytes::Bytes> {
-        let hashed = passwords.hash(password.into()).await.expect("hashed");
+        let hashed = passwords
+            .hash(ClientId::default(), password.into())
+            .await
+            .expect("hashed");
         decode(&hashed).map(Into::into)
     }
 
@@ -221,7 +233,8 @@ mod tests {
     async fn the_right_password_alone_matches() {
         let passwords = Passwords::new(CHEAP);
         let hash = stored(&passwords, "secret").await;
-        let verify = |password: &str, hash| passwords.verify(password.into(), hash);
+        let verify =
+            |password: &str, hash| passwords.verify(ClientId::default(), password.into(), hash);
         assert!(verify("secret", hash.clone()).await.expect("compared"));
         assert!(!verify("Secret", hash).await.expect("compared"));
         assert!(!verify("", None).await.expect("compared"));
@@ -245,31 +258,42 @@ mod tests {
     async fn a_correct_password_is_remembered_after_its_client_gave_up() {
         let passwords = Passwords::new(CHEAP);
         let hash = stored(&passwords, "secret").await;
+        passwords.places.resize(1);
         let is_missed = || !passwords.missed.digests.lock().is_empty();
         for (password, missed) in [("wrong", false), ("secret", true)] {
             // The first poll starts the work, then the client gives up. On a busy machine the work may
             // be done before the poll ends.
             loop {
-                let mut verify = Box::pin(passwords.verify(password.into(), hash.clone()));
+                let mut verify =
+                    Box::pin(passwords.verify(ClientId::default(), password.into(), hash.clone()));
                 if futures_util::poll!(&mut verify).is_pending() {
                     break;
                 }
             }
             // The work has its place until it is done.
-            let all = u32::try_from(WAITING_MAX).expect("few");
-            let done = passwords.waiting.acquire_many(all).await;
+            let done = passwords.places.take(ClientId::default(), 1, 1).await;
             assert_eq!(is_missed(), missed, "{password}");
             drop(done);
         }
-        let next = passwords.verify("secret".into(), hash).await;
+        let next = passwords
+            .verify(ClientId::default(), "secret".into(), hash)
+            .await;
         assert!(next.expect("compared") && !is_missed());
     }
 
     #[tokio::test]
     async fn long_passwords_are_refused_in_gos_words() {
         let passwords = Passwords::new(CHEAP);
-        assert!(passwords.hash("x".repeat(72)).await.is_ok());
-        let error = passwords.hash("x".repeat(73)).await.expect_err("refused");
+        assert!(
+            passwords
+                .hash(ClientId::default(), "x".repeat(72))
+                .await
+                .is_ok()
+        );
+        let error = passwords
+            .hash(ClientId::default(), "x".repeat(73))
+            .await
+            .expect_err("refused");
         assert_eq!(
             error.to_string(),
             "bcrypt: password length exceeds 72 bytes"

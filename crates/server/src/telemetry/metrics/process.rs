@@ -2,7 +2,9 @@
 //!
 //! Source: Linux `proc(5)`. On other systems the numbers are zero.
 
+use std::cell::Cell;
 use std::fs;
+use std::time::{Duration, Instant};
 
 use prometheus::{Counter, IntGauge, Registry};
 use rustix::process::{Resource, getrlimit};
@@ -65,8 +67,19 @@ fn cpu_seconds(stat: &str) -> f64 {
     (field(stat, 14) + field(stat, 15)) / TICKS_PER_SECOND
 }
 
-/// Reads the memory of this process without files, in bytes.
-pub fn private_bytes() -> u64 {
+/// Returns the memory of this process without files, in bytes. The number may be a few milliseconds old.
+pub fn recent_private_bytes() -> u64 {
+    const FRESH: Duration = Duration::from_millis(5);
+    thread_local! {
+        static READING: Cell<Option<(Instant, u64)>> = const { Cell::new(None) };
+    }
+    let reading = READING.get().filter(|(at, _)| at.elapsed() < FRESH);
+    let (at, bytes) = reading.unwrap_or_else(|| (Instant::now(), private_bytes()));
+    READING.set(Some((at, bytes)));
+    bytes
+}
+
+fn private_bytes() -> u64 {
     let status = fs::read_to_string("/proc/self/status");
     kilobytes(&status.unwrap_or_default(), "RssAnon:")
 }

@@ -389,6 +389,10 @@ metrics! {
     debugging_mvcc_compaction_total: Histogram =
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", (100.0, 2.0, 14);
 
+    /// The CPU time of the longest piece of work that heartbeats have waited for, since the start.
+    longest_turn: IntGauge = "kvd_consensus_longest_turn_microseconds";
+    /// The memory that long requests and answers hold or were promised, in bytes.
+    client_memory: IntGauge = "kvd_client_memory_bytes";
     /// The member's clock, in milliseconds since 1970.
     clock: IntGauge = "kvd_clock_milliseconds";
     /// The value of --heartbeat-interval.

@@ -1,0 +1,108 @@
+//! Converts the messages of one call between JSON and protobuf, within the member's bounds.
+//!
+//! A short message is converted at once. A long one takes a share of the memory, and leaves the thread of the
+//! connection, which may be that of consensus.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvd_api::call::PeerInfo;
+use kvd_api::unread::keeping;
+use prost_reflect::MessageDescriptor;
+use tokio::sync::oneshot;
+
+use crate::call::{Reserved, Rpcs, Stage};
+use crate::error::{Error, Result};
+use crate::json;
+
+/// Largest text or message that is converted on the thread of the connection, in bytes.
+pub(crate) const SHORT_BYTES: usize = 16 * 1024;
+/// Memory that a request takes relative to its JSON: the text, the message and the command.
+const COPIES: u64 = 3;
+/// Memory that a value takes while it is decoded, in bytes.
+const VALUE_BYTES: u64 = 128;
+
+/// Converts for one client.
+#[derive(Clone)]
+pub(crate) struct Transcoder {
+    pub(crate) rpcs: Arc<dyn Rpcs>,
+    pub(crate) peer: PeerInfo,
+    pub(crate) max_message_bytes: usize,
+}
+
+impl Transcoder {
+    /// Waits for the memory for a request with so many bytes of JSON.
+    ///
+    /// Errors: those of [`Rpcs::reserve`].
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reserved> {
+        let bytes = bytes as u64 * COPIES;
+        Ok(self.rpcs.reserve(&self.peer, Stage::Reading, bytes).await?)
+    }
+
+    /// Reads one JSON request of type `input`. Returns the encoded message, which keeps what `text` keeps.
+    ///
+    /// Errors: [`Error::BadJson`], [`Error::MessageTooLarge`], and those of [`Rpcs::reserve`].
+    pub(crate) async fn decode(&self, input: &MessageDescriptor, text: Bytes) -> Result<Bytes> {
+        let message = if text.len() <= SHORT_BYTES {
+            Bytes::from(json::decode(input, &text)?)
+        } else {
+            let values = text
+                .iter()
+                .filter(|byte| matches!(byte, b',' | b'{'))
+                .count() as u64;
+            let bytes = values * VALUE_BYTES;
+            let decoding = self
+                .rpcs
+                .reserve(&self.peer, Stage::Decoding, bytes)
+                .await?;
+            let (input, length) = (input.clone(), text.len());
+            let decode = move || {
+                let _until_decoded = decoding;
+                Ok(keeping(json::decode(&input, &text)?, text))
+            };
+            self.run_long(length, decode).await?
+        };
+        if message.len() > self.max_message_bytes {
+            let (size, max) = (message.len(), self.max_message_bytes);
+            return Err(Error::MessageTooLarge { size, max });
+        }
+        Ok(message)
+    }
+
+    /// Writes a `message` of type `output` as JSON between two texts. A long result keeps the message,
+    /// because that holds the memory for both.
+    ///
+    /// Errors: [`Error::BadReply`].
+    pub(crate) async fn encode(
+        &self,
+        output: &MessageDescriptor,
+        message: Bytes,
+        [before, after]: [&'static str; 2],
+    ) -> Result<Bytes> {
+        let (output, length) = (output.clone(), message.len());
+        let encode = move || {
+            let mut text = Vec::with_capacity(length * 2 + 16);
+            text.extend_from_slice(before.as_bytes());
+            json::encode(&output, message.clone(), &mut text)?;
+            text.extend_from_slice(after.as_bytes());
+            Ok(keeping(text, message))
+        };
+        match length <= SHORT_BYTES {
+            true => encode(),
+            false => self.run_long(length, encode).await,
+        }
+    }
+
+    async fn run_long(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> Result<Bytes> + Send + 'static,
+    ) -> Result<Bytes> {
+        let (sender, result) = oneshot::channel();
+        // The caller may have given up.
+        let work = Box::new(move || drop(sender.send(work())));
+        self.rpcs.run_long(&self.peer, bytes as u64, work).await?;
+        let lost = |_| Error::BadReply("a message was not converted".into());
+        result.await.map_err(lost)?
+    }
+}

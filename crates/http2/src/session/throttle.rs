@@ -1,0 +1,124 @@
+//! Limits the memory and the time that one connection takes.
+//!
+//! A stream may send 1 MiB at once, so a long message needs no extra round trip. When much of that waits for
+//! its readers, the server shrinks the window of all streams to that of a short call. A stream gets the rest
+//! back when its reader asks for more. Short calls and open streams go on as before.
+//!
+//! The server enforces only the wide window, because the client learns of the narrow one late. A client that
+//! ignores it, or has very many streams, loses streams while the process is short of memory.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use super::Session;
+use crate::error::Reason;
+use crate::frame::kind;
+use crate::handler::Handler;
+use crate::settings::{self, FIRST_WINDOW, STREAM_WINDOW};
+use crate::stream::{Request, Step, Stream};
+
+/// Shortest time for which windows stay narrow.
+const NARROW_MIN: Duration = Duration::from_secs(1);
+/// Number of streams that a connection may have while the process is short of memory.
+const STREAMS_IN_NEED: usize = 256;
+/// Unread bytes that it may have then.
+const UNREAD_IN_NEED: usize = 8 << 20;
+/// Size of an unread answer that is never dropped, in bytes.
+const SMALL_ANSWER: usize = 4096;
+/// Time after which the thread's other tasks get their turn.
+const SLICE: Duration = Duration::from_millis(1);
+/// Number of turns of streams between two looks at the clock.
+const TURNS_PER_LOOK: u32 = 4;
+
+/// The time for which a connection has had its thread.
+#[derive(Default)]
+pub(crate) struct TimeSlice {
+    turns: u32,
+    /// `None` at first, so that a single call needs no clock.
+    end: Option<Instant>,
+    pub(crate) is_over: bool,
+}
+
+impl TimeSlice {
+    /// Counts the turn of a stream. Returns true if the time is over.
+    pub(super) fn ends_after_turn(&mut self) -> bool {
+        self.turns = self.turns.wrapping_add(1);
+        if self.turns % TURNS_PER_LOOK != 2 {
+            return false;
+        }
+        let now = Instant::now();
+        self.is_over = now >= *self.end.get_or_insert_with(|| now + SLICE);
+        self.is_over
+    }
+}
+
+impl<H: Handler> Session<H> {
+    /// Shrinks the windows of streams if much waits for its readers, and widens them when nothing does.
+    pub(super) fn throttle(&mut self) {
+        let Some(throttle) = self.options.throttle else {
+            return;
+        };
+        match self.throttled_at {
+            None if self.unread() > throttle.unread_max => {
+                // With one byte more than is collected, a long message reaches its reader.
+                let narrow = u32::try_from(self.options.quick_bytes_max + 1);
+                self.set_windows(narrow.unwrap_or(u32::MAX).min(STREAM_WINDOW));
+                let places: Vec<u32> = self.streams.all().map(|(place, _)| place).collect();
+                places.into_iter().for_each(|it| self.streams.queue(it));
+            }
+            Some(at) if at.elapsed() >= NARROW_MIN => {
+                let waits = |stream: &Stream<H>| {
+                    matches!(stream.request, Request::Arriving(_)) && !stream.is_widened
+                };
+                match self.unread() > 0 || self.streams.all().any(|(_, stream)| waits(stream)) {
+                    true => self.throttled_at = Some(Instant::now()),
+                    false => self.set_windows(STREAM_WINDOW),
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn set_windows(&mut self, window: u32) {
+        self.wire.withheld = STREAM_WINDOW - window;
+        self.throttled_at = (window < STREAM_WINDOW).then(Instant::now);
+        let payload = settings::stream_window(window);
+        self.wire.frame(kind::SETTINGS, 0, 0, &payload);
+    }
+
+    /// Returns the bytes of all streams that wait for their readers.
+    fn unread(&self) -> usize {
+        let window = i64::from(self.options.unread_max.max(FIRST_WINDOW));
+        let used = usize::try_from(window - self.room).unwrap_or(0);
+        used.saturating_sub(self.taken.load(Ordering::Relaxed))
+    }
+
+    fn is_short_of_memory(&self) -> bool {
+        (self.options.throttle).is_some_and(|throttle| (throttle.is_short_of_memory)())
+    }
+
+    /// Returns true if the connection must not keep more streams.
+    pub(super) fn has_too_many_streams(&self) -> bool {
+        self.streams.len() >= STREAMS_IN_NEED && self.is_short_of_memory()
+    }
+
+    /// Returns true if a request must end of which so many bytes are `unread`.
+    pub(super) fn must_drop_request(&self, unread: usize) -> bool {
+        unread > FIRST_WINDOW as usize
+            && self.unread() > UNREAD_IN_NEED
+            && self.is_short_of_memory()
+    }
+
+    /// Keeps an answer for which the client has no room, unless there is no memory for it.
+    pub(super) fn keep(&mut self, place: u32, step: Step) {
+        let held = self
+            .streams
+            .get(place)
+            .map_or(0, |(it, _)| it.held_answer());
+        if held > SMALL_ANSWER && self.has_too_many_streams() {
+            self.fail(place, Reason::EnhanceYourCalm);
+        } else if matches!(step, Step::Starves) {
+            self.streams.starve(place);
+        }
+    }
+}

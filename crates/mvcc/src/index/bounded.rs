@@ -1,0 +1,127 @@
+//! Visits that keep a read short, or let it happen later: its weight, and the state at a pinned place.
+
+use std::sync::atomic::Ordering;
+
+use super::{Index, KeyRange, SLICE, VisitLimits, Visited};
+use crate::error::{Error, Result};
+use crate::key_index::KeyState;
+use crate::key_tree::CountLimits;
+use crate::listing::Weight;
+use crate::revision::Revision;
+
+/// Number of keys that a count visits at the two ends of a range, if the rest has not changed.
+const EDGE_KEYS: usize = 64;
+
+/// A place in the history of one content.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Place {
+    /// The first change that is not a part of the state.
+    pub(crate) before: Revision,
+    installs: u64,
+}
+
+impl Index {
+    /// Returns the state of `key` at revision `at`. Returns `None` if it did not exist, or `at` is compacted.
+    pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<KeyState> {
+        let state = self.state.read();
+        state.check(at).ok()?;
+        state.keys.get(key)?.get(at)
+    }
+
+    /// Returns the work of reading `limit` pairs of `range` at `at` and counting the rest. Returns `None` if
+    /// that visits more than `most` keys. A revision that cannot be read takes no work.
+    pub(crate) fn weigh(
+        &self,
+        range: KeyRange<'_>,
+        at: i64,
+        limit: u64,
+        most: usize,
+    ) -> Option<Weight> {
+        let state = self.state.read();
+        let at = if at <= 0 { state.current } else { at };
+        let (mut weight, mut resume) = (Weight::default(), None);
+        if state.check(at).is_err() {
+            return Some(weight);
+        }
+        if limit > 0 {
+            resume = state.slice_at(range, None, Some(at), most + 1, |key, entry| {
+                weight.visited += 1;
+                if let Some(key_state) = entry.get(at) {
+                    weight.size.add(key, key_state.length);
+                }
+                weight.size.pairs < limit
+            });
+        }
+        let left = most.checked_sub(weight.visited)?;
+        if limit > 0 && resume.is_none() {
+            return Some(weight);
+        }
+        let is_enough = |visited: &usize| {
+            let most = CountLimits {
+                visited: *visited,
+                ..CountLimits::default()
+            };
+            state.count(range, resume.as_deref(), at, most).1.is_none()
+        };
+        weight.visited += [left.min(EDGE_KEYS), left].into_iter().find(is_enough)?;
+        Some(weight)
+    }
+
+    /// Returns the place before a change.
+    ///
+    /// Errors: [`Error::Compacted`] and [`Error::FutureRevision`] for the revision before its transaction.
+    pub(crate) fn place(&self, before: Revision) -> Result<Place> {
+        let state = self.state.read();
+        state.check(before.main - 1)?;
+        let installs = self.installs.load(Ordering::Relaxed);
+        Ok(Place { before, installs })
+    }
+
+    /// Visits like [`visit`](Index::visit) at a place that is held, even if it is compacted.
+    ///
+    /// Errors: [`Error::Engine`] if a snapshot without that place has replaced the content.
+    pub(crate) fn visit_pinned(
+        &self,
+        range: KeyRange<'_>,
+        Place { before, installs }: Place,
+        most: VisitLimits,
+        mut each: impl FnMut(&[u8], KeyState, Option<i64>),
+    ) -> Result<Visited> {
+        let bound =
+            |most: Option<usize>| most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
+        let (limit, counted) = (bound(most.visited), bound(most.counted));
+        let (at, mut count, mut resume) = (before.main - 1, 0, None);
+        loop {
+            let state = self.state.read();
+            if at < state.compacted && installs != self.installs.load(Ordering::Relaxed) {
+                return Err(Error::Engine {
+                    action: "read a range",
+                    message: "a snapshot of the leader has replaced the store".into(),
+                });
+            }
+            // The tallies of the tree know only whole revisions.
+            resume = if count < limit || before.sub > 0 {
+                state.slice_at(range, resume.as_deref(), Some(at), SLICE, |key, entry| {
+                    if let Some(key_state) = entry.before(before) {
+                        if count < limit {
+                            each(key, key_state, entry.lease_of(key_state));
+                        }
+                        count += 1;
+                    }
+                    count != limit || limit == 0
+                })
+            } else {
+                let most = CountLimits {
+                    counted: counted - count,
+                    visited: SLICE,
+                };
+                let (rest, last) = state.count(range, resume.as_deref(), at, most);
+                count += rest;
+                last
+            };
+            if resume.is_none() || (count >= limit && count >= counted) {
+                return Ok(Visited { count, current: at });
+            }
+        }
+    }
+}

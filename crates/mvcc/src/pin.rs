@@ -1,0 +1,176 @@
+//! Keeps one state of the store readable, so that a long read can follow the write that asked for it.
+//!
+//! A compaction refuses new reads below its revision at once. But it removes nothing while a [`Hold`] on a
+//! lower revision lives. Reads that begin later hold higher revisions, so they never delay it.
+//!
+//! A [`Pin`] is a hold and a place in the history. That place may be in the middle of a transaction.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::error::Result;
+use crate::index::{KeyRange, Place};
+use crate::listing::{self, Listing, RangeSize};
+use crate::parts::StoreParts;
+use crate::read::{self, RangeOptions, RangeResult, View};
+use crate::revision::Revision;
+
+/// The number of holds on each revision.
+#[derive(Debug, Default)]
+pub(crate) struct Holds(Mutex<BTreeMap<i64, usize>>);
+
+impl Holds {
+    /// Holds `revision`. The caller must check afterwards that it is not compacted.
+    pub(crate) fn hold(self: &Arc<Self>, revision: i64) -> Hold {
+        *self.0.lock().entry(revision).or_default() += 1;
+        let holds = Arc::clone(self);
+        Hold(Arc::new(Held { holds, revision }))
+    }
+
+    /// Returns true if a compaction at `revision` must wait.
+    pub(crate) fn has_below(&self, revision: i64) -> bool {
+        self.0.lock().range(..revision).next().is_some()
+    }
+}
+
+/// Delays the physical part of compactions above a revision while it lives.
+#[derive(Clone)]
+pub struct Hold(#[expect(dead_code, reason = "what counts is when it is dropped")] Arc<Held>);
+
+struct Held {
+    holds: Arc<Holds>,
+    revision: i64,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let mut counts = self.holds.0.lock();
+        match counts.get_mut(&self.revision) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&self.revision)),
+        }
+    }
+}
+
+/// A state of the store that stays readable, also after a compaction. Only the installation of a snapshot
+/// can end that.
+#[derive(Clone)]
+pub struct Pin {
+    parts: Arc<StoreParts>,
+    place: Place,
+    hold: Hold,
+}
+
+impl Pin {
+    /// Pins the state before the change `before`.
+    ///
+    /// Errors: [`Compacted`](crate::Error::Compacted) and [`FutureRevision`](crate::Error::FutureRevision)
+    /// for the revision before its transaction.
+    pub(crate) fn new(parts: &Arc<StoreParts>, before: Revision) -> Result<Pin> {
+        let hold = parts.index.holds.hold(before.main - 1);
+        Ok(Pin {
+            place: parts.index.place(before)?,
+            parts: Arc::clone(parts),
+            hold,
+        })
+    }
+
+    /// The last revision that is completely a part of the state.
+    pub fn revision(&self) -> i64 {
+        self.place.before.main - 1
+    }
+
+    /// Reads like [`Store::range`](crate::Store::range), but ignores the revision in `options`.
+    ///
+    /// Errors: faults of this member.
+    pub fn range(&self, key: &[u8], end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        let (parts, range) = (&self.parts, KeyRange::new(key, end));
+        read::range(&parts.index, self.view(), range, options, &parts.records)
+    }
+
+    /// Lists up to `limit` pairs, or all if it is 0. Reads none of them.
+    ///
+    /// Errors: faults of this member.
+    pub fn list(&self, key: &[u8], end: &[u8], limit: usize) -> Result<Listing> {
+        let (range, hold) = (KeyRange::new(key, end), self.hold.clone());
+        listing::list(&self.parts, self.view(), hold, range, limit, 0)
+    }
+
+    /// Measures like [`Store::measure`](crate::Store::measure).
+    ///
+    /// Errors: faults of this member.
+    pub fn measure(&self, key: &[u8], end: &[u8], limit: usize) -> Result<RangeSize> {
+        listing::measure(
+            &self.parts.index,
+            self.view(),
+            KeyRange::new(key, end),
+            limit,
+        )
+    }
+
+    fn view(&self) -> View {
+        View::Pinned(self.place)
+    }
+}
+
+impl fmt::Debug for Pin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the state before {}", self.place.before)
+    }
+}
+
+impl PartialEq for Pin {
+    fn eq(&self, other: &Pin) -> bool {
+        self.place.before == other.place.before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EngineKind, Options, Position};
+
+    #[test]
+    fn a_place_inside_a_transaction_stays_readable_after_a_compaction() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = Options {
+            engine: EngineKind::Memory,
+            ..Options::default()
+        };
+        let (store, mut writer) = crate::open(dir.path(), options).expect("opens");
+        let all = |pin: &Pin| {
+            pin.range(b"a", b"z", &RangeOptions::default())
+                .expect("reads")
+                .kvs
+        };
+        let mut places = Vec::new();
+        for round in 0..3 {
+            let mut txn = writer.txn();
+            for key in ["a", "b", "c"] {
+                let read = txn.range(b"a", b"z", &RangeOptions::default());
+                places.push((txn.pin(0).expect("pins"), read.expect("reads").kvs));
+                match round {
+                    1 => drop(
+                        txn.delete_range(key.as_bytes(), b"", false)
+                            .expect("deletes"),
+                    ),
+                    _ => drop(txn.put(key.into(), key.into(), 0).expect("puts")),
+                }
+            }
+        }
+        let newest = store.current_revision();
+        writer.compact(newest).expect("is new");
+        writer.commit(Position::default());
+        assert!(store.pin(newest - 1).is_err());
+        let later = store.pin(0).expect("pins");
+        for (pin, wanted) in places {
+            assert_eq!(all(&pin), wanted, "{pin:?}");
+        }
+        // A later reader does not delay the compaction.
+        store.wait_compacted(newest);
+        assert_eq!(all(&later).len(), 3);
+    }
+}

@@ -1,0 +1,99 @@
+//! The name under which a request takes its turns.
+
+use std::net::IpAddr;
+
+use kvd_api::call::PeerInfo;
+
+/// A connection of a client. The default stands for the member itself, and for requests of unknown origin.
+///
+/// It holds hashes, so that it is cheap to make and copy. Two clients with the same hash share their turns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClientId {
+    pub(super) client: u64,
+    pub(super) connection: u64,
+}
+
+impl ClientId {
+    /// Names the connection `peer` of a `user`, if the user is known.
+    pub fn new(user: Option<&str>, peer: &PeerInfo) -> ClientId {
+        let (address, port) = peer.address.map_or((0, 0), |address| {
+            let number = match address.ip().to_canonical() {
+                IpAddr::V4(ip) => ip.to_bits().into(),
+                IpAddr::V6(ip) => hash(&ip.octets()),
+            };
+            (number, address.port())
+        });
+        let name = user.or(peer.common_name.as_deref());
+        ClientId {
+            client: name.map_or(address, |name| hash(name.as_bytes())),
+            connection: address << 16 | u64::from(port),
+        }
+    }
+
+    /// Returns the name of all connections of this client together.
+    pub(crate) fn whole(self) -> ClientId {
+        ClientId {
+            connection: u64::MAX,
+            ..self
+        }
+    }
+
+    /// Returns a name that does not wait behind the other requests of this connection.
+    pub(crate) fn urgent(self) -> ClientId {
+        ClientId {
+            connection: self.connection ^ 1 << 62,
+            ..self
+        }
+    }
+
+    /// Makes a name from numbers.
+    #[cfg(test)]
+    pub(crate) fn of(client: u64, connection: u64) -> ClientId {
+        ClientId { client, connection }
+    }
+}
+
+/// FNV-1a.
+fn hash(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(user: Option<&str>, certificate: Option<&str>, address: &str) -> ClientId {
+        let peer = PeerInfo {
+            address: address.parse().ok(),
+            common_name: certificate.map(Into::into),
+            ..PeerInfo::default()
+        };
+        ClientId::new(user, &peer)
+    }
+
+    #[test]
+    fn a_client_is_a_user_or_a_certificate_or_an_address() {
+        let (here, also_here, there) = ("10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1");
+        for (one, other, is_same) in [
+            (id(None, None, here), id(None, None, also_here), true),
+            (id(None, None, here), id(None, None, there), false),
+            (id(None, Some("a"), here), id(None, Some("a"), there), true),
+            (id(None, Some("a"), here), id(None, Some("b"), here), false),
+            (
+                id(Some("u"), Some("a"), here),
+                id(Some("u"), None, there),
+                true,
+            ),
+            (
+                id(Some("u"), Some("a"), here),
+                id(Some("v"), Some("a"), here),
+                false,
+            ),
+        ] {
+            assert_ne!(one, other);
+            assert_eq!(one.whole() == other.whole(), is_same, "{one:?} {other:?}");
+        }
+    }
+}

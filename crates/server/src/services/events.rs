@@ -1,0 +1,160 @@
+//! Sends many or large events to a watcher in [pieces](super::long).
+//!
+//! All watchers share the events. A piece is copied from them, and its previous pairs are read, only when the
+//! client has room for it. So a watcher holds one piece, however large the revision is.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use kvd_api::wire::WatchResponse;
+use kvd_mvcc::{Event, LongRange, Store};
+use prost::Message;
+use tokio::sync::oneshot;
+
+use super::fragments::fragments;
+use super::long::{Answer, Pieces, begin_field, cuts, field_length, hold_for_a_while};
+use crate::error::Result;
+use crate::fair::ClientId;
+use crate::limits;
+use crate::replica::budget::Use;
+use crate::replica::context::MemberContext;
+use crate::replica::off_thread::in_turn;
+
+/// Number of the field `events` in a `WatchResponse`.
+const EVENTS: u32 = 11;
+/// Number of the field `prev_kv` in an `Event`.
+const PREV_KV: u32 = 3;
+
+/// The events of one delivery.
+pub(super) struct LongEvents {
+    events: Arc<[Arc<Event>]>,
+    /// The previous pair of each event, if the watcher wants them.
+    previous: Option<LongRange>,
+    /// The length of each event's field.
+    lengths: Vec<usize>,
+    /// Keeps the previous pairs from compaction.
+    until_sent: Option<oneshot::Sender<()>>,
+}
+
+impl LongEvents {
+    /// Measures the events, and their previous pairs if `wants_previous`.
+    ///
+    /// Errors: those of [`in_turn`].
+    pub(super) async fn new(
+        store: &Store,
+        client: ClientId,
+        events: Arc<[Arc<Event>]>,
+        wants_previous: bool,
+    ) -> Result<LongEvents> {
+        let (store, count) = (store.clone(), events.len());
+        let measure = move || {
+            let previous = wants_previous.then(|| store.previous_pairs(&events));
+            Ok(LongEvents::measure(events, previous))
+        };
+        let mut long = match count <= limits::INLINE_RANGE_KEYS {
+            true => measure(),
+            false => {
+                in_turn(
+                    client,
+                    count as u64 * limits::LONG_ANSWER_KEY_BYTES,
+                    measure,
+                )
+                .await
+            }
+        }?;
+        let hold = long.previous.as_mut().and_then(|pairs| pairs.hold.take());
+        long.until_sent = hold.map(|hold| hold_for_a_while(vec![hold]));
+        Ok(long)
+    }
+
+    fn measure(events: Arc<[Arc<Event>]>, previous: Option<LongRange>) -> LongEvents {
+        let mut long = LongEvents {
+            events,
+            previous,
+            lengths: Vec::new(),
+            until_sent: None,
+        };
+        let places = 0..long.events.len();
+        long.lengths = places.map(|at| field_length(long.content(at))).collect();
+        long
+    }
+
+    /// Returns the size of all events.
+    pub(super) fn bytes(&self) -> u64 {
+        self.lengths.iter().sum::<usize>() as u64
+    }
+
+    fn previous_length(&self, place: usize) -> usize {
+        (self.previous.as_ref()).map_or(0, |pairs| pairs.lengths[place] as usize)
+    }
+
+    fn content(&self, place: usize) -> usize {
+        let event = self.events[place].as_bytes().len();
+        match self.previous_length(place) {
+            0 => event,
+            pair => event + field_length(pair),
+        }
+    }
+
+    /// Returns the responses: one, or fragments below `fragment_limit` bytes. `empty` has their other fields.
+    ///
+    /// Errors: those of [`Pieces::new`].
+    pub(super) fn responses(
+        self,
+        member: &MemberContext,
+        client: ClientId,
+        empty: &WatchResponse,
+        fragment_limit: usize,
+    ) -> Result<Vec<Answer<WatchResponse>>> {
+        let long = Arc::new(self);
+        let respond = |(empty, places): (WatchResponse, Range<usize>)| {
+            let (head, lengths) = (empty.encode_to_vec(), &long.lengths[places.clone()]);
+            let length = head.len() + lengths.iter().sum::<usize>();
+            let cuts = cuts(lengths.iter().copied(), limits::EVENTS_PIECE_BYTES);
+            let (long, budget) = (Arc::clone(&long), Arc::clone(&member.budget));
+            let pieces = stream::iter(cuts).then(move |cut| {
+                let cut = places.start + cut.start..places.start + cut.end;
+                let (long, budget) = (Arc::clone(&long), Arc::clone(&budget));
+                async move {
+                    let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
+                    let share = budget.wait(client, Use::Events, bytes as u64).await;
+                    let piece = match long.previous {
+                        Some(_) => {
+                            in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await
+                        }
+                        None => long.encode(cut, bytes),
+                    };
+                    Ok(share.attach(piece?))
+                }
+            });
+            let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
+            Ok(Answer::Long(Pieces::new(length as u64, pieces, None)?))
+        };
+        let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
+        parts.into_iter().map(respond).collect()
+    }
+
+    /// Encodes the events at `places`, which have so many `bytes`.
+    fn encode(&self, places: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
+        let (mut piece, mut starts) = (Vec::with_capacity(bytes), Vec::with_capacity(places.len()));
+        for place in places.clone() {
+            begin_field(EVENTS, self.content(place), &mut piece);
+            piece.extend_from_slice(self.events[place].as_bytes());
+            let pair = self.previous_length(place);
+            if pair > 0 {
+                begin_field(PREV_KV, pair, &mut piece);
+            }
+            starts.push(piece.len());
+            piece.resize(piece.len() + pair, 0);
+        }
+        if let Some(previous) = &self.previous {
+            let first = places.start;
+            previous.read(places, |place, pair| {
+                piece[starts[place - first]..][..pair.len()].copy_from_slice(pair);
+            })?;
+        }
+        Ok(piece)
+    }
+}

@@ -1,0 +1,306 @@
+//! One client cannot take a member's thread, memory or log from the others.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, stream};
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    WatchCreateRequest, WatchRequest, compare,
+};
+use kvd_api::wire::WatchResponse;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::http::request_within;
+use kvd_tests::member::Member;
+use kvd_tests::wait;
+use rand::rngs::StdRng;
+use rand::{Rng, RngCore, SeedableRng};
+use tonic::Streaming;
+use tonic::codec::CompressionEncoding::Gzip;
+use tonic::transport::Channel;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const MANY_OPS: &str = "--max-txn-ops=5000";
+
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: value.into(),
+        ..PutRequest::default()
+    }
+}
+
+/// Lists the keys that begin with `many/`.
+fn list() -> RangeRequest {
+    RangeRequest {
+        key: "many/".into(),
+        range_end: "many0".into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn delete(RangeRequest { key, range_end, .. }: RangeRequest, prev_kv: bool) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv,
+    }
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
+    let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
+    TxnRequest {
+        success: ops.collect(),
+        ..TxnRequest::default()
+    }
+}
+
+async fn client(member: &Member) -> Result<KvClient<Channel>> {
+    Ok(member.kv().await?.max_decoding_message_size(usize::MAX))
+}
+
+/// Puts `count` keys below `many/`, with values that do not compress.
+async fn fill(kv: &mut KvClient<Channel>, count: usize, size: usize) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(1);
+    let puts = (0..count).map(|number| {
+        let mut value = vec![0; size];
+        random.fill_bytes(&mut value);
+        Op::RequestPut(put(format!("many/{number:06}"), value))
+    });
+    for puts in puts.collect::<Vec<_>>().chunks((500_000 / size).min(2_500)) {
+        kv.txn(txn(puts.to_vec())).await?;
+    }
+    Ok(())
+}
+
+/// Makes an operation on a few keys. The store is at `revision`.
+fn random_op(random: &mut StdRng, revision: i64, may_nest: bool) -> Op {
+    let key = Bytes::from(vec![random.random_range(b'a'..b'h')]);
+    let end = Bytes::from(vec![random.random_range(b'a'..b'j')]);
+    let range = RangeRequest {
+        key: key.clone(),
+        range_end: if random.random_bool(0.8) {
+            end
+        } else {
+            Bytes::new()
+        },
+        limit: random.random_range(0..3),
+        revision: if random.random_bool(0.2) {
+            random.random_range(1..=revision)
+        } else {
+            0
+        },
+        sort_order: if random.random_bool(0.3) {
+            random.random_range(0..3)
+        } else {
+            0
+        },
+        sort_target: if random.random_bool(0.3) {
+            random.random_range(0..5)
+        } else {
+            0
+        },
+        keys_only: random.random_bool(0.2),
+        count_only: random.random_bool(0.1),
+        ..RangeRequest::default()
+    };
+    match random.random_range(0..8) {
+        0..3 => Op::RequestPut(PutRequest {
+            prev_kv: random.random(),
+            ..put(key, random.next_u32().to_string())
+        }),
+        3 => Op::RequestDeleteRange(delete(range, random.random())),
+        4 if may_nest => Op::RequestTxn(txn((0..2).map(|_| random_op(random, revision, false)))),
+        _ => Op::RequestRange(range),
+    }
+}
+
+/// A long list in the branch that is not taken makes one of two members read after it has applied.
+#[tokio::test(flavor = "multi_thread")]
+async fn deferred_reads_return_what_immediate_ones_do() -> Result<()> {
+    const SEED: u64 = 43;
+    let clusters = try_join_all([0, 1].map(|_| Cluster::start(1, &[MANY_OPS]))).await?;
+    let mut now = client(&clusters[0].members[0]).await?;
+    let mut later = client(&clusters[1].members[0]).await?;
+    fill(&mut now, 2_500, 1).await?;
+    fill(&mut later, 2_500, 1).await?;
+    let (mut random, mut revision) = (StdRng::seed_from_u64(SEED), 2);
+    for _ in 0..150 {
+        let count = random.random_range(1..6);
+        let short = txn((0..count).map(|_| random_op(&mut random, revision, true)));
+        let long = TxnRequest {
+            failure: txn([Op::RequestRange(list())]).success,
+            ..short.clone()
+        };
+        let (wanted, deferred) = tokio::join!(now.txn(short.clone()), later.txn(long));
+        let [wanted, deferred] = [wanted, deferred].map(|answer| {
+            let answer = answer
+                .map_err(|status| status.message().to_owned())?
+                .into_inner();
+            Ok::<_, String>((answer.header.map_or(0, |it| it.revision), answer.responses))
+        });
+        assert_eq!(deferred, wanted, "seed {SEED}: {short:?}");
+        revision = wanted.map_or(revision, |(revision, _)| revision);
+    }
+    ensure!(revision > 40, "only {revision} revisions");
+    Ok(())
+}
+
+async fn watch_previous(member: &Member, fragment: bool) -> Result<Streaming<WatchResponse>> {
+    let create = WatchCreateRequest {
+        key: list().key,
+        range_end: list().range_end,
+        prev_kv: true,
+        fragment,
+        ..WatchCreateRequest::default()
+    };
+    let request_union = Some(RequestUnion::CreateRequest(create));
+    let requests = stream::iter([WatchRequest { request_union }]).chain(stream::pending());
+    let watches = WatchClient::new(member.channel().await?).max_decoding_message_size(usize::MAX);
+    let mut watches = watches.send_compressed(Gzip).accept_compressed(Gzip);
+    let mut responses = watches.watch(requests).await?.into_inner();
+    ensure!(responses.message().await?.context("an answer")?.created);
+    Ok(responses)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
+    const KEYS: usize = 50_000;
+    let cluster = Cluster::start(1, &[MANY_OPS]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, KEYS, 200).await?;
+    let stored = kv.range(list()).await?.into_inner().decode_kvs()?;
+
+    // A comparison reads all its pages: only the last key has another version.
+    kv.put(put("many/z", "")).await?;
+    for succeeds in [true, false] {
+        let compare = vec![Compare {
+            key: list().key,
+            range_end: list().range_end,
+            target_union: Some(compare::TargetUnion::Version(1)),
+            ..Compare::default()
+        }];
+        let again = txn([Op::RequestPut(put("many/z", ""))]);
+        let answer = kv.txn(TxnRequest { compare, ..again }).await?;
+        assert_eq!(answer.get_ref().succeeded, succeeds);
+    }
+    let last = RangeRequest {
+        key: "many/z".into(),
+        ..list()
+    };
+    kv.delete_range(delete(last, false)).await?;
+
+    let watchers = try_join_all([false, true].map(|cut| watch_previous(member, cut))).await?;
+    let deleted = kv.delete_range(delete(list(), true)).await?.into_inner();
+    ensure!(deleted.prev_kvs == stored, "other pairs were deleted");
+    for mut responses in watchers {
+        let (mut previous, mut is_whole) = (Vec::new(), false);
+        while !is_whole {
+            let response = responses.message().await?.context("events")?;
+            previous.extend(
+                response
+                    .decode_events()?
+                    .into_iter()
+                    .filter_map(|it| it.prev_kv),
+            );
+            is_whole = !response.fragment;
+        }
+        ensure!(previous == stored, "the watcher got other pairs");
+    }
+
+    let first = Op::RequestRange(RangeRequest { limit: 1, ..list() });
+    kv.txn(txn(vec![first; 300])).await?;
+    let address = member.client_address();
+    let empty_ops = format!("{{\"success\": [{}{{}}]}}", "{},".repeat(200_000));
+    let post = move || request_within(PATIENCE, &address, "POST", "/v3/kv/txn", "", &empty_ops);
+    let refusal = tokio::task::spawn_blocking(post).await??.body;
+    ensure!(
+        refusal.contains(WireError::TooManyOps.message()),
+        "{refusal}"
+    );
+    member.check_longest_turn()
+}
+
+/// Without room for the list, the transaction is refused before it is proposed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_whose_list_does_not_fit_has_no_effect() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
+    let mut kv = client(&cluster.members[0]).await?;
+    fill(&mut kv, 20, 500_000).await?;
+    let both = txn([
+        Op::RequestPut(put("many/new", "")),
+        Op::RequestRange(list()),
+    ]);
+    let refusal = kv.txn(both).await.err().context("there is no room")?;
+    assert_eq!(WireError::of(&refusal), Some(WireError::NoMemory));
+    let count = RangeRequest {
+        count_only: true,
+        ..list()
+    };
+    assert_eq!(kv.range(count).await?.get_ref().count, 20);
+    Ok(())
+}
+
+/// Counts the neighbour's writes that pass a quiet put. In order of arrival, all that are in flight would.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()> {
+    const IN_FLIGHT: i64 = 1_200;
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let (mut quiet, noisy) = (client(member).await?, client(member).await?);
+    let (is_over, value) = (
+        Arc::new(AtomicBool::new(false)),
+        Bytes::from(vec![7; 40_000]),
+    );
+    let floods = (0..IN_FLIGHT).map(|_| {
+        let (mut noisy, is_over, value) = (noisy.clone(), Arc::clone(&is_over), value.clone());
+        tokio::spawn(async move {
+            while !is_over.load(Ordering::Relaxed) {
+                match noisy.put(put("noisy", value.clone())).await {
+                    // A turn may come too late on a very slow machine.
+                    Err(status) if WireError::of(&status) != Some(WireError::NoMemory) => {
+                        return Err(status);
+                    }
+                    _ => {}
+                }
+            }
+            Ok(())
+        })
+    });
+    let floods: Vec<_> = floods.collect();
+    let mut revisions = Vec::new();
+    while revisions
+        .iter()
+        .filter(|revision| **revision > IN_FLIGHT)
+        .count()
+        < 10
+    {
+        let header = quiet.put(put("quiet", "")).await?.into_inner().header;
+        revisions.push(header.context("a header")?.revision);
+    }
+    is_over.store(true, Ordering::Relaxed);
+    let gaps = revisions
+        .windows(2)
+        .rev()
+        .take(9)
+        .map(|pair| pair[1] - pair[0]);
+    ensure!(gaps.min() < Some(IN_FLIGHT / 2), "{revisions:?}");
+    for flood in floods {
+        flood.await??;
+    }
+    wait::until("all memory is given back", PATIENCE, || async {
+        ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
+        Ok(())
+    })
+    .await
+}
