@@ -12,6 +12,7 @@ mod follow;
 mod growth;
 mod kubernetes;
 mod load;
+mod neighbours;
 mod noop;
 mod report;
 mod secure;
@@ -35,7 +36,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 17] = [
+const WORKLOADS: [&str; 18] = [
     "put",
     "range",
     "range1000",
@@ -53,6 +54,7 @@ const WORKLOADS: [&str; 17] = [
     "passed-on",
     "take-over",
     "failover",
+    "neighbours",
 ];
 
 /// Compares kvd with etcd on this machine.
@@ -169,7 +171,9 @@ async fn one_workload(
         "store" | "growth" | "disk" if start.members != 1 => {}
         "failover" if start.members < 3 => {}
         // The tables of these workloads have no column for security, and a restart logs users out.
-        "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" if !plain => {
+        "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
+            if !plain =>
+        {
             eprintln!("{workload} is not measured with TLS or users");
         }
         "store" => {
@@ -185,6 +189,13 @@ async fn one_workload(
         "disk" => {
             for kind in kinds(arguments, false) {
                 report.disks.push(disk::measure(&kind, start).await?);
+            }
+        }
+        "neighbours" => {
+            for kind in kinds(arguments, false) {
+                let length = Duration::from_secs(arguments.seconds);
+                let measured = neighbours::measure(&kind, start, length).await?;
+                report.neighbours.extend(measured);
             }
         }
         "passed-on" => passed_on(arguments, start, report).await?,

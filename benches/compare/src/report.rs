@@ -12,6 +12,7 @@ use crate::disk::Disk;
 use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
+use crate::neighbours::{self, Neighbour};
 use crate::usage::Measured;
 
 /// One measurement.
@@ -55,6 +56,8 @@ pub struct Report {
     pub take_overs: Vec<TakeOver>,
     /// The pauses after the end of a leader.
     pub failovers: Vec<Failover>,
+    /// The effects of neighbours on a quiet client.
+    pub neighbours: Vec<Neighbour>,
 }
 
 fn version(program: &Path) -> Result<String> {
@@ -94,6 +97,7 @@ impl Report {
             disks: Vec::new(),
             take_overs: Vec::new(),
             failovers: Vec::new(),
+            neighbours: Vec::new(),
         })
     }
 
@@ -178,6 +182,7 @@ impl Report {
             row.unwrap_or_default();
         }
         self.growth_markdown(&mut text);
+        text.push_str(&neighbours::markdown(&self.neighbours));
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
         text.extend(
             self.take_overs

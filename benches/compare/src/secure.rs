@@ -22,8 +22,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 /// The user of the loads, and its password and role.
-const USER: &str = "bench";
-const PASSWORD: &str = "of no worth";
+pub(crate) const USER: &str = "bench";
+pub(crate) const PASSWORD: &str = "of no worth";
 /// Prefixes of the keys that the loads read and write.
 const PREFIXES: [&str; 2] = ["key/", "watched/"];
 

@@ -109,6 +109,7 @@ impl Runner {
                 }
             }
             Applied::Txn(response) => print_txn(&mut out, &response, 0)?,
+            Applied::Unread(..) => return Err("a script reads too much".into()),
             Applied::Compacted { revision } => {
                 let compacted = self.harness.store.compacted_revision();
                 writeln!(out, "rev={revision} compacted={compacted}")?;
