@@ -85,6 +85,22 @@ async fn credentials_that_cannot_read_are_red() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_full_backup_ahead_of_the_deltas_leaves_no_gap() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let flags = ["--backup-verify-interval=0", "--backup-interval=1h"];
+    let cluster = start(&bucket, &flags).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    for number in 0..5 {
+        put(member, "a", &number.to_string(), 0).await?;
+    }
+    kvctl(member, &["backup", "now"])?;
+    let status = wait_status(member, |status| status["is_checked"] == true).await?;
+    ensure!(status["gaps"][0].is_null(), "{status}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_delta_is_a_gap_and_fails_a_verification_once() -> Result<()> {
     let bucket = Bucket::start().await?;
     let cluster = start(&bucket, &["--backup-verify-interval=0"]).await?;

@@ -109,10 +109,17 @@ impl<'a> Monitor<'a> {
             .suspicion
             .map_or(head(state), |suspicion| suspicion.head);
         let catalog = Catalog::read(&self.uploader.repository, &state.history).await;
-        let audit = match &catalog {
+        let mut audit = match &catalog {
             Ok(catalog) => self.auditor.audit(catalog, head).await,
             Err(error) => Err(error.clone()),
         };
+        // A full backup that is ahead of the deltas follows no gap, because the next delta passes it.
+        if let Ok(Audit { ranges, .. }) = &mut audit
+            && let Some(current) = ranges.iter().position(|it| it.last >= state.revision)
+            && ranges[current].first <= state.revision
+        {
+            ranges.truncate(current + 1);
+        }
         let is_sound = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
         let segments = catalog
