@@ -308,7 +308,8 @@ pub fn forced_start(survivor: &str) -> String {
     format!(
         "Only if their disks are lost for good: stop all members, start {survivor} once with \
          --force-new-cluster, and add new members to it. Writes that it lacks are then lost. If its last \
-         start had that flag, start it once without it first."
+         start had that flag, start it once without it first. A member with a config file ignores flags: \
+         write `force-new-cluster: true` into the file for that start."
     )
 }
 

@@ -220,6 +220,10 @@ fn remedy(error: WireError) -> Option<&'static str> {
             "The members must have reached each other for 5 s. Try again, or look for the missing one: \
              `kvctl doctor`.\n"
         }
+        WireError::TooManyRequests | WireError::NoMemory => {
+            "The member is overloaded, or your user or address has a rate limit. `kvctl limit list` shows the \
+             limits, and `kvctl limit delete` with --user or --address removes one. No limit applies to these two.\n"
+        }
         WireError::NotEnoughStartedMembers => {
             "Start the members that `kvctl member list` calls unstarted, or remove them.\n"
         }

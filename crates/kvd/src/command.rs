@@ -3,10 +3,12 @@
 
 use std::path::Path;
 
+use tracing::warn;
+
 use crate::config_file;
 use crate::error::{Error, Result};
 use crate::flags::env::{self, Environment};
-use crate::flags::parse::{Parsed, command_line};
+use crate::flags::parse::{Assignments, Parsed, command_line};
 use crate::flags::value;
 use crate::notes::Note;
 use crate::settings::{Settings, resolve, root_password, telemetry};
@@ -57,7 +59,10 @@ pub fn prepare(
     .map(str::to_owned);
     let from_file = file.is_some();
     let read: Result<()> = match file {
-        Some(path) => config_file::read(Path::new(&path)).map(|read| given = read),
+        Some(path) => config_file::read(Path::new(&path)).map(|mut read| {
+            note_ignored(&mut read, &given, environment);
+            given = read;
+        }),
         None => env::apply(&mut given, environment),
     };
     let mut resolved = read.and_then(|()| {
@@ -74,5 +79,19 @@ pub fn prepare(
     match resolved {
         Ok(settings) => Ok(Command::Run(Box::new(settings), notes)),
         Err(error) => Err(Failure { error, notes }),
+    }
+}
+
+/// Warns of each flag and variable beside a config file. As in etcd, they have no effect.
+fn note_ignored(file: &mut Assignments, command_line: &Assignments, environment: &Environment) {
+    let flags = command_line
+        .written()
+        .map(|name| (format!("--{name}"), name));
+    for (ignored, name) in flags.chain(env::given(environment)) {
+        if name != "config-file" {
+            file.note(move || {
+                warn!("{ignored} is ignored because a config file is given: set it in that file");
+            });
+        }
     }
 }

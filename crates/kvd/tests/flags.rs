@@ -623,7 +623,12 @@ fn a_config_file_replaces_flags_and_environment() {
     let (settings, log) = run_with(&line, &[("ETCD_NAME", "conflicting-otherwise")]).expect("file");
     assert_eq!(settings.member.name, "filed");
     assert!(log.contains("loaded server configuration"), "{log}");
-    let (settings, _) = run_with("", &[("ETCD_CONFIG_FILE", path)]).expect("by variable");
+    for ignored in ["--name", "--cert-file", "ETCD_NAME"] {
+        assert!(log.contains(&format!("{ignored} is ignored")), "{log}");
+    }
+    assert_eq!(log.matches(" is ignored because").count(), 3, "{log}");
+    let (settings, log) = run_with("", &[("ETCD_CONFIG_FILE", path)]).expect("by variable");
+    assert!(!log.contains(" is ignored because"), "{log}");
     assert_eq!(settings.member.name, "filed");
 }
 

@@ -50,8 +50,10 @@ export function mark({ members, alarms, leader_id: leader }) {
 
 export function show(root, _parameters, signal) {
   const view = new ClusterView(root, signal);
-  poll(() => view.load(signal), INTERVAL_MS, signal);
-  return { shortcuts: { r: () => view.load(signal) } };
+  // Each part refreshes by itself, because without a quorum some answers take many seconds.
+  const loads = [view.loadMembers, view.loadChecks, view.loadBackup, view.loadAutopilot].map((load) => load.bind(view, signal));
+  for (const load of loads) poll(load, INTERVAL_MS, signal);
+  return { shortcuts: { r: () => loads.forEach((load) => load()) } };
 }
 
 class ClusterView {
@@ -65,6 +67,7 @@ class ClusterView {
     this.backup = h('section', { class: 'panel', 'aria-label': 'Backup', hidden: true });
     this.autopilot = h('section', { class: 'panel', 'aria-label': 'Autopilot', hidden: true });
     this.actions = h('section', { class: 'panel', 'aria-label': 'Maintenance', hidden: !api.port.gateway });
+    this.hasFailedCheck = false;
     this.urls = new Map();
     this.told = h(
       'div',
@@ -87,15 +90,6 @@ class ClusterView {
       h('section', { class: 'panel', 'aria-label': 'Checks' }, h('h2', {}, 'Checks of this member'), this.checks),
     );
     root.append(h('h1', { class: 'visually-hidden' }, 'Cluster'), this.problem.element, body);
-  }
-
-  async load(signal) {
-    await Promise.all([
-      this.loadMembers(signal),
-      this.loadChecks(signal),
-      this.loadBackup(signal),
-      this.loadAutopilot(signal),
-    ]);
   }
 
   async loadMembers(signal) {
@@ -203,8 +197,13 @@ class ClusterView {
   }
 
   async loadChecks(signal) {
+    // Checks that have passed must not stay green while the next answer is overdue.
+    const overdue = setTimeout(() => {
+      if (!this.hasFailedCheck) this.checks.replaceChildren(h('li', {}, state(false), ' the checks take unusually long'));
+    }, INTERVAL_MS);
     try {
-      const { text } = await api.probe('readyz?verbose', signal);
+      const { status, text } = await api.probe('readyz?verbose', signal);
+      this.hasFailedCheck = status !== 200;
       const lines = text.split('\n').filter((line) => /^\[[+-]\]/.test(line));
       this.checks.replaceChildren(
         ...lines.map((line) => {
@@ -216,6 +215,9 @@ class ClusterView {
       );
     } catch (error) {
       if (!api.isAborted(error)) this.checks.replaceChildren(h('li', {}, state(false), ' ', api.explain(error)));
+      this.hasFailedCheck = true;
+    } finally {
+      clearTimeout(overdue);
     }
   }
 

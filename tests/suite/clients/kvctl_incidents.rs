@@ -314,7 +314,13 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
 
     let [doctor, shut_out, let_in] = runbook("A client floods")?;
     ensure!(doctor.starts_with("doctor "), "{doctor}");
-    succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
+    ensure!(text.contains("also applies to you"), "{text}");
+    let warning = succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
+    ensure!(
+        warning.contains("`kvctl limit delete --address=127.0.0.1`"),
+        "{warning}"
+    );
+    diagnosis(member, "`kvctl limit list`").await?;
     tokio::time::timeout(LONG, flood).await??;
     succeed(member, &let_in.replace("10.0.0.7", "127.0.0.1"))?;
     succeed(member, "put after 1").map(drop)
@@ -345,6 +351,10 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
     ensure!(run(&cluster.members[0], doctor)?.1.contains("m2"));
     ensure!(replace.starts_with("member replace m2 "), "{replace}");
     let printed = succeed(&cluster.members[0], replace)?;
+    ensure!(
+        printed.contains("\ninitial-cluster-state: \"existing\"\n"),
+        "{printed}"
+    );
     rejoin(cluster, 2, &printed).await?;
     succeed(&cluster.members[2], "put kept 2")?;
     succeed(&cluster.members[0], "get kept")?;
@@ -360,6 +370,7 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
     let advice = "start m0 once with --force-new-cluster";
     let text = diagnosis(&cluster.members[0], advice).await?;
     ensure!(!text.contains("kvctl member"), "{text}");
+    ensure!(text.contains("`force-new-cluster: true`"), "{text}");
     cluster.members[0].kill()?;
     cluster.members[0].add_arguments(&["--force-new-cluster"]);
     cluster.restart(0).await?;
@@ -382,6 +393,12 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
         // The runbook waits five seconds.
         let adding = || async { succeed(&cluster.members[0], &line) };
         let printed = wait::until("the member is added", LONG, adding).await?;
+        // kvd refuses a flag beside its variable, so the runbook must name each.
+        for line in printed.lines().filter_map(|it| it.strip_prefix("ETCD_")) {
+            let (name, _) = line.split_once('=').context("a variable")?;
+            let flag = format!("`--{}`", name.to_lowercase().replace('_', "-"));
+            ensure!(RUNBOOK.contains(&flag), "the runbook lacks {flag}");
+        }
         rejoin(cluster, index, &printed).await?;
     }
     ensure!(succeed(&cluster.members[2], "get kept")? == "kept\n3\n");

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::programs::any_etcd;
 use kvd_tests::wait;
 
 use super::kvctl_incidents::{run, succeed};
@@ -54,6 +55,11 @@ async fn no_key_loses_its_lease_without_a_word() -> Result<()> {
          Going back to revision 5 deletes 1 key, overwrites 1 and restores 1. \
          It leaves out 3 keys with a lease.\n\
          Error: nothing was written; --yes answers the question\n"
+    );
+    let (_, question) = run(member, "revert app/ --to=1h")?;
+    ensure!(
+        question.contains("\n1h means 2") && question.contains("before the store's first revision"),
+        "{question}"
     );
     let pairs = || Ok::<_, anyhow::Error>(succeed(member, "get --prefix app/")?.replace('\n', " "));
     succeed(member, "revert app/ --to=5 --only-deleted --yes")?;
@@ -183,10 +189,40 @@ async fn a_prefix_that_was_compacted_away_comes_back_from_the_backup() -> Result
         "- app/a = 1\n- app/b = 2\n+ app/new = 4\n1 key added, 2 removed, 0 changed from revision 6 to 9\n"
     );
     ensure!(from_backup("diff app/ --from=3 --to=5")?.starts_with("+ app/b = 2\n- app/gone = 1\n"));
-    from_backup("revert app/ --to=6 --only-deleted --yes")?;
+    let (_, text) = run(member, &format!("revert app/ --to=99 --from-backup={url}"))?;
+    ensure!(
+        text.contains("Choose one of these as the revision"),
+        "{text}"
+    );
+    let plan = from_backup("revert app/ --to=6 --only-deleted --yes")?;
+    ensure!(
+        plan.contains("The source is the history") && !plan.contains("another cluster"),
+        "{plan}"
+    );
     assert_eq!(
         succeed(member, "get --prefix '' --print-value-only")?,
         "1\n2\n4\n5\n"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_history_on_an_etcd_has_all_changes() -> Result<()> {
+    let cluster = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
+    let member = &cluster.members[0];
+    all(
+        member,
+        &["put app/a 1", "put app/b 1", "del app/a", "put other 1"],
+    )?;
+    let history = succeed(member, "history app/")?;
+    ensure!(history.contains("app/a deleted"), "{history}");
+    succeed(member, "compaction 3")?;
+    let history = succeed(member, "history app/")?;
+    ensure!(
+        history.contains("app/a deleted") && history.contains("before revision 3"),
+        "{history}"
+    );
+    let (is_ok, text) = run(member, "history none")?;
+    ensure!(!is_ok && text.contains("no changes"), "{text}");
     Ok(())
 }

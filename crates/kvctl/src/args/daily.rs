@@ -47,7 +47,7 @@ pub(crate) struct BackupSource {
     /// File with the keys of an encrypted backup
     #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_key_file: Option<PathBuf>,
-    /// The history to read, if the backup has several
+    /// The history to read, if the backup has several (default: that of the running cluster)
     #[arg(long, value_name = "string", requires = "from_backup")]
     pub(crate) backup_history: Option<String>,
     /// The end of the history to read, if two clusters have written to it

@@ -31,7 +31,15 @@ pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
             "`--at` and `--rev` cannot be set at the same time",
         ));
     }
-    let mut answer = match daily::range_in_backup(&args.backup, &request, &args.at, to).await? {
+    let mut answer = match daily::range_in_backup(
+        &session.client,
+        &args.backup,
+        &request,
+        &args.at,
+        to,
+    )
+    .await?
+    {
         Some(answer) => answer,
         None => {
             if !args.at.is_empty() {

@@ -9,7 +9,7 @@ use kvd_api::go::format_duration;
 use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::endpoints;
-use super::roster::{self, Contact};
+use super::roster::{self, Contact, Presence};
 use super::{Session, member, progress};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::failure::{self, Failure, Outcome};
@@ -23,7 +23,7 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     for (endpoint, contact) in stores(&session, args.cluster).await? {
         let started = Instant::now();
         let bar = progress::busy(format!("defragmenting {endpoint}"));
-        let answer = match contact {
+        let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
             Some(contact) => contact.defragment(&without_default_timeout).await,
             // The limit for a connection is that of all commands.
             None => match session.client.status(&endpoint).await {
@@ -48,7 +48,9 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
                 let why = failure::text(&err);
                 let text = format!("Failed to defragment etcd member[{endpoint}]. took {took}.");
                 writeln!(to.err, "{text} ({why})")?;
-                to.err.write_all(failure::advice(&err).as_bytes())?;
+                let advice = contact.as_ref().and_then(absence);
+                let advice = advice.unwrap_or_else(|| failure::advice(&err));
+                to.err.write_all(advice.as_bytes())?;
             }
         }
     }
@@ -58,7 +60,21 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     Ok(())
 }
 
-/// Returns the endpoints to defragment. With `cluster`, each has its member if that answers.
+/// Explains why a member was not reached. Returns `None` if it answers, or if no other member tells of it.
+fn absence(contact: &Contact) -> Option<String> {
+    let name = contact.name();
+    match &contact.presence {
+        Presence::Down(reason) => Some(format!(
+            "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
+        )),
+        Presence::Connected => Some(format!(
+            "{name} runs, but is not reachable from here: forward its port, and name that with --endpoints.\n"
+        )),
+        Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,
+    }
+}
+
+/// Returns the endpoints to defragment. With `cluster`, each has its member.
 ///
 /// Differs from etcd: with `--cluster`, etcdctl fails on each URL that it cannot reach.
 async fn stores(
@@ -72,8 +88,7 @@ async fn stores(
     }
     let contacts = roster::contacts(&session.client).await?;
     let stores = contacts.iter().flat_map(|contact| {
-        let answering = contact.status().map(|_| contact);
-        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), answering.cloned()))
+        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), Some(contact.clone())))
     });
     Ok(stores.collect())
 }

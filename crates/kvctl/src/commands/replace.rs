@@ -53,12 +53,23 @@ pub(super) async fn replace(
         "Added it with the ID {new_id:x}. Stop it if it runs, move its data directory away, and its \
          --wal-dir if it has one. Then start it with its other flags and these:"
     )?;
+    let cluster = initial_cluster(&added.members, new_id, &old.name);
+    let settings = [
+        ("name", &old.name[..]),
+        ("initial-cluster", &cluster),
+        ("initial-advertise-peer-urls", &peer_urls.join(",")),
+        ("initial-cluster-state", "existing"),
+    ];
+    let flags = settings.map(|(name, value)| format!("--{name}={}", shell_word(value)));
+    writeln!(to.out, "{}", flags.join(" "))?;
+    to.out.flush()?;
     writeln!(
-        to.out,
-        "--name={name} --initial-cluster={} --initial-advertise-peer-urls={urls} \
-         --initial-cluster-state=existing",
-        shell_word(initial_cluster(&added.members, new_id, &old.name))
+        to.err,
+        "A member with a config file ignores flags. Set these keys in the file instead:"
     )?;
+    for (key, value) in settings {
+        writeln!(to.err, "{key}: {}", serde_json::Value::from(value))?;
+    }
     disarm(&client, id, to).await
 }
 

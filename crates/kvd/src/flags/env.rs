@@ -26,6 +26,17 @@ pub fn config_file(environment: &Environment) -> Option<&str> {
     path.filter(|path| !path.is_empty())
 }
 
+/// Returns the variables that have a value for a flag, each with the flag's name.
+pub fn given(environment: &Environment) -> impl Iterator<Item = (String, &'static str)> {
+    let all =
+        table::all().flat_map(|flag| PREFIXES.map(|prefix| (flag.variable(prefix), flag.name)));
+    all.filter(|(variable, _)| {
+        environment
+            .get(variable)
+            .is_some_and(|value| !value.is_empty())
+    })
+}
+
 /// Sets flags from the environment.
 ///
 /// An empty value counts as not set. A flag that is also on the command line is an error. Source:

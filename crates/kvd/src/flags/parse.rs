@@ -1,6 +1,6 @@
 //! Reads the command line as Go's `flag` package does, and keeps the value of each flag.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvd_api::secret::Secret;
 use tracing::warn;
@@ -30,6 +30,8 @@ pub struct Assignments {
     secrets: BTreeMap<&'static str, Secret>,
     /// Old boolean flags that are feature gates today, as `Name=value` pairs.
     old_gates: Vec<String>,
+    /// The flags of the command line, by the names that it uses.
+    written: BTreeSet<&'static str>,
     refused: Vec<(&'static str, &'static str)>,
     notes: Vec<Note>,
 }
@@ -99,6 +101,11 @@ impl Assignments {
         self.values
             .get(name)
             .is_some_and(|(_, source)| *source == Source::CommandLine)
+    }
+
+    /// Returns the flags of the command line, by the names that it uses.
+    pub fn written(&self) -> impl Iterator<Item = &'static str> {
+        self.written.iter().copied()
     }
 
     /// Returns the given text of `name`.
@@ -245,6 +252,7 @@ fn take<'a>(
     next: impl FnOnce() -> Option<&'a str>,
 ) -> Result<()> {
     let name = flag.name;
+    assignments.written.insert(name);
     let bare = matches!(flag.kind, Kind::Bool | Kind::Bare);
     let value = match inline {
         Some(text) => text,

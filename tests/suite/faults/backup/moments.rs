@@ -242,6 +242,22 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     );
     let status = wait_fresh(&new.members[0]).await?;
     ensure!(status["history"] != history, "{status}");
+    let own = new.members[0].kvctl(&["history", "a", "--from-backup", &url])?;
+    ensure!(
+        String::from_utf8_lossy(&own.stdout).contains("version 2"),
+        "{own:?}"
+    );
+    let revert = [
+        "revert",
+        "a",
+        "--to=2",
+        "--from-backup",
+        &url,
+        "--backup-history",
+        history,
+    ];
+    let question = String::from_utf8(new.members[0].kvctl(&revert)?.stderr)?;
+    ensure!(question.contains("from another cluster"), "{question}");
     new.members[0].kill()?;
 
     let dir = new.folder().join("restored");

@@ -9,7 +9,7 @@ use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
 use serde_json::json;
 use similar::TextDiff;
 
-use super::from_backup::Backup;
+use super::from_backup::{Backup, Cluster};
 use super::hunks::hunks;
 use super::pages::Pages;
 use super::{
@@ -216,18 +216,15 @@ pub(in super::super) async fn diff(
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
     let (viewer, with_values) = (Viewer::new(&args.view)?, !args.keys_only);
-    let difference = match Backup::open(&args.backup).await? {
+    let client = &Session::open(globals, to).await?.client;
+    let difference = match Backup::open(&args.backup, Cluster::Open(client), to).await? {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
             let older = backup.state(&args.from, bounds.clone(), to).await?;
             Differences::of(older, backup.state(&args.to, bounds, to).await?)
         }
-        Some(backup) => {
-            let client = &Session::open(globals, to).await?.client;
-            since_backup(client, &backup, &prefix, &args.from, to).await?
-        }
+        Some(backup) => since_backup(client, &backup, &prefix, &args.from, to).await?,
         None => {
-            let client = &Session::open(globals, to).await?.client;
             let from = past_revision(client, &prefix, &args.from).await?;
             let until = revision(client, &prefix, &args.to).await?;
             compare(client, &prefix, from, until, with_values).await?

@@ -7,15 +7,16 @@ use kvd_backup::{
     Choice, Entry, History, Keyring, Location, Pages, Plan, Replay, Repository, Target,
 };
 use kvd_client::pb::{RangeRequest, ResponseHeader};
-use kvd_client::{Event, EventType, KeyValue, RangeResponse, WireError};
+use kvd_client::{Client, Event, EventType, KeyValue, RangeResponse, Subject, WireError};
 use prost::Message;
 use tokio::runtime::Handle;
 
 use super::changes::State;
-use super::notify;
 use super::times::{BEGINS_LATER, Point, Times};
-use crate::args::BackupSource;
+use super::{Session, notify};
+use crate::args::{BackupSource, Globals};
 use crate::commands::progress;
+use crate::commands::session::read_report;
 use crate::failure::Failure;
 use crate::print::Streams;
 
@@ -32,32 +33,114 @@ pub(super) struct Changes {
 }
 
 /// The chosen history of a backup.
-pub(super) struct Backup(History);
+pub(super) struct Backup {
+    history: History,
+    destination: String,
+}
+
+/// The cluster that may be asked for the name of its history.
+pub(super) enum Cluster<'a> {
+    /// The command has a client.
+    Open(&'a Client),
+    /// The command needs no server, so it logs in only for that question.
+    Unopened(&'a Globals),
+}
 
 fn failed(error: kvd_backup::Error) -> Failure {
-    Failure::error(error.to_string())
+    // That flag is kvutl's. Here each command has another one.
+    Failure::error(
+        error
+            .to_string()
+            .replace(" with --revision", " as the revision"),
+    )
+}
+
+/// Returns the name of the history that a cluster writes, or the reason why it is not known.
+async fn own_history(client: &Client) -> Result<String, Failure> {
+    let status: serde_json::Value = read_report(&client.report(Subject::Backup).await?)?;
+    let name = status["history"].as_str().map(str::to_owned);
+    name.ok_or_else(|| Failure::error("it has written no continuous backup"))
+}
+
+/// Returns the cluster's own history if a destination has it among several.
+async fn default_history(
+    repository: &Repository,
+    cluster: Cluster<'_>,
+    to: &mut Streams<'_>,
+) -> Result<Option<String>, Failure> {
+    let listing = progress::during("listing the backup", repository.histories());
+    let mut names = listing.await.map_err(failed)?;
+    if names.len() < 2 {
+        return Ok(None);
+    }
+    let name = match cluster {
+        Cluster::Open(client) => own_history(client).await,
+        Cluster::Unopened(globals) => own_history(&Session::open(globals, to).await?.client).await,
+    };
+    // Without an answer, the user is asked to choose.
+    let Some(name) = name.ok().filter(|name| names.contains(name)) else {
+        return Ok(None);
+    };
+    names.retain(|other| *other != name);
+    let others = names.join(", ");
+    notify(
+        to,
+        &format!(
+            "Reading this cluster's history {name}. --backup-history chooses another: {others}"
+        ),
+    )?;
+    Ok(Some(name))
 }
 
 impl Backup {
     /// Lists the backup in `--from-backup`. Returns `None` without that flag.
-    pub(super) async fn open(source: &BackupSource) -> Result<Option<Backup>, Failure> {
+    pub(super) async fn open(
+        source: &BackupSource,
+        cluster: Cluster<'_>,
+        to: &mut Streams<'_>,
+    ) -> Result<Option<Backup>, Failure> {
         let Some(url) = &source.from_backup else {
             return Ok(None);
         };
         let keys = Keyring::read(&source.backup_key_file).map_err(failed)?;
-        let destination = Location::parse(url).and_then(|destination| destination.open());
+        let destination = Location::parse(url).map_err(failed)?;
         let repository = Repository::new(
-            destination.map_err(failed)?,
+            destination.open().map_err(failed)?,
             keys.allow_unencrypted(source.allow_unencrypted),
         );
+        let name = match &source.backup_history {
+            Some(name) => Some(name.clone()),
+            None => default_history(&repository, cluster, to).await?,
+        };
         let choice = Choice {
-            history: source.backup_history.as_deref(),
+            history: name.as_deref(),
             branch: source.backup_branch.as_deref(),
             flag_prefix: "backup-",
         };
         let listing = History::open(&repository, choice);
         let history = progress::during("listing the backup", listing).await;
-        Ok(Some(Backup(history.map_err(failed)?)))
+        Ok(Some(Backup {
+            history: history.map_err(failed)?,
+            destination: destination.to_string(),
+        }))
+    }
+
+    /// Returns a line that names the history, and a warning unless the cluster of `client` writes it.
+    pub(super) async fn origin(&self, client: &Client) -> Vec<String> {
+        let name = &self.history.name;
+        let source = format!("The source is the history {name} in {}.", self.destination);
+        let warning = match own_history(client).await {
+            Ok(own) if own == *name => return vec![source],
+            Ok(own) => format!(
+                "Warning: this cluster writes the history {own}. The source is from another cluster, or from \
+                 before a restore."
+            ),
+            Err(failure) => format!(
+                "Warning: the source may be from another cluster. The history of this one is not known: {}.",
+                failure.message
+            ),
+        };
+        vec![source, warning]
     }
 
     /// Returns the pairs between two bounds, as a range request has them, at a revision or time. It reads
@@ -73,7 +156,7 @@ impl Backup {
             Point::Revision(revision) => Target::Revision(revision),
             Point::Time(time) => Target::Time(time.timestamp()),
         };
-        let (history, runtime) = (self.0.clone(), Handle::current());
+        let (history, runtime) = (self.history.clone(), Handle::current());
         let reading = tokio::task::spawn_blocking(move || {
             let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
@@ -124,6 +207,7 @@ async fn pairs(
 /// Answers a range request from the backup in `--from-backup`, at the time `at` or else at the request's
 /// revision. Returns `None` without that flag.
 pub(in super::super) async fn range_in_backup(
+    client: &Client,
     source: &BackupSource,
     request: &RangeRequest,
     at: &str,
@@ -142,7 +226,7 @@ pub(in super::super) async fn range_in_backup(
             "`--from-backup` cannot sort, or filter by revision: leave out these flags",
         ));
     }
-    let Some(backup) = Backup::open(source).await? else {
+    let Some(backup) = Backup::open(source, Cluster::Open(client), to).await? else {
         return Ok(None);
     };
     let revision = request.revision.to_string();
@@ -184,7 +268,7 @@ pub(in super::super) fn with_backup_hint(failure: Failure) -> Failure {
 
 /// Reads all records of a backup. `is_wanted` selects keys.
 pub(super) async fn changes(
-    Backup(history): &Backup,
+    Backup { history, .. }: &Backup,
     is_wanted: impl Fn(&[u8]) -> bool,
     to: &mut Streams<'_>,
 ) -> Result<Changes, Failure> {

@@ -6,7 +6,7 @@ use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
 use serde_json::json;
 
 use super::changes::{write_difference, write_indented};
-use super::from_backup::{self, Backup, Changes};
+use super::from_backup::{self, Backup, Changes, Cluster};
 use super::replay::{replay, span};
 use super::times::Times;
 use super::{Session, as_json, bytes, excerpt, folder_hint, key_text, notify, size, wants_json};
@@ -39,7 +39,7 @@ pub(in super::super) async fn history(
         events,
         compacted,
         times,
-    } = match Backup::open(&args.backup).await? {
+    } = match Backup::open(&args.backup, Cluster::Unopened(globals), to).await? {
         Some(backup) => {
             let is_wanted =
                 |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);

@@ -1,7 +1,10 @@
 //! limit set, limit list, limit delete.
 
+use std::net::IpAddr;
+
+use kvd_api::escape::shell_word;
 use kvd_api::go;
-use kvd_client::RateLimit;
+use kvd_client::{Client, Code, RateLimit};
 use serde_json::json;
 
 use super::quota::needs_newer;
@@ -28,7 +31,11 @@ pub(in super::super) async fn limit(
                 return Err(Failure::bad_args("give a rate with --requests or --bytes"));
             }
             let client = Session::open(globals, to).await?.client;
-            vec![client.rate_limit_set(limit).await.map_err(needs_newer)?]
+            let limit = client.rate_limit_set(limit).await.map_err(needs_newer)?;
+            if let Some(warning) = warning(globals, &client, &limit).await {
+                notify(to, &warning)?;
+            }
+            vec![limit]
         }
         LimitCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;
@@ -70,6 +77,45 @@ pub(in super::super) async fn limit(
     }
 }
 
+/// Returns a warning if the operator may fall under a limit that was just set.
+async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Option<String> {
+    let login = globals.user().and_then(|user| user.split(':').next());
+    // Only the member knows the caller's address, and the name in its certificate.
+    let is_refused = async {
+        let answer = client.member_list(false).await;
+        answer.is_err_and(|error| error.code() == Some(Code::ResourceExhausted))
+    };
+    let effect = if is_shut_out(limit) && is_refused.await {
+        "You are shut out yourself."
+    } else if login == Some(limit.user.as_str()) {
+        "This limit also applies to you."
+    } else {
+        operator_caveat(&limit.user, &limit.address)?
+    };
+    let flag = match limit.user.is_empty() {
+        true => format!("--address={}", limit.address),
+        false => format!("--user={}", shell_word(&limit.user)),
+    };
+    Some(format!(
+        "Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."
+    ))
+}
+
+/// Returns a sentence if operators usually share this user or address. The other one is empty.
+pub(super) fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
+    if user == "root" {
+        return Some("The limit also applies to you when you are logged in as root.");
+    }
+    let address: IpAddr = address.parse().ok()?;
+    address.to_canonical().is_loopback().then_some(
+        "The limit also applies to you on a member's machine, and through a forwarded port.",
+    )
+}
+
+fn is_shut_out(limit: &RateLimit) -> bool {
+    [limit.requests, limit.bytes].contains(&Some(0))
+}
+
 /// Returns a limit without rates for the client that the flags name.
 fn named(args: &Limited) -> Result<RateLimit, Failure> {
     if args.limited_user.is_some() == args.address.is_some() {
@@ -98,7 +144,10 @@ pub(super) fn describe(limit: &RateLimit) -> String {
         .into_iter()
         .chain(limit.bytes.map(go::size))
         .collect();
-    let is_shut_out = [limit.requests, limit.bytes].contains(&Some(0));
-    let note = if is_shut_out { " (shut out)" } else { "" };
+    let note = if is_shut_out(limit) {
+        " (shut out)"
+    } else {
+        ""
+    };
     format!("{}: {} a second{note}", name(limit), rates.join(" and "))
 }

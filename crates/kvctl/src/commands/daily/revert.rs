@@ -9,8 +9,9 @@ use std::collections::hash_map::{Entry, HashMap};
 use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
 
 use super::changes::{Change, compare, since_backup};
-use super::from_backup::Backup;
+use super::from_backup::{Backup, Cluster};
 use super::hunks::hunks;
+use super::times::Point;
 use super::{Session, confirm, counted, excerpt, key_text, past_revision, prefix};
 use crate::args::{Globals, RevertArgs};
 use crate::commands::progress;
@@ -49,14 +50,21 @@ pub(in super::super) async fn revert(
     let viewer = Viewer::new(&args.view)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
-    let mut difference = match Backup::open(&args.backup).await? {
-        Some(backup) => since_backup(client, &backup, &prefix, &args.to, to).await?,
+    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    let point = Point::of(&args.to)?;
+    let mut difference = match &backup {
+        Some(backup) => since_backup(client, backup, &prefix, &args.to, to).await?,
         None => {
             let then = past_revision(client, &prefix, &args.to).await?;
             compare(client, &prefix, then, 0, true).await?
         }
     };
     let then = difference.from;
+    let mut remarks = Vec::from_iter(point.explain(&args.to, then));
+    if let Some(backup) = &backup {
+        remarks.extend(backup.origin(client).await);
+    }
+    let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
     if args.only_deleted {
         difference.changes.retain(|change| change.after.is_none());
     }
@@ -66,10 +74,14 @@ pub(in super::super) async fn revert(
         } else {
             "has changed"
         };
-        return Ok(writeln!(to.err, "Nothing {what} since revision {then}.")?);
+        return Ok(writeln!(
+            to.err,
+            "{remarks}Nothing {what} since revision {then}."
+        )?);
     }
     let plan = Plan::new(client, difference.changes, args.with_leases).await?;
     plan.show(then, &viewer, to)?;
+    write!(to.err, "{remarks}")?;
     let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
         .into_iter()
         .flatten()

@@ -102,6 +102,19 @@ impl Point {
         Point::read(text, Local::now()).map_err(|why| Failure::bad_args(format!("{text}: {why}")))
     }
 
+    /// Says which time `text` was taken for. `revision` was current then. Returns `None` for a revision.
+    pub(super) fn explain(&self, text: &str, revision: i64) -> Option<String> {
+        let Point::Time(time) = self else {
+            return None;
+        };
+        let time = time.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S %:z");
+        let emptiness = match revision <= EMPTY {
+            true => " That is before the store's first revision, so it had no keys.",
+            false => "",
+        };
+        Some(format!("{text} means {time}.{emptiness}"))
+    }
+
     /// Reads a revision, a duration before `now`, a time of the last 24 hours, or a date and time.
     fn read(text: &str, now: DateTime<Local>) -> Result<Point, String> {
         if text.parse::<i64>().is_ok() {

@@ -9,6 +9,7 @@ use kvd_api::escape::shell_word;
 use kvd_client::Client;
 
 use super::Finding;
+use crate::commands::daily::limit::operator_caveat;
 use crate::commands::daily::size;
 use crate::commands::load::{Load, LoadRow};
 use crate::commands::roster::Contact;
@@ -39,13 +40,20 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
     };
     let (user, address) = (dominant(&load.users), dominant(&load.addresses));
     // Many clients share the user root, and so does the operator.
-    let flag = match (&user, &address) {
-        (Some(user), _) if user.name != "root" || address.is_none() => {
-            format!("--user={}", shell_word(&user.name))
-        }
-        (_, Some(address)) => format!("--address={}", address.name),
+    let (flag, caveat) = match (&user, &address) {
+        (Some(user), _) if user.name != "root" || address.is_none() => (
+            format!("--user={}", shell_word(&user.name)),
+            operator_caveat(&user.name, ""),
+        ),
+        (_, Some(address)) => (
+            format!("--address={}", address.name),
+            operator_caveat("", &address.name),
+        ),
         (_, None) => return,
     };
+    let caveat = caveat.map_or_else(String::new, |it| {
+        format!(" {it} So stop the client itself if you can.")
+    });
     let (client, row) = match (user, address) {
         (Some(user), Some(address)) => {
             (format!("the user {} at {}", user.name, address.name), user)
@@ -68,7 +76,7 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
             remedy: format!(
                 "`kvctl top --once` shows the other clients. If this load is not expected, slow the client \
                  down with `kvctl limit set {flag} --requests=100 --bytes=1MB`. `kvctl limit delete {flag}` \
-                 undoes that."
+                 undoes that.{caveat}"
             ),
         }),
         false => notes.push(problem),
