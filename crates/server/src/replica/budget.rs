@@ -182,7 +182,9 @@ impl Budget {
         if !fits {
             state.lacked_at = Some(Instant::now());
             let overdraft = OVERDRAFT_MIN.max(self.limit / OVERDRAFT_PART);
-            let may_overdraw = (own == 0 && kind != Use::List && bytes <= OVERDRAWN_SHARE_MAX)
+            // Events have no deadline, so one unread watch would stall the others of its connection.
+            let is_next = own == 0 || kind == Use::Events;
+            let may_overdraw = (is_next && kind != Use::List && bytes <= OVERDRAWN_SHARE_MAX)
                 && state.balance(Account::Overdrawn(Some(id.whole()), kind)) < overdraft / 2
                 && state.balance(Account::Overdrawn(None, kind)) < overdraft;
             if !may_overdraw {

@@ -24,6 +24,8 @@ struct Needs {
     content: u64,
     /// Memory that they take from the beginning to the end of the answer.
     kept: u64,
+    /// Most memory that one of them takes besides, for pairs that its limit cuts off.
+    dropped: u64,
 }
 
 impl Needs {
@@ -38,18 +40,27 @@ impl Needs {
         }
         let size = measure(apply::limit_at_store(request)).unwrap_or_default();
         let content = apply::pair_bytes(request, size);
-        self.content += content;
         // Only a plain range can be read while it is sent.
-        self.kept += match apply::is_plain(request) {
-            true => limits::LONG_ANSWER_KEY_BYTES * size.pairs,
-            false => limits::SORTED_ANSWER_KEY_BYTES * size.pairs + content,
+        if apply::is_plain(request) {
+            self.content += content;
+            self.kept += limits::LONG_ANSWER_KEY_BYTES * size.pairs;
+            return;
+        }
+        let limit = u64::try_from(request.limit).ok().filter(|limit| *limit > 0);
+        let returned = |bytes: u64| match limit.filter(|limit| *limit < size.pairs) {
+            Some(limit) => bytes / size.pairs * limit,
+            None => bytes,
         };
+        let read = limits::SORTED_ANSWER_KEY_BYTES * size.pairs + content;
+        self.content += returned(content);
+        self.kept += returned(read);
+        self.dropped = self.dropped.max(read - returned(read));
     }
 
     /// Returns the memory for the answer to `call`, or `None` if it is short.
     fn bytes(self, call: &Call) -> Option<u64> {
         let pieces = ((AHEAD + 1) * limits::PIECE_BYTES) as u64;
-        let bytes = self.kept + self.content.min(pieces);
+        let bytes = self.kept + self.dropped + self.content.min(pieces);
         (bytes > limits::SHORT_ANSWER_BYTES as u64).then(|| bytes + as_json(call, self.content))
     }
 }
@@ -94,7 +105,11 @@ pub(super) fn keep<M: Message>(call: &Call, message: M) -> Result<Answer<M>> {
 
 /// Takes the memory for sending a message of so many bytes, even above the limit.
 pub(super) fn force(call: &Call, content: u64) -> Share {
-    let bytes = Needs { content, kept: 0 }.bytes(call).unwrap_or(content);
+    let needs = Needs {
+        content,
+        ..Needs::default()
+    };
+    let bytes = needs.bytes(call).unwrap_or(content);
     (call.member.budget).force(call.client(), Use::of_answer(bytes), bytes)
 }
 
