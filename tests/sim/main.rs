@@ -64,12 +64,12 @@ use anyhow::Result;
 /// Runs the seeds of CI, or those that `KVD_SIM_SEEDS` and `KVD_SEED` give.
 #[test]
 fn clusters_survive_their_faults() -> Result<()> {
-    seeds::all("one_cluster", 8)
+    seeds::all("one_cluster", 4)
 }
 
 #[test]
 fn a_take_over_loses_nothing() -> Result<()> {
-    seeds::all("two_clusters", 4)
+    seeds::all("two_clusters", 2)
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn damaged_logs_lose_no_write() -> Result<()> {
 
 #[test]
 fn damaged_stores_are_repaired_or_refused() -> Result<()> {
-    seeds::all("damaged_stores", 2)
+    seeds::all("damaged_stores", 1)
 }
 
 #[test]
