@@ -204,6 +204,8 @@ impl Cluster {
             let status = maintenance.status(StatusRequest {}).await?.into_inner();
             if status.header.map(|header| header.member_id) == Some(status.leader) {
                 self.ports.swap(number, last);
+                self.processes.swap(number, last);
+                self.commands.swap(number, last);
                 break;
             }
         }
@@ -249,7 +251,7 @@ impl Cluster {
         Ok(ticks / TICKS)
     }
 
-    /// Returns the processes' IDs.
+    /// Returns the processes' IDs, in the order of [`Cluster::urls`].
     pub fn process_ids(&self) -> Vec<u32> {
         self.processes.iter().map(Child::id).collect()
     }
