@@ -42,11 +42,11 @@ pub struct Failover {
 impl fmt::Display for Failover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rounds = self.pauses.len();
-        let median = self.pauses.get(rounds / 2).copied().unwrap_or_default();
-        let longest = self.pauses.last().copied().unwrap_or_default();
+        let median = self.pauses.get(rounds / 2).map_or(0, Duration::as_millis);
+        let longest = self.pauses.last().map_or(0, Duration::as_millis);
         write!(
             f,
-            "failover, {}, {} members, the leader {}: pause {median:.0?}, at most {longest:.0?}; {} puts \
+            "failover, {}, {} members, the leader {}: pause {median} ms, at most {longest} ms; {} puts \
              failed in {rounds} rounds",
             self.server, self.members, self.fault, self.failed
         )
