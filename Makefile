@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -29,6 +29,10 @@ dist: programs
 # The Helm chart in dist/; wants kustomize or kubectl.
 chart:
 	deploy/helm/build --out dist
+
+# Packages the crates as for a registry, and builds a project outside of the repository against kvd-client.
+package:
+	.ci/package
 
 # With the tests that need more than Rust, if this machine has it.
 test:
