@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -71,6 +71,12 @@ foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
 	tests/foreign/quickstart "$(or $(CARGO_TARGET_DIR),target)/debug/kvd"
+
+# The OpenAPI document against a member, with random requests: make openapi EXAMPLES=100 SEED=42.
+# Wants `pip install jsonschema schemathesis`.
+openapi:
+	$(CARGO) test --workspace --no-run
+	$(PYTHON) tests/foreign/openapi "$(or $(CARGO_TARGET_DIR),target)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
 
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
 compare: programs

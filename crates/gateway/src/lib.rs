@@ -19,7 +19,7 @@
 //! [`peer_router`] HTTP requests between members.
 //!
 //! The v2 API also needs a [`V2`]. The paths under `/v1` are kvd's own. They answer what etcd's API
-//! cannot.
+//! cannot. `/openapi.json` describes `/v3` and `/v1`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -37,6 +37,7 @@ mod json;
 mod login;
 mod member;
 mod metrics;
+mod openapi;
 mod paths;
 mod peer;
 mod pprof;

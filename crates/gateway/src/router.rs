@@ -16,7 +16,9 @@ use crate::member::Member;
 use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
-use crate::{audit, autopilot, error, hangup, info, metrics, peer, pprof, probes, v1, websocket};
+use crate::{
+    audit, autopilot, error, hangup, info, metrics, openapi, peer, pprof, probes, v1, websocket,
+};
 
 /// Settings of the client port.
 #[derive(Clone, Debug)]
@@ -94,6 +96,7 @@ pub fn client_router(
             .iter()
             .fold(Router::new(), |r, path| r.route(path, any(serve_v3)));
         router = router.merge(routes.with_state(gateway));
+        router = router.route("/openapi.json", any(openapi::serve));
     }
     let access = Access {
         member: member.clone(),

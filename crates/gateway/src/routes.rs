@@ -3,6 +3,8 @@
 //! `KV.RangeStream` has no route in etcd either. Source: the HTTP annotations in etcd's
 //! `api/etcdserverpb/rpc.proto` and in the protos of the lock and election services.
 
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+
 /// `(path, service, method)`. All are called with POST.
 pub const ROUTES: &[(&str, &str, &str)] = &[
     ("/v3/kv/range", "etcdserverpb.KV", "Range"),
@@ -130,11 +132,21 @@ pub const ROUTES: &[(&str, &str, &str)] = &[
     ("/v3/election/resign", "v3electionpb.Election", "Resign"),
 ];
 
+/// Returns each path with the descriptor of its RPC.
+pub(crate) fn rpcs() -> impl Iterator<Item = (&'static str, MethodDescriptor)> {
+    let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS)
+        .expect("the descriptors come from the build of kvd-api");
+    ROUTES.iter().map(move |(path, service, method)| {
+        let rpc = (pool.get_service_by_name(service))
+            .and_then(|service| service.methods().find(|rpc| rpc.name() == *method))
+            .expect("a test compares every route with the descriptors");
+        (*path, rpc)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-
-    use prost_reflect::DescriptorPool;
 
     use super::*;
 

@@ -13,12 +13,12 @@ use http::request::Parts;
 use http::{HeaderMap, Method, header};
 use kvd_api::call::parse_timeout;
 use kvd_api::unread;
-use prost_reflect::{DescriptorPool, MessageDescriptor};
+use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
-use crate::routes::ROUTES;
+use crate::routes;
 use crate::transcoder::Transcoder;
 use crate::v3_stream::{self, Requests};
 
@@ -53,13 +53,7 @@ pub(crate) struct Rpc {
 impl Gateway {
     /// Creates a gateway to `rpcs`, for requests of at most `max_request_bytes`.
     pub(crate) fn new(rpcs: Arc<dyn Rpcs>, max_request_bytes: usize) -> Gateway {
-        let pool = DescriptorPool::decode(kvd_api::DESCRIPTORS)
-            .expect("the descriptors come from the build of kvd-api");
-        let routes = ROUTES.iter().map(|(path, service, method)| {
-            let rpc = Rpc::find(&pool, service, method)
-                .expect("a test compares every route with the descriptors");
-            (*path, rpc)
-        });
+        let routes = routes::rpcs().map(|(path, method)| (path, Rpc::new(&method)));
         Gateway {
             rpcs,
             routes: routes.collect(),
@@ -158,16 +152,14 @@ impl Gateway {
 }
 
 impl Rpc {
-    fn find(pool: &DescriptorPool, service: &str, method: &str) -> Option<Rpc> {
-        let service = pool.get_service_by_name(service)?;
-        let method = service.methods().find(|m| m.name() == method)?;
-        Some(Rpc {
-            path: format!("/{}/{}", service.full_name(), method.name()),
+    fn new(method: &MethodDescriptor) -> Rpc {
+        Rpc {
+            path: format!("/{}/{}", method.parent_service().full_name(), method.name()),
             input: method.input(),
             output: method.output(),
             client_streams: method.is_client_streaming(),
             server_streams: method.is_server_streaming(),
-        })
+        }
     }
 }
 

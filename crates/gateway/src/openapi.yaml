@@ -1,0 +1,481 @@
+# The written part of /openapi.json. openapi.rs adds the version, and the paths and schemas of /v3.
+openapi: 3.1.0
+info:
+  title: kvd
+  license: {name: Apache-2.0, identifier: Apache-2.0}
+  description: |
+    `/v3` is etcd's JSON gateway. Keys and values are in Base64, 64-bit integers are strings, and answers omit
+    fields with the value zero. Requests may also have names in lowerCamelCase, numbers for integers and enums,
+    and null for an absent field. The member skips unknown fields.
+
+    `/v1` has kvd's own endpoints. Their IDs are hexadecimal, sizes are in bytes, and times are in seconds
+    since 1970. Later versions may add fields.
+servers: [{url: /}]
+security: [{}, {token: []}]
+
+# The summary of each RPC of /v3. This key is not part of the document.
+summaries:
+  Range: Get a key or a range of keys
+  Put: Put a key
+  DeleteRange: Delete a key or a range of keys
+  Txn: Compare keys, then run one of two lists of operations atomically
+  Compact: Drop the history before a revision
+  Watch: Stream the changes of keys
+  LeaseGrant: Create a lease with a time to live
+  LeaseRevoke: End a lease and delete its keys
+  LeaseKeepAlive: Renew a lease
+  LeaseTimeToLive: Get the remaining time and the keys of a lease
+  LeaseLeases: List the leases
+  MemberAdd: Add a member
+  MemberRemove: Remove a member
+  MemberUpdate: Change the peer URLs of a member
+  MemberList: List the members
+  MemberPromote: Make a learner a voter
+  Alarm: List, raise or disarm alarms
+  Status: Get the status of this member
+  Defragment: Free the unused space of this member's store
+  Hash: Hash this member's whole store
+  HashKV: Hash this member's keys up to a revision
+  Snapshot: Stream a snapshot in pieces
+  MoveLeader: Make another member the leader
+  Downgrade: Validate, enable or cancel a downgrade of etcd's version
+  AuthEnable: Turn authentication on
+  AuthDisable: Turn authentication off
+  AuthStatus: Tell whether authentication is on
+  Authenticate: Get a token for a name and a password
+  UserAdd: Add a user
+  UserGet: Get the roles of a user
+  UserList: List the users
+  UserDelete: Delete a user
+  UserChangePassword: Change the password of a user
+  UserGrantRole: Give a role to a user
+  UserRevokeRole: Take a role from a user
+  RoleAdd: Add a role
+  RoleGet: Get the permissions of a role
+  RoleList: List the roles
+  RoleDelete: Delete a role
+  RoleGrantPermission: Let a role read or write a range of keys
+  RoleRevokePermission: Take a permission from a role
+  Lock: Wait for a lock and take it
+  Unlock: Release a lock
+  Campaign: Wait to lead an election
+  Proclaim: Change the value of an election's leader
+  Leader: Get the leader of an election
+  Observe: Stream the leaders of an election
+  Resign: Stop leading an election
+
+paths:
+  /v1/members:
+    get:
+      operationId: GetMembers
+      summary: Get the state of every member
+      tags: [Monitoring]
+      responses:
+        default: &error {$ref: '#/components/responses/Error'}
+        '200':
+          description: The members, as the member that answers reaches them.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [cluster_id, member_id, leader_id, alarms, members]
+                properties:
+                  cluster_id: &id {type: string, pattern: '^[0-9a-f]{1,16}$'}
+                  member_id: *id
+                  leader_id: *id
+                  alarms:
+                    type: array
+                    items: {type: object, properties: {member_id: *id, alarm: &text {type: string}}}
+                  members:
+                    type: array
+                    items:
+                      type: object
+                      description: A member that does not answer has no figures.
+                      required: [id, name, role, healthy, problems]
+                      properties:
+                        id: *id
+                        name: *text
+                        role: {type: string, enum: [leader, follower, learner, unknown]}
+                        healthy: &flag {type: boolean}
+                        problems: &texts {type: array, items: *text}
+                        version: *text
+                        kvd_version: *text
+                        revision: &integer {type: integer, format: int64}
+                        db_size: *integer
+                        db_size_in_use: *integer
+                        db_size_quota: *integer
+                        raft_term: *integer
+                        raft_index: *integer
+                        raft_applied_index: *integer
+                        lag: *integer
+                        received_percent: *integer
+                        silent_seconds: *integer
+                        conditions: &conditions {type: array, items: {$ref: '#/components/schemas/Condition'}}
+  /v1/history:
+    get:
+      operationId: GetHistory
+      summary: Get some metrics of the last hour
+      tags: [Monitoring]
+      responses:
+        default: *error
+        '200':
+          description: The samples of each member. `age` has the age of each sample in seconds.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [members]
+                properties:
+                  members:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        id: *id
+                        name: *text
+                        failure: *text
+                        history:
+                          type: object
+                          additionalProperties: {type: array, items: {type: [number, 'null']}}
+  /v1/conditions:
+    get:
+      operationId: GetConditions
+      summary: Get the health conditions of this member
+      tags: [Monitoring]
+      responses: &checked
+        default: *error
+        '200':
+          description: The conditions.
+          content:
+            application/json:
+              schema: {type: object, required: [conditions], properties: {conditions: *conditions}}
+  /v1/autopilot:
+    get:
+      operationId: GetAutopilot
+      summary: Get the health of the cluster and the plans of autopilot
+      tags: [Monitoring]
+      responses:
+        default: *error
+        '200':
+          description: While authentication is on, a caller without a login gets only `healthy`.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [healthy]
+                properties:
+                  enabled: *flag
+                  auth_enabled: *flag
+                  name: *text
+                  phase: {type: string, enum: [waiting, joining, refused, member]}
+                  reason: *text
+                  seen:
+                    type: array
+                    items: {type: object, properties: {address: *text, name: *text, state: *text}}
+                  cluster_id: *text
+                  member_id: *text
+                  leader: *text
+                  from_leader: *flag
+                  healthy: *flag
+                  failure_tolerance: *integer
+                  voters: *integer
+                  desired_replicas: &integer-or-null {type: [integer, 'null'], format: int64}
+                  desired_source: *text
+                  desired_error: *text
+                  next: {type: [object, 'null'], properties: {action: *text, member: *text, reason: *text}}
+                  held: {type: array, items: {type: object, properties: {member: *text, reason: *text}}}
+                  members:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        id: *id
+                        name: *text
+                        peer_urls: *texts
+                        client_urls: *texts
+                        role: *text
+                        healthy: *flag
+                        last_contact_ms: *integer-or-null
+                        lag: *integer-or-null
+                        stable_ms: *integer
+                        desired: {type: [boolean, 'null']}
+                  actions:
+                    type: array
+                    items:
+                      type: object
+                      properties: {action: *text, member: *text, reason: *text, error: *text, age_ms: *integer}
+  /v1/busiest:
+    get:
+      operationId: GetBusiest
+      summary: Get the busiest prefixes, users and client addresses
+      tags: [Monitoring]
+      parameters:
+        - &member
+          name: member
+          in: query
+          description: The ID of a member. The default is the member that answers.
+          schema: *id
+      responses:
+        default: *error
+        '200':
+          description: The load in the last `seconds`. The names of prefixes are in Base64.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [seconds, prefixes, users, addresses]
+                properties:
+                  seconds: {type: number}
+                  prefixes: &loads {type: array, items: {$ref: '#/components/schemas/Load'}}
+                  users: *loads
+                  addresses: *loads
+  /v1/times:
+    get:
+      operationId: GetTimes
+      summary: Get the times at which revisions were written
+      tags: [Keys]
+      responses:
+        default: *error
+        '200':
+          description: A revision and its time in each line.
+          content: {text/plain: {schema: *text}}
+  /v1/folders:
+    get:
+      operationId: GetFolders
+      summary: Count keys and their bytes by folder
+      tags: [Keys]
+      parameters:
+        - {name: prefix, in: query, schema: *text, description: Counts only the keys that begin with it.}
+        - {name: containing, in: query, schema: *text, description: Counts only the keys that contain it.}
+        - {name: from, in: query, schema: *text, description: The decoded `next` of the page before.}
+        - {name: revision, in: query, schema: *integer, description: The default is the newest.}
+        - name: depth
+          in: query
+          description: Levels below the prefix. With 0 each key stands by itself.
+          schema: {type: integer, minimum: 0, maximum: 4294967295, default: 1}
+        - name: limit
+          in: query
+          description: Most folders in the answer.
+          schema: {type: integer, minimum: 1, maximum: 10000, default: 10000}
+      responses:
+        default: *error
+        '200':
+          description: A page of folders. `next` is there if more follow.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [revision, folders]
+                properties:
+                  revision: *integer
+                  next: &bytes {$ref: '#/components/schemas/Bytes'}
+                  folders:
+                    type: array
+                    items:
+                      type: object
+                      required: [name, keys, bytes, history_bytes]
+                      properties:
+                        {name: *bytes, keys: *integer, bytes: *integer, history_bytes: *integer, value_bytes: *integer}
+  /v1/quotas:
+    get:
+      operationId: GetQuotas
+      summary: List the quotas that the caller may see
+      tags: [Keys]
+      responses:
+        default: *error
+        '200':
+          description: The quotas with their usage. A limit of 0 is none.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [quotas]
+                properties:
+                  quotas:
+                    type: array
+                    items:
+                      type: object
+                      properties:
+                        prefix: *bytes
+                        warn_only: *flag
+                        bytes: &usage {type: object, properties: {used: *integer, limit: *integer}}
+                        keys: *usage
+                        history_bytes: *usage
+  /v1/defragment:
+    post:
+      operationId: DefragmentMember
+      summary: Free the unused space of any member's store
+      tags: [Maintenance]
+      parameters: [*member]
+      responses: &done
+        default: *error
+        '200': {description: Done., content: {application/json: {schema: {type: object}}}}
+  /v1/snapshot:
+    get:
+      operationId: GetSnapshot
+      summary: Download a snapshot
+      tags: [Backup]
+      responses:
+        default: *error
+        '200':
+          description: The file that `kvctl snapshot save` writes.
+          content: {application/octet-stream: {}}
+  /v1/backup:
+    get:
+      operationId: GetBackup
+      summary: Get the state of the continuous backup
+      tags: [Backup]
+      responses:
+        default: *error
+        '200':
+          description: A member without `--backup-to` answers only `enabled`.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [enabled]
+                properties:
+                  enabled: *flag
+                  to: *text
+                  history: &text-or-null {type: [string, 'null']}
+                  branch: *text-or-null
+                  key: *text-or-null
+                  waits_for_take_over: *flag
+                  age_seconds: *integer
+                  is_checked: *flag
+                  is_complete: *flag
+                  newest: {type: [object, 'null'], properties: {time: *integer, revision: *integer, member: *id}}
+                  full_copy:
+                    {type: [object, 'null'], properties: {time: *integer, revision: *integer, bytes: *integer}}
+                  restorable_since: *integer-or-null
+                  ranges: &spans
+                    type: array
+                    items:
+                      type: object
+                      properties: {first_revision: *integer, last_revision: *integer, from: *integer, until: *integer}
+                  gaps: *spans
+                  problem: *text-or-null
+                  proof:
+                    type: [object, 'null']
+                    description: The last verification.
+                    properties: {time: *integer, revision: *integer, ok: *flag, error: *text-or-null}
+                  failure: {type: [object, 'null'], properties: {action: *text, error: *text, time: *integer}}
+  /v1/follow:
+    get:
+      operationId: GetMigration
+      summary: Get the state of a live migration or a standby
+      tags: [Migration]
+      responses:
+        default: *error
+        '200':
+          description: The state. `old_revision` is that of the source cluster.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [phase, revision]
+                properties:
+                  phase: *text
+                  revision: *integer
+                  old_revision: *integer-or-null
+                  behind_ms: *integer-or-null
+                  trouble: *text
+                  skipped_endpoints: *texts
+                  writes: *integer
+                  direct_writes: *integer
+                  last_direct_write:
+                    {type: [object, 'null'], properties: {revision: *integer, ago_ms: *integer, prefix: *text}}
+                  quiet_ms: *integer-or-null
+                  taken_over_at: *integer-or-null
+                  can_give_back: *flag
+                  failure: *text
+  /v1/follow/check:
+    post:
+      operationId: CheckCutover
+      summary: Run the checks of a cutover, without the cutover
+      tags: [Migration]
+      parameters:
+        - &quiet-for
+          name: quiet-for
+          in: query
+          description: Time without direct writes to the source cluster, such as `30s`.
+          schema: *text
+      responses: *checked
+  /v1/follow/take-over:
+    post:
+      operationId: TakeOver
+      summary: Cut over from the source cluster
+      tags: [Migration]
+      parameters:
+        - *quiet-for
+        - {name: force, in: query, schema: *flag, description: As `kvctl follow take-over --force`.}
+        - {name: old-cluster-lost, in: query, schema: *flag, description: The source cluster is lost for good.}
+      responses:
+        default: *error
+        '200':
+          description: The revision of the cutover.
+          content:
+            application/json:
+              schema: {type: object, required: [revision], properties: {revision: *integer}}
+  /v1/follow/give-back:
+    post:
+      operationId: GiveBack
+      summary: Undo a cutover after which nothing has changed
+      tags: [Migration]
+      responses: *done
+  /v1/follow/finish:
+    post:
+      operationId: FinishMigration
+      summary: Stop checking the source cluster after a cutover
+      tags: [Migration]
+      responses: *done
+
+components:
+  securitySchemes:
+    token:
+      type: apiKey
+      in: header
+      name: Authorization
+      description: The token from `/v3/auth/authenticate`. Needed while authentication is on.
+  responses:
+    Error:
+      description: The call failed. A refused host name or certificate, or a member that is starting, gets text.
+      content:
+        application/json: {schema: &failure {$ref: '#/components/schemas/Error'}}
+        text/plain: {schema: *text}
+    StreamError:
+      description: The request is malformed, or the call failed before its first reply.
+      content:
+        application/json:
+          schema: {oneOf: [*failure, {type: object, required: [error], properties: {error: *failure}}]}
+        text/plain: {schema: *text}
+  schemas:
+    Bytes: {type: string, format: byte, contentEncoding: base64}
+    Int64: {type: string, format: int64, pattern: '^(0|-?[1-9][0-9]{0,18})$'}
+    Uint64: {type: string, format: uint64, pattern: '^(0|[1-9][0-9]{0,19})$'}
+    Error:
+      type: object
+      required: [code, message]
+      properties:
+        code: {type: integer, format: int32, description: The gRPC status code.}
+        message: *text
+    Condition:
+      type: object
+      required: [name, state, cause, remedy]
+      properties:
+        name: *text
+        state: {type: string, enum: [good, bad, unknown]}
+        cause: *text
+        remedy: *text
+        runbook: {type: string, description: The section of the manual. The checks of a cutover have none.}
+    Load:
+      type: object
+      properties:
+        name: *text
+        reads: *integer
+        writes: *integer
+        events: *integer
+        bytes: *integer
+        errors: *integer
+        timed: {type: integer, format: int64, description: The calls whose time is in `microseconds`.}
+        microseconds: *integer
