@@ -76,6 +76,17 @@ impl Condition {
         ]
     }
 
+    /// Returns the section of the manual about a member's condition. The checks of a cutover have none.
+    pub fn runbook(&self) -> String {
+        format!("docs/runbooks.md#{}", self.name)
+    }
+
+    /// Returns the fields in JSON of a member's condition.
+    pub fn fields_with_runbook(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let fields = self.fields().map(|(name, text)| (name, text.to_owned()));
+        fields.into_iter().chain([("runbook", self.runbook())])
+    }
+
     fn new(name: &str, state: State, cause: String, remedy: String) -> Condition {
         Condition {
             name: name.to_owned(),

@@ -72,6 +72,7 @@ export function problemsView(found) {
       {},
       some.map(({ cause }) => h('div', {}, state(false), ' ', h('strong', {}, cause))),
       h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
+      some[0].runbook ? h('p', { class: 'muted' }, `Runbook: ${some[0].runbook}`) : null,
     ),
   );
   return h('ul', { class: 'plain problems' }, items);

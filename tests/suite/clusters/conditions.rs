@@ -54,6 +54,8 @@ async fn page_metrics_and_doctor_show_one_list() -> Result<()> {
     for expected in [
         alarms["cause"].as_str(),
         alarms["remedy"].as_str(),
+        alarms["runbook"].as_str(),
+        Some("Runbook: docs/runbooks.md#alarms\n"),
         Some("m0  unknown  disk_latency"),
     ] {
         ensure!(text.contains(expected.context("a text")?), "{text}");

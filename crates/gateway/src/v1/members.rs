@@ -182,7 +182,9 @@ fn one(standing: &Standing, committed: u64) -> Value {
     });
     if !answer.conditions.is_empty() {
         let conditions = answer.conditions.iter();
-        one["conditions"] = conditions.map(|it| Value::from_iter(it.fields())).collect();
+        one["conditions"] = conditions
+            .map(|it| Value::from_iter(it.fields_with_runbook()))
+            .collect();
     }
     if let Some(percent) = answer.received_percent {
         one["received_percent"] = json!(percent);

@@ -52,7 +52,7 @@ pub(crate) async fn conditions(call: Call, _: ReportRequest) -> Result<Report> {
     let conditions = call.member.conditions();
     let conditions: Vec<Value> = conditions
         .iter()
-        .map(|it| Value::from_iter(it.fields()))
+        .map(|it| Value::from_iter(it.fields_with_runbook()))
         .collect();
     Ok(report(&json!({ "conditions": conditions })))
 }

@@ -43,7 +43,7 @@ const TIMERS: [(&str, &str); 2] = [
 /// A finding and its remedy.
 struct Finding {
     problem: String,
-    /// Says what to do, with commands that can be run as they are. No package holds the manual.
+    /// Says what to do, with commands that can be run as they are. It is complete without the manual.
     remedy: String,
 }
 
@@ -191,15 +191,15 @@ fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
 /// Adds the bad conditions. Those of the whole cluster, which each member reports, are added once.
 fn of_conditions(members: &[MemberReport], findings: &mut Vec<Finding>) {
     let mut seen = BTreeSet::new();
-    for Condition { cause, remedy, .. } in members
+    for condition in members
         .iter()
         .flat_map(|one| &one.conditions)
         .filter(|it| it.state() == State::Bad)
     {
-        if seen.insert(cause) {
+        if seen.insert(&condition.cause) {
             findings.push(Finding {
-                problem: cause.clone(),
-                remedy: remedy.clone(),
+                problem: condition.cause.clone(),
+                remedy: format!("{} Runbook: {}", condition.remedy, condition.runbook()),
             });
         }
     }
@@ -214,7 +214,7 @@ fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -
         for condition in conditions {
             let (state, cause) = (condition.state().name(), &condition.cause);
             if json {
-                let condition = Value::from_iter(condition.fields());
+                let condition = Value::from_iter(condition.fields_with_runbook());
                 writeln!(
                     to.out,
                     "{}",
