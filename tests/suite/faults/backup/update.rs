@@ -1,4 +1,4 @@
-//! A cluster of an earlier version (`KVD_RELEASED`) is updated member by member, and gets a backup with that.
+//! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::programs;
 use kvd_tests::workload::{self, Histories, Options, Workload};
+use serde_json::json;
 
 use super::{SOON, open, restore, wait_fresh};
 
@@ -28,6 +29,58 @@ async fn old_and_new_members_serve_together_and_the_new_ones_back_up() -> Result
         wait_fresh(&cluster.members[index]).await?;
         let restored = cluster.folder().join(format!("restored-{index}"));
         restore(&url, &[], &restored, &[])?;
+        ensure!(open(&restored)?.hash_history(0)?.hash == hash.hash);
+    }
+    Ok(())
+}
+
+/// Clients use the two members that stay up, as behind a load balancer. The leader goes first, so that the
+/// upgrade has the most changes of leader.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() -> Result<()> {
+    let old = programs::released()?.join("kvd");
+    let destination = tempfile::tempdir()?;
+    let url = format!("file://{}", destination.path().display());
+    // No limit ends on a busy machine.
+    let timeout = "--election-timeout=5000";
+    let arguments = ["--backup-to", &url, "--backup-interval=200ms", timeout];
+    let mut cluster = Cluster::start_program(Some(&old), 3, &arguments).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    let options = Options {
+        clients: 4,
+        keys: 3,
+        seed: 46,
+        operations: 1_000,
+        pause: Duration::from_millis(2),
+        patience: SOON,
+    };
+    let first = cluster.leader().await?;
+    let (mut earlier, mut hashes) = (Histories::new(), Vec::new());
+    for index in (first..first + 3).map(|turn| turn % 3) {
+        let mut others = cluster.client_urls();
+        let own = others.remove(index);
+        let running = Workload::start(&others, &options)?;
+        running.progress(100).await?;
+        ensure!(cluster.members[index].terminate(SOON).await?.success());
+        running.progress(100).await?;
+        cluster.members[index].set_program(None);
+        cluster.restart(index).await?;
+        running.progress(100).await?;
+        let failures = running.failures();
+        ensure!(failures.is_empty(), "requests failed: {failures:?}");
+        let mut histories = running.finish(&earlier).await?;
+        workload::read_back(&mut histories, &own).await?;
+        workload::verify(&workload::continued(&histories, &earlier))?;
+        earlier = histories;
+        hashes.push(cluster.equal_hashes(SOON).await?);
+    }
+    let status = wait_fresh(&cluster.members[first]).await?;
+    ensure!(status["gaps"] == json!([]), "{status}");
+    for hash in hashes {
+        let revision = hash.header.unwrap_or_default().revision;
+        let restored = cluster.folder().join(format!("restored-{revision}"));
+        restore(&url, &[&format!("--revision={revision}")], &restored, &[])?;
         ensure!(open(&restored)?.hash_history(0)?.hash == hash.hash);
     }
     Ok(())
