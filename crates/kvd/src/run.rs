@@ -256,7 +256,7 @@ impl Run<'_> {
         let http = texts(&settings.listen_client_http_urls);
         let url = http.first().or(clients.first());
         if let Some(url) = url.filter(|url| settings.monitoring.ui && url.starts_with("http")) {
-            info!("the page is at {url}/ui/");
+            info!("the web UI is at {url}/ui/");
         }
     }
 

@@ -52,7 +52,7 @@ pub(crate) enum Command {
     /// Manages snapshot files
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Restores any moment of a continuous backup (kvd --backup-to) to a kvd data directory or a file
+    /// Point-in-time recovery: restores a continuous backup (kvd --backup-to) to a data directory or a file
     Restore(FromBackup),
     /// Lists and deletes the histories of a continuous backup
     #[command(subcommand)]

@@ -227,7 +227,7 @@ fn catch_panic<T>(
 ) -> std::result::Result<T, Fault> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
         Err(Fault::new(
-            "the state machine panicked; the log has the place",
+            "the state machine panicked; the log has the location",
         ))
     })
 }

@@ -369,7 +369,7 @@ impl NodeParts {
 /// Runs a task of the node. A panic in it stops the node with a fault.
 async fn supervise(context: Arc<NodeContext>, name: &'static str, task: BoxFuture<'static, ()>) {
     if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-        let fault = format!("its task {name} panicked; the log has the place");
+        let fault = format!("its task {name} panicked; the log has the location");
         context.status.send_modify(|status| status.fail(fault));
     }
 }

@@ -212,7 +212,7 @@ function showHelp() {
       ? Object.entries(VIEW_SHORTCUTS).flatMap(([name, rows]) => [h('h3', {}, name), list(rows)])
       : []),
     h('h3', {}, 'Notes'),
-    h('p', {}, 'The page is a client of the member that serves it, and has the permissions of its user.'),
+    h('p', {}, 'The web UI is a client of the member that serves it, and has the permissions of its user.'),
     h('p', {}, 'Bytes that are not text are written as \\xNN, in names and in search. A change is made only if the key has not changed since you read it.'),
     h('p', { class: 'muted' }, `kvd ${api.port.version}`),
     h('div', { class: 'actions' }, button('Close', () => dialog.close(), { class: 'primary' })),

@@ -161,7 +161,7 @@ async function form(reason) {
       'form',
       { onsubmit },
       reason ? h('p', { class: 'notice' }, reason) : null,
-      h('p', { class: 'muted' }, 'This cluster requires a user. The page has the permissions of its user.'),
+      h('p', { class: 'muted' }, 'This cluster requires a user. The web UI has the permissions of its user.'),
       field('User', user),
       field('Password', password),
       problem.element,

@@ -82,7 +82,7 @@ pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> 
     .await
 }
 
-/// Checks that every member has the same history as the old cluster up to `revision`.
+/// Checks that every member has the same history as the source cluster up to `revision`.
 pub(super) async fn compare(old: &Client, cluster: &Cluster, revision: i64) -> Result<()> {
     let endpoint = old.endpoints().next().context("an endpoint")?.to_owned();
     wait::until("equal hashes", SOON, || async {
@@ -161,7 +161,7 @@ async fn check_answers(running: Workload, earlier: &Histories, url: &str) -> Res
     Ok(histories)
 }
 
-/// Copies the old cluster, moves the clients, takes over, and goes on without it.
+/// Copies the source cluster, moves the clients, takes over, and goes on without it.
 async fn take_over(server: Server) -> Result<()> {
     let old = Client::builder([server.url()]).build()?;
     fill(&old, 7).await?;
@@ -180,7 +180,7 @@ async fn take_over(server: Server) -> Result<()> {
     let guarded = said(kvctl(&cluster, &["follow", "take-over", "--help"])?)?;
     ensure!(guarded.contains("--old-cluster-lost"), "{guarded}");
 
-    // The take-over is not noticed by clients that were moved.
+    // The cutover is not noticed by clients that were moved.
     let lease = new.lease_grant(3, 0).await?;
     let mut renewals = new.lease_keep_alive(lease.id);
     let leased = PutOptions::new().lease(lease.id);
@@ -359,7 +359,7 @@ async fn a_read_only_copy_opens_when_the_old_cluster_is_lost() -> Result<()> {
 
     let lost = ["follow", "take-over", "--old-cluster-lost"];
     let refused = String::from_utf8(kvctl(&cluster, &lost)?.stderr)?;
-    ensure!(refused.contains("the old cluster answers"), "{refused}");
+    ensure!(refused.contains("the source cluster answers"), "{refused}");
     old.lease_grant(3600, 9).await?;
     old.put("leased", "1", PutOptions::new().lease(9)).await?;
     let last = revision(&new).await?;
@@ -437,7 +437,7 @@ async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     Ok(())
 }
 
-/// The old cluster is replaced by one with the same ID and revision, as after a restore.
+/// The source cluster is replaced by one with the same ID and revision, as after a restore.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_difference_is_named_and_blocks_the_take_over() -> Result<()> {
     async fn write(old: &Cluster, values: [&str; 3]) -> Result<()> {

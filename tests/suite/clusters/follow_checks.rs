@@ -78,7 +78,10 @@ async fn clients_that_stay_behind_are_named_until_they_have_moved() -> Result<()
     }
     drop(writer);
     let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
-    ensure!(reason.contains("is renewed at the old cluster"), "{reason}");
+    ensure!(
+        reason.contains("is renewed at the source cluster"),
+        "{reason}"
+    );
 
     drop(holder);
     let _moved = repeat(&new, Duration::from_secs(1), renew);
@@ -225,7 +228,7 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready() -> Result<()> {
         let reply = ready()?;
         ensure!(reply.status == 503, "{reply:?}");
         let status = said(kvctl(&standby, &["follow", "status"])?)?;
-        ensure!(status.contains("the old cluster is fenced"), "{status}");
+        ensure!(status.contains("the source cluster is fenced"), "{status}");
         Ok(())
     })
     .await?;

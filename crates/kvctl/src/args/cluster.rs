@@ -34,17 +34,17 @@ pub(crate) enum BackupCommand {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum FollowCommand {
-    /// Prints how far this cluster has copied the other one, and if it can take over
+    /// Prints how far this cluster has copied the source cluster, and if a cutover is possible
     Status(Ignored),
-    /// Checks every precondition of the take-over, and changes nothing
+    /// Checks every precondition of the cutover, and changes nothing
     #[command(override_usage = "check [options]")]
     Check(QuietArgs),
-    /// Makes this cluster take the writes, and fences the old one
+    /// Cutover: makes this cluster take the writes, and fences the source cluster
     #[command(override_usage = "take-over [options]")]
     TakeOver(TakeOverArgs),
-    /// Lets the old cluster continue, while this one has changed nothing
+    /// Rollback: lets the source cluster continue, while this one has changed nothing
     GiveBack(Ignored),
-    /// Ends the migration: this cluster no longer keeps the old one fenced
+    /// Ends the migration: this cluster no longer keeps the source cluster fenced
     Finish(Ignored),
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum FollowCommand {
 pub(crate) struct QuietArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Wait until no client has used the old cluster directly for this long
+    /// Wait until no client has used the source cluster directly for this long
     #[arg(long, value_name = "duration", default_value = "30s", value_parser = duration::parse)]
     pub(crate) quiet_for: Duration,
 }
@@ -64,7 +64,7 @@ pub(crate) struct TakeOverArgs {
     /// Leave out the comparison of the data, and the search for other clients
     #[arg(long)]
     pub(crate) force: bool,
-    /// The old cluster is gone for good: open with what is copied
+    /// The source cluster is gone for good: open with what is copied
     #[arg(long)]
     pub(crate) old_cluster_lost: bool,
 }

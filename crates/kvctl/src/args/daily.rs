@@ -171,10 +171,10 @@ pub(crate) struct DoctorArgs {
 pub(crate) struct TopArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Time between two pictures
+    /// Time between two refreshes
     #[arg(long, value_name = "duration", default_value = "2s", value_parser = duration::parse)]
     pub(crate) interval: Duration,
-    /// Print one picture as text
+    /// Print one refresh as text
     #[arg(long)]
     pub(crate) once: bool,
 }

@@ -245,7 +245,7 @@ const TXN_LONG: &str = "Txn reads multiple requests from standard input and appl
 const COMPACTION_LONG: &str = "Compacts the event history in kvd\n\n\
     The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.";
 
-const FOLLOW_LONG: &str = "Takes over from the running cluster that this one follows (kvd --follow).\n\n\
+const FOLLOW_LONG: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
     $ kvctl follow status\n$ kvctl follow check\n$ kvctl follow take-over\n";
 
 const HISTORY_LONG: &str = "Shows every change of a key that is not compacted, newest first.\n\n\
@@ -255,7 +255,7 @@ const DIFF_LONG: &str = "Shows the keys below a prefix that differ between two r
     $ kvctl diff app/ --from=10m\n$ kvctl diff --from=120 --to=140 --keys-only\n";
 
 const REVERT_LONG: &str = "Writes the keys below a prefix as they were at an earlier revision.\n\
-    Shows the changes and asks first. Fails if somebody else changes a key meanwhile.\n\
+    Shows the changes and asks first. Fails if another client changes a key in between.\n\
     Keys with a lease are left out.\n\n\
     $ kvctl revert app/ --to=10m\n\
     $ kvctl revert app/ --to=7d --only-deleted --from-backup=s3://backups/prod\n";
@@ -269,8 +269,8 @@ const COPY_LONG: &str = "A name that ends with / is a folder. Up to 126 keys are
 const TREE_LONG: &str = "Shows the keys as folders, with the number of keys in each.\n\n\
     $ kvctl tree\n$ kvctl tree /registry/ --depth=2\n$ kvctl tree --by=size\n";
 
-const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and writes it if nobody else has changed \
-    the key meanwhile. Asks before JSON or YAML becomes invalid.\n\n$ kvctl edit app/config\n";
+const EDIT_LONG: &str = "Opens a value in $VISUAL, $EDITOR or vi, and writes it unless another client has \
+    changed the key. Asks before JSON or YAML becomes invalid.\n\n$ kvctl edit app/config\n";
 
 const EXPORT_LONG: &str = "Prints the keys below a prefix as JSON, one a line, with their leases.\n\n\
     $ kvctl export app/ > app.jsonl\n$ kvctl export --rev=120 | jq .key\n";

@@ -39,14 +39,14 @@ pub(super) async fn run(
             client.finish_follow().await.map_err(refusal)?;
             writeln!(
                 to.out,
-                "The migration is finished: this cluster leaves the old one alone."
+                "The migration is finished: this cluster leaves the source cluster alone."
             )?;
         }
         FollowCommand::GiveBack(_) => {
             client.give_back().await.map_err(refusal)?;
             writeln!(
                 to.out,
-                "The old cluster continues, and this one follows it."
+                "The source cluster continues, and this one follows it."
             )?;
         }
     }
@@ -83,7 +83,7 @@ async fn check(
     }
     match conditions.iter().all(|it| it.state() == State::Good) {
         true => Ok(()),
-        false => Err(Failure::error("a take-over would be refused")),
+        false => Err(Failure::error("a cutover would be refused")),
     }
 }
 
@@ -206,7 +206,7 @@ impl fmt::Display for Described {
                 if let Some(old) = old.filter(|old| *old > at) {
                     write!(
                         f,
-                        "\nThe old cluster went on to revision {old}. Its changes are not here: stop its members."
+                        "\nThe source cluster went on to revision {old}. Its changes are not here: stop its members."
                     )?;
                 }
             }
@@ -219,7 +219,7 @@ impl fmt::Display for Described {
             }
             (phase, ..) => write!(
                 f,
-                "{phase}: revision {revision}; the old cluster does not answer, or refuses this one"
+                "{phase}: revision {revision}; the source cluster does not answer, or refuses this one"
             )?,
         }
         if !status.trouble.is_empty() {
@@ -251,7 +251,7 @@ impl fmt::Display for Described {
             )?;
         }
         if !status.failure.is_empty() {
-            write!(f, "\nThe last take-over was given up: {}", status.failure)?;
+            write!(f, "\nThe last cutover was given up: {}", status.failure)?;
         }
         Ok(())
     }
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(
             text.expect("a status"),
             "This cluster has taken over at revision 9. It has changed nothing since, so it can be given back.\n\
-             The old cluster went on to revision 11. Its changes are not here: stop its members."
+             The source cluster went on to revision 11. Its changes are not here: stop its members."
         );
     }
 

@@ -293,7 +293,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Time within which connections are closed whose certificates are no longer accepted, after a \
          change of TLS files or an expiry."),
     row(Own, "enable-ui", Bool, "true", Works,
-        "Serve the web page at /ui on the client and metrics ports."),
+        "Serve the web UI at /ui on the client and metrics ports."),
     row(Own, "discovery-dns", Text, "", Works,
         "Where --initial-cluster-state auto looks for members: names or HOST:PORT, separated by \
          commas, or file:PATH with one per line."),
@@ -321,12 +321,12 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "autopilot-min-quorum", Uint, "3", Works,
         "Minimum number of voters that stay when dead members are removed."),
     row(Own, "backup-to", Text, "", Works,
-        "Destination of a continuous backup: s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or \
+        "Object storage for a continuous backup: s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or \
          file:///FOLDER. The same for all members. Credentials come from the environment."),
     row(Own, "backup-interval", Duration, "10s", Works,
-        "Longest time until a change is in the backup."),
+        "Longest time until a change is in the backup (the RPO)."),
     row(Own, "backup-keep", Duration, "336h", Works,
-        "Time for which every moment can be restored (0 keeps everything)."),
+        "Retention: how far back point-in-time recovery reaches (0 keeps everything)."),
     row(Own, "backup-verify-interval", Duration, "24h", Works,
         "Time between two verifications, which compare the backup with the data (0 to disable)."),
     row(Own, "backup-rate-limit", Uint, "0", Works,
@@ -350,8 +350,8 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "restore-allow-unencrypted", Bool, "false", Works,
         "Restores unencrypted objects although --backup-key-file is given."),
     row(Own, "follow", List, "", Works,
-        "Endpoints of a running cluster, kvd or etcd, that this one copies and serves until kvctl follow \
-         take-over. See docs/migration.md."),
+        "Endpoints of the source cluster, kvd or etcd, of a live migration or a standby. This cluster copies \
+         and serves it until the cutover. See docs/migration.md."),
     row(Own, "follow-cacert", Text, "", Works,
         "File of trusted certificates for --follow."),
     row(Own, "follow-cert", Text, "", Works,
@@ -359,11 +359,11 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "follow-key", Text, "", Works,
         "Client key file for --follow."),
     row(Own, "follow-user", Login, "", Works,
-         "User with the role root in the cluster that --follow names, if that has users enabled."),
+         "User with the role root in the source cluster, if authentication is on there."),
     row(Own, "follow-password-file", Text, "", Works,
          "File with the password of --follow-user."),
     row(Own, "follow-read-only", Bool, "false", Works,
-        "Refuse writes while this cluster follows another one, instead of passing them on."),
+        "Refuse writes while this cluster follows another one, instead of forwarding them."),
     row(Own, "worker-threads", Uint, "0", Works,
         "Threads that serve connections (0 means one per core)."),
     row(Own, "memory-limit", Uint, "0", Works,

@@ -61,7 +61,7 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
         "newest",
         match (newest.is_null(), status["is_complete"] == true) {
             _ if status["waits_for_take_over"] == true => {
-                "nothing: the backup waits for the copy of the old cluster".to_owned()
+                "nothing: the backup waits for the copy of the source cluster".to_owned()
             }
             (true, _) => format!("nothing so far, {age} s after the start"),
             (_, true) => format!("revision {revision}, complete"),

@@ -112,7 +112,7 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
         writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
     notify(to, &format!("\n{}.", members.processes()))?;
-    let page = format!("The page is at {}/ui/.", clients[0]);
+    let page = format!("The web UI is at {}/ui/.", clients[0]);
     let end = "Ctrl-C ends the cluster and removes its data.";
     notify(to, &format!("{page} {end}"))?;
     signals.next().await;

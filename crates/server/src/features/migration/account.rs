@@ -111,9 +111,9 @@ pub(super) fn check_change(source: &SourceCluster, request: &Request) -> Result<
         {
             "write the new password into --follow-password-file on all members first"
         }
-        Request::AuthUserDelete(delete) if delete.name == user => "delete it after the take-over",
+        Request::AuthUserDelete(delete) if delete.name == user => "delete it after the cutover",
         Request::AuthUserRevokeRole(revoke) if revoke.name == user && revoke.role == ROOT_ROLE => {
-            "revoke the role after the take-over"
+            "revoke the role after the cutover"
         }
         _ => return Ok(()),
     };

@@ -37,7 +37,7 @@ use crate::error::{Error, Result};
 const QUOTA_PERCENT: i64 = 95;
 const MOVE_CLIENTS: &str = "move the other clients first";
 /// The remedy of an endpoint that is skipped.
-pub(super) const CORRECT_FOLLOW: &str = "name only members of the old cluster in --follow";
+pub(super) const CORRECT_FOLLOW: &str = "name only members of the source cluster in --follow";
 
 /// Takes the result of each check. Its error ends the checks.
 type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
@@ -74,7 +74,7 @@ pub(super) async fn require(
     quiet_for_ms: Option<u64>,
 ) -> Result<i64> {
     let first = run_essential(migration, source, &mut refuse).await?;
-    let first = first.ok_or_else(|| failed("the old cluster does not answer"))?;
+    let first = first.ok_or_else(|| failed("the source cluster does not answer"))?;
     if !force {
         run_others(migration, source, first, quiet_for_ms, &mut refuse).await?;
     }
@@ -202,7 +202,7 @@ pub(super) fn phase(migration: &Migration) -> Condition {
             "see kvctl follow status",
         ),
         Phase::Fencing | Phase::Lifting => (
-            "another take-over is under way".to_owned(),
+            "another cutover is under way".to_owned(),
             "wait for its end",
         ),
         Phase::Open => (
@@ -245,7 +245,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
     };
     if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
         let cause = format!(
-            "the old cluster has the alarm {}",
+            "the source cluster has the alarm {}",
             alarm.alarm().as_str_name()
         );
         let remedy = "if another cluster has taken over from it, follow that one; otherwise remove the cause \
@@ -303,6 +303,6 @@ async fn request_size(migration: &Migration) -> Condition {
             .find(|it| !it.is_empty())
             .cloned()
     });
-    let remedy = "give all members the --max-request-bytes and --max-txn-ops of the old cluster";
+    let remedy = "give all members the --max-request-bytes and --max-txn-ops of the source cluster";
     judge("request_size", cause, remedy)
 }

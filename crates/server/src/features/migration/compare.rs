@@ -65,7 +65,7 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
             Verdict::Equal => return Ok(()),
             Verdict::Differ { after, until } => {
                 let proof = format!(
-                    "the copy differs from the old cluster between the revisions {after} and {until}: {}",
+                    "the copy differs from the source cluster between the revisions {after} and {until}: {}",
                     divergence::CAUSES
                 );
                 return Err(divergence::record(migration, &proof).await);
@@ -73,7 +73,7 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
         }
     }
     Err(failed(
-        "the copy could not be compared, because the old cluster is compacted too often: try again",
+        "the copy could not be compared, because the source cluster is compacted too often: try again",
     ))
 }
 
@@ -144,6 +144,6 @@ async fn follower(source: &SourceCluster) -> Result<&Client> {
     let answers = join_all(questions).await.into_iter().flatten();
     let best = answers.min_by_key(|(is_leader, _)| *is_leader);
     Ok(best
-        .ok_or_else(|| failed("no member of the old cluster answers"))?
+        .ok_or_else(|| failed("no member of the source cluster answers"))?
         .1)
 }

@@ -79,7 +79,7 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
                 fence::look_for_foreign(migration, source.nearest_member().await?.0).await
             };
             if let Err(error) = looking.await {
-                tracing::debug!(%error, "cannot check the alarms of the old cluster; trying again");
+                tracing::debug!(%error, "cannot check the alarms of the source cluster; trying again");
             }
         }
     }
@@ -121,7 +121,7 @@ async fn lead(migration: &Migration, source: &SourceCluster) {
     };
     let ending = async {
         while let Err(error) = abort_stalled_cutovers(migration, source).await {
-            tracing::debug!(%error, "a take-over could not be ended; trying again");
+            tracing::debug!(%error, "a cutover could not be ended; trying again");
             sleep(RETRY).await;
         }
     };

@@ -88,7 +88,7 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
         .await
         .is_err()
     {
-        tracing::warn!("a member has not learned of the take-over yet");
+        tracing::warn!("a member has not learned of the cutover yet");
     }
     Ok(())
 }
@@ -121,7 +121,7 @@ async fn fence_and_open(
         ..state
     };
     if !advance_phase(migration, state.clone(), Phase::Fencing).await? {
-        return Err(failed("another take-over is under way"));
+        return Err(failed("another cutover is under way"));
     }
     let fencing = FollowState {
         number: state.number + 1,
@@ -136,7 +136,7 @@ async fn fence_and_open(
     let failure = error.to_string();
     // If this fails, the leader does it later.
     if let Err(error) = give_up(migration, fencing, &failure).await {
-        tracing::warn!(%error, "the take-over is not given up yet");
+        tracing::warn!(%error, "the cutover is not given up yet");
     }
     migration.member.read_barrier().await?;
     match migration.following.state() {
@@ -145,7 +145,7 @@ async fn fence_and_open(
         state if state.phase() == Phase::Fencing => Err(failed(format!(
             "{failure}. The leader decides which cluster continues: see kvctl follow status"
         ))),
-        _ => Err(failed(format!("{failure}. The old cluster continues"))),
+        _ => Err(failed(format!("{failure}. The source cluster continues"))),
     }
 }
 
@@ -168,7 +168,7 @@ async fn open(
     let alone = async {
         match fence::has_foreign(migration, client).await? {
             true => Err(failed(
-                "the old cluster has a second alarm CORRUPT: another cluster is taking over from it",
+                "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
             )),
             false => Ok(()),
         }
@@ -221,20 +221,20 @@ async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
     let doubt = match source.nearest_member().await {
         Ok(_) => {
             return Err(failed(
-                "the old cluster answers: take over without --old-cluster-lost",
+                "the source cluster answers: take over without --old-cluster-lost",
             ));
         }
         Err(_) if force => return Ok(()),
         Err(error) if refuses_account(&error) => {
-            "the old cluster runs, but refuses the account of this one: correct the account".to_owned()
+            "the source cluster runs, but refuses the account of this one: correct the account".to_owned()
         }
         Err(_) if source.check_endpoints().is_err() => format!(
-            "the old cluster may still run, because no endpoint leads to it ({}): {}",
+            "the source cluster may still run, because no endpoint leads to it ({}): {}",
             source.identity.skipped_endpoints().join("; "),
             checks::CORRECT_FOLLOW
         ),
         Err(_) if fence::check_no_foreign(migration).is_err() => {
-            "the old cluster was fenced at its last answer, so this copy may be outdated: follow the \
+            "the source cluster was fenced at its last answer, so this copy may be outdated: follow the \
              cluster that has taken over"
                 .to_owned()
         }
@@ -291,12 +291,12 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
     }
     let Some(source) = &migration.source else {
         return Err(failed(
-            "the old cluster's fence cannot be lifted: start the members with --follow again",
+            "the source cluster's fence cannot be lifted: start the members with --follow again",
         ));
     };
     let has_changed = || {
         failed(
-            "this cluster has accepted changes since it took over, which the old one does not have",
+            "this cluster has accepted changes since it took over, which the source cluster lacks",
         )
     };
     if state.changed {
@@ -315,7 +315,7 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
     match timeout(migration.member.request_timeout(), lifted).await {
         Ok(_) => Ok(()),
         Err(_) => Err(failed(
-            "the old cluster does not answer: it continues when it does",
+            "the source cluster does not answer: it continues when it does",
         )),
     }
 }
@@ -330,10 +330,10 @@ async fn check_can_continue(
     let refuse = |reason: String| failed(format!("{reason}. This cluster continues"));
     let answer = source.nearest_member().await;
     let (client, header) =
-        answer.map_err(|error| refuse(format!("the old cluster does not answer: {error}")))?;
+        answer.map_err(|error| refuse(format!("the source cluster does not answer: {error}")))?;
     if header.cluster_id != state.cluster_id || header.revision < state.revision {
         return Err(refuse(
-            "the old cluster lacks revisions of this one".to_owned(),
+            "the source cluster lacks revisions of this one".to_owned(),
         ));
     }
     let client = &client.with_timeout(ANSWER_WAIT);
@@ -347,13 +347,13 @@ async fn check_can_continue(
     let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
     let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
         refuse(format!(
-            "the old cluster does not renew the leases: {error}"
+            "the source cluster does not renew the leases: {error}"
         ))
     })?;
     let ended = ended.into_iter().flatten().collect();
     match direct_leases::find_promised(migration, ended).await? {
         Some(id) => Err(refuse(format!(
-            "the lease {id:016x} was renewed here, but has run out at the old cluster, which would delete \
+            "the lease {id:016x} was renewed here, but has run out at the source cluster, which would delete \
              its keys"
         ))),
         None => Ok(()),

@@ -74,7 +74,7 @@ pub(super) async fn wait_quiet(
             let term = answer.header.unwrap_or_default().raft_term;
             let (first_term, deadline) = deadlines.entry(answer.id).or_insert((term, f64::MAX));
             if term != *first_term {
-                return Err(failed("the old cluster has elected a leader: try again"));
+                return Err(failed("the source cluster has elected a leader: try again"));
             }
             if clock(asked_at) + ttl > *deadline + ERROR {
                 return describe(client, &standings, answer.id).await.map(Some);
@@ -177,7 +177,10 @@ pub(super) async fn name(client: &Client, id: i64) -> Result<String> {
 }
 
 async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<String> {
-    let lease = format!("{} is renewed at the old cluster", name(client, id).await?);
+    let lease = format!(
+        "{} is renewed at the source cluster",
+        name(client, id).await?
+    );
     let is_unknown = |it: &&Standing| {
         !it.answer
             .as_ref()

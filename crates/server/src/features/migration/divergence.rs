@@ -72,7 +72,8 @@ pub(super) async fn check_answer(
     if revision >= floor {
         return Ok(());
     }
-    let proof = format!("the old cluster went back from revision {floor} to {revision}: {CAUSES}");
+    let proof =
+        format!("the source cluster went back from revision {floor} to {revision}: {CAUSES}");
     Err(record(migration, &proof).await)
 }
 
@@ -89,7 +90,8 @@ pub(super) async fn check_events(
     {
         return Ok(());
     }
-    let proof = format!("the old cluster has another revision {revision} than the copy: {CAUSES}");
+    let proof =
+        format!("the source cluster has another revision {revision} than the copy: {CAUSES}");
     Err(record(migration, &proof).await)
 }
 

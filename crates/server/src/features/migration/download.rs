@@ -35,7 +35,7 @@ pub(super) async fn read<T: Send + 'static>(
     if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
         let (disk, free) = (room.path.display(), room.free);
         return Err(failed(format!(
-            "the snapshot of the old cluster has {bytes} bytes, and {disk} has only {free} free"
+            "the snapshot of the source cluster has {bytes} bytes, and {disk} has only {free} free"
         )));
     }
     let _copying = migration.member.space.copying(bytes);

@@ -37,7 +37,7 @@ const CONDITION: &str = "migration";
 /// Remedy of the health condition.
 const REMEDY: &str = "`kvctl follow status` tells the reason.";
 /// The trouble of a member that has lost `--follow` too early.
-const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the old cluster: \
+const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
 
 /// A member's part in following a source cluster.
@@ -126,7 +126,7 @@ impl Migration {
             let (size, prefix) = &*largest.lock();
             let (name, prefix) = (&config.name, escape::line(prefix));
             (*size > limit).then(|| format!(
-                "the old cluster has accepted a write of {size} {unit} to {prefix}, which would be too large \
+                "the source cluster has accepted a write of {size} {unit} to {prefix}, which would be too large \
                  for the limit of {limit} on member {name}"
             ))
         });

@@ -85,7 +85,7 @@ pub(super) fn check_no_foreign(migration: &Migration) -> Result<()> {
     let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
     match is_fenced && migration.following.owner().is_source() {
         true => Err(failed(
-            "kvd: the old cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
+            "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
              has taken over from it, follow that one with empty data directories",
         )),
         false => Ok(()),
@@ -106,7 +106,7 @@ pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -
     match refused.as_ref().map(kvd_client::Error::wire) {
         Some(Some(WireError::CorruptCluster)) => Ok(()),
         _ => Err(failed(
-            "the old cluster still takes changes after the alarm CORRUPT was raised",
+            "the source cluster still takes changes after the alarm CORRUPT was raised",
         )),
     }
 }

@@ -44,7 +44,7 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
         let reason = checked.err().map(|it| it.to_string()).unwrap_or_default();
         let before = std::mem::replace(&mut *notes.obstacle.lock(), reason.clone());
         if reason != before && !reason.is_empty() {
-            tracing::warn!(reason, "the old cluster is not guarded");
+            tracing::warn!(reason, "the source cluster is not guarded");
         }
     }
 }
@@ -62,7 +62,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     is_silent.store(answer.is_none(), Ordering::Relaxed);
     if is_refused {
         return Err(failed(
-            "the old cluster refuses the account of this one, so its fence is not checked: stop its \
+            "the source cluster refuses the account of this one, so its fence is not checked: stop its \
              members, or give --follow-password-file the password that is valid there",
         ));
     }
@@ -84,7 +84,7 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
 async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState) -> Result<()> {
     let alarms = client.alarm_list().await.map_err(|error| {
         failed(format!(
-            "the fence of the old cluster cannot be checked: {error}"
+            "the fence of the source cluster cannot be checked: {error}"
         ))
     })?;
     if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
@@ -96,7 +96,7 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
         .any(|it| fence::is_foreign(migration, it))
     {
         true => Err(failed(
-            "the old cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
+            "the source cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
              from it",
         )),
         false => Ok(()),
@@ -110,7 +110,7 @@ pub(super) fn lost_writes(migration: &Migration) -> Option<String> {
     let (first, last) = (last_copied(&state) + 1, state.slipped_revision.max(noted));
     (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
         format!(
-            "the old cluster took writes after the take-over, which are not here (its revisions {first} to \
+            "the source cluster took writes after the cutover, which are not here (its revisions {first} to \
              {last}): stop its members"
         )
     })
@@ -143,7 +143,7 @@ async fn raise_again(migration: &Migration, client: &Client, state: &FollowState
     let now = migration.following.state();
     if now.number == state.number && now.keeps_fence {
         tracing::warn!(
-            "the fence of the old cluster was lifted: raising it again; `kvctl follow finish` ends this"
+            "the fence of the source cluster was lifted: raising it again; `kvctl follow finish` ends this"
         );
         fence::raise(migration, client, state.number).await?;
     }

@@ -92,7 +92,7 @@ pub(super) async fn describe(migration: &Migration, client: &Client) -> Result<O
         return Ok(None);
     };
     Ok(Some(format!(
-        "{} is renewed at the old cluster, or that has restarted: stop the old members, so that no holder \
+        "{} is renewed at the source cluster, or that has restarted: stop the old members, so that no holder \
          stays there",
         direct_leases::name(client, id).await?
     )))

@@ -115,7 +115,7 @@ fn read(
 /// Returns the records of a snapshot, in order.
 pub(super) fn records(file: &Reader) -> Result<Cursor<'_>> {
     file.bucket(b"key")?
-        .ok_or_else(|| failed("the snapshot of the old cluster has no keys"))
+        .ok_or_else(|| failed("the snapshot of the source cluster has no keys"))
 }
 
 /// Returns the revision of the last compaction, finished or not, or 0.

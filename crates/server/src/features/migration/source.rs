@@ -88,7 +88,7 @@ impl SourceCluster {
         match skipped.len() < self.members.len() {
             true => Ok(()),
             false => Err(failed(format!(
-                "kvd: no endpoint of --follow leads to the old cluster: {}",
+                "kvd: no endpoint of --follow leads to the source cluster: {}",
                 skipped.join("; ")
             ))),
         }
@@ -169,6 +169,6 @@ pub(super) fn refusal(error: kvd_client::Error) -> Error {
         kvd_client::Error::DeadlineExceeded | kvd_client::Error::ConnectionLost { .. } => {
             WireError::Timeout.into()
         }
-        other => Error::Internal(format!("a request that was passed on: {other}")),
+        other => Error::Internal(format!("a forwarded request: {other}")),
     }
 }

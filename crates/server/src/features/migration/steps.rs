@@ -27,11 +27,11 @@ impl From<kvd_client::Error> for Error {
     fn from(error: kvd_client::Error) -> Error {
         if error.is_permission_denied() {
             return failed(
-                "the old cluster has users and roles enabled: give this one an account with the role root \
+                "the source cluster has authentication on: give this one an account with the role root \
                  there (--follow-user and --follow-password-file, or the certificate of such a user)",
             );
         }
-        failed(format!("the old cluster: {error}"))
+        failed(format!("the source cluster: {error}"))
     }
 }
 
