@@ -8,15 +8,15 @@ use tokio::sync::oneshot;
 
 use crate::type_config::StoredMembership;
 
-/// A voter's answer to the question if it has voted after the leader's term.
+/// A voter's answer to the question if this member leads, or may lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum VoterAnswer {
-    /// It has not.
-    Follows,
-    /// It has, so this member may have been deposed.
+    /// The voter agrees.
+    Agrees,
+    /// The voter has voted in a later term, so this member may have been deposed. This decides the ballot.
     VotedLater,
-    /// The voter did not answer.
-    None,
+    /// The voter did not answer, or does not agree. The others can outvote it.
+    Abstains,
 }
 
 /// One question to all voters. It is decided by the first answers that suffice.
@@ -26,8 +26,8 @@ pub(crate) struct Ballot {
 }
 
 struct Count {
-    follow: BTreeSet<u64>,
-    silent: BTreeSet<u64>,
+    agreeing: BTreeSet<u64>,
+    abstaining: BTreeSet<u64>,
     /// `None` once the ballot is decided.
     outcome: Option<oneshot::Sender<bool>>,
 }
@@ -36,8 +36,8 @@ impl Ballot {
     pub(crate) fn new(membership: Arc<StoredMembership>) -> (Arc<Ballot>, oneshot::Receiver<bool>) {
         let (sender, outcome) = oneshot::channel();
         let count = Mutex::new(Count {
-            follow: BTreeSet::new(),
-            silent: BTreeSet::new(),
+            agreeing: BTreeSet::new(),
+            abstaining: BTreeSet::new(),
             outcome: Some(sender),
         });
         (Arc::new(Ballot { membership, count }), outcome)
@@ -50,8 +50,8 @@ impl Ballot {
             return;
         }
         match answer {
-            VoterAnswer::Follows => count.follow.insert(voter),
-            VoterAnswer::VotedLater | VoterAnswer::None => count.silent.insert(voter),
+            VoterAnswer::Agrees => count.agreeing.insert(voter),
+            VoterAnswer::VotedLater | VoterAnswer::Abstains => count.abstaining.insert(voter),
         };
         let leads = match answer {
             VoterAnswer::VotedLater => Some(false),
@@ -74,11 +74,11 @@ impl Ballot {
         };
         if sets
             .iter()
-            .all(|set| 2 * in_set(set, &count.follow) > set.len())
+            .all(|set| 2 * in_set(set, &count.agreeing) > set.len())
         {
             return Some(true);
         }
-        let is_lost = |set: &BTreeSet<u64>| 2 * in_set(set, &count.silent) >= set.len();
+        let is_lost = |set: &BTreeSet<u64>| 2 * in_set(set, &count.abstaining) >= set.len();
         sets.iter().any(is_lost).then_some(false)
     }
 }
@@ -105,32 +105,32 @@ mod tests {
 
     #[test]
     fn a_majority_of_each_set_of_voters_decides() {
-        use VoterAnswer::{Follows, None as Silent, VotedLater};
+        use VoterAnswer::{Abstains, Agrees, VotedLater};
         let three: &[&[u64]] = &[&[1, 2, 3]];
-        assert_eq!(result(three, &[(1, Follows)]), None);
+        assert_eq!(result(three, &[(1, Agrees)]), None);
         assert_eq!(
-            result(three, &[(1, Follows), (1, Follows)]),
+            result(three, &[(1, Agrees), (1, Agrees)]),
             None,
             "one voter counts once"
         );
-        assert_eq!(result(three, &[(1, Follows), (3, Follows)]), Some(true));
+        assert_eq!(result(three, &[(1, Agrees), (3, Agrees)]), Some(true));
         assert_eq!(
-            result(three, &[(1, Follows), (9, Follows)]),
+            result(three, &[(1, Agrees), (9, Agrees)]),
             None,
             "9 does not vote"
         );
-        assert_eq!(result(three, &[(1, Follows), (2, VotedLater)]), Some(false));
-        assert_eq!(result(three, &[(1, Follows), (2, Silent)]), None);
-        assert_eq!(result(three, &[(2, Silent), (3, Silent)]), Some(false));
+        assert_eq!(result(three, &[(1, Agrees), (2, VotedLater)]), Some(false));
+        assert_eq!(result(three, &[(1, Agrees), (2, Abstains)]), None);
+        assert_eq!(result(three, &[(2, Abstains), (3, Abstains)]), Some(false));
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
-        assert_eq!(result(joint, &[(1, Follows), (2, Follows)]), None);
+        assert_eq!(result(joint, &[(1, Agrees), (2, Agrees)]), None);
         assert_eq!(
-            result(joint, &[(1, Follows), (2, Follows), (5, Follows)]),
+            result(joint, &[(1, Agrees), (2, Agrees), (5, Agrees)]),
             Some(true)
         );
-        assert_eq!(result(joint, &[(4, Silent), (5, Silent)]), Some(false));
+        assert_eq!(result(joint, &[(4, Abstains), (5, Abstains)]), Some(false));
         assert_eq!(
-            result(&[&[1, 2]], &[(1, Follows), (2, Silent)]),
+            result(&[&[1, 2]], &[(1, Agrees), (2, Abstains)]),
             Some(false)
         );
     }

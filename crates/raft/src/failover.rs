@@ -133,21 +133,21 @@ async fn is_gone(context: &NodeContext, leader: &Vote, silence: Duration) -> boo
 /// Campaigns if a majority has lost `leader`.
 async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMembership>) {
     let (me, old) = (context.options.member_id, leader.leader_id.voted_for);
-    let others = || membership.voter_ids().filter(|id| *id != old && *id != me);
+    let others = Vec::from_iter(membership.voter_ids().filter(|id| *id != old && *id != me));
     let step = STAGGER + context.peers.round_trip();
-    let mut wait: Duration = others().filter(|id| *id < me).map(|_| step).sum();
+    let mut wait = step * others.iter().filter(|id| **id < me).count() as u32;
     for _ in 0..ROUNDS {
         if !wait.is_zero() {
             sleep(wait).await;
         }
-        wait = others().map(|_| step).sum::<Duration>() + step;
+        wait = step * (others.len() as u32 + 1);
         let is_lost = || is_gone(context, &leader, context.limits.failover());
         if followed(context).is_none_or(|(vote, _)| vote != leader) || !is_lost().await {
             return;
         }
         // Both may change while the voters answer.
         if may_campaign(context, &leader)
-            && ask_voters(context, &leader, membership).await
+            && ask_voters(context, &leader, membership, &others).await
             && is_lost().await
             && may_campaign(context, &leader)
         {
@@ -175,11 +175,12 @@ fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     !defers && context.may_lead(&context.status.borrow())
 }
 
-/// Returns true if a majority agrees that this member succeeds `leader`.
+/// Returns true if a majority agrees that this member succeeds `leader`. `others` are the remaining voters.
 async fn ask_voters(
     context: &NodeContext,
     leader: &Vote,
     membership: &Arc<StoredMembership>,
+    others: &[u64],
 ) -> bool {
     let (me, old) = (context.options.member_id, leader.leader_id.voted_for);
     let vote = Vote::new(leader.leader_id.term + 1, me);
@@ -189,29 +190,30 @@ async fn ask_voters(
         ..codec::vote_request_out(&request, true)
     };
     let (ballot, mut outcome) = Ballot::new(Arc::clone(membership));
-    ballot.note(me, VoterAnswer::Follows);
-    ballot.note(old, VoterAnswer::None);
-    let others = membership.voter_ids().filter(|id| *id != me && *id != old);
+    ballot.note(me, VoterAnswer::Agrees);
+    ballot.note(old, VoterAnswer::Abstains);
     let mut answers: FuturesUnordered<_> = others
-        .map(|id| async move { (id, ask_voter(context, id, request).await) })
+        .iter()
+        .map(|&id| async move { (id, ask_voter(context, id, request).await) })
         .collect();
     loop {
         if let Ok(agrees) = outcome.try_recv() {
             return agrees;
         }
         match answers.next().await {
-            Some((id, true)) => ballot.note(id, VoterAnswer::Follows),
-            Some((id, false)) => ballot.note(id, VoterAnswer::None),
+            Some((id, answer)) => ballot.note(id, answer),
             None => return false,
         }
     }
 }
 
-async fn ask_voter(context: &NodeContext, id: u64, request: pb::VoteRequest) -> bool {
+async fn ask_voter(context: &NodeContext, id: u64, request: pb::VoteRequest) -> VoterAnswer {
     let Some(peer) = context.peer(id) else {
-        return false;
+        return VoterAnswer::Abstains;
     };
     let mut client = peer.client(Purpose::Control);
-    let reply = peer.call(client.request_vote(peer.request(request))).await;
-    reply.is_ok_and(|reply| reply.granted)
+    match peer.call(client.request_vote(peer.request(request))).await {
+        Ok(reply) if reply.granted => VoterAnswer::Agrees,
+        _ => VoterAnswer::Abstains,
+    }
 }

@@ -58,9 +58,9 @@ pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>)
         return Ok(None);
     };
     let (ballot, mut outcome) = Ballot::new(standing.membership.clone());
-    ballot.note(me, VoterAnswer::Follows);
+    ballot.note(me, VoterAnswer::Agrees);
     if let Some(witness) = witness.filter(|it| it.voted_term == standing.vote.leader_id.term) {
-        ballot.note(witness.id, VoterAnswer::Follows);
+        ballot.note(witness.id, VoterAnswer::Agrees);
     }
     if let Ok(leads) = outcome.try_recv() {
         return Ok(leads.then_some(committed));
@@ -69,7 +69,7 @@ pub(crate) async fn confirm(context: Arc<NodeContext>, witness: Option<Witness>)
     for id in others {
         match context.peer(id) {
             Some(peer) => peer.questions.ask(&standing.vote, &ballot),
-            None => ballot.note(id, VoterAnswer::None),
+            None => ballot.note(id, VoterAnswer::Abstains),
         }
     }
     // A peer of an earlier version answers only after its log is synced.

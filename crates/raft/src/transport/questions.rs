@@ -65,7 +65,7 @@ impl Questions {
         let mut unanswered = stream.unanswered.lock();
         if unanswered.is_over || unanswered.ballots.len() >= UNANSWERED_MAX {
             drop(unanswered);
-            return ballot.note(self.peer, VoterAnswer::None);
+            return ballot.note(self.peer, VoterAnswer::Abstains);
         }
         unanswered.ballots.push_back((sequence, ballot.clone()));
         drop(unanswered);
@@ -95,7 +95,7 @@ impl Outgoing {
             let ballots = std::mem::take(&mut unanswered.ballots);
             drop(unanswered);
             for (_, ballot) in ballots {
-                ballot.note(id, VoterAnswer::None);
+                ballot.note(id, VoterAnswer::Abstains);
             }
         });
         Outgoing {
@@ -122,7 +122,7 @@ async fn read_answers(
         };
         let answer = match sequence == reply.sequence {
             true => read_answer(reply.result),
-            false => VoterAnswer::None,
+            false => VoterAnswer::Abstains,
         };
         ballot.note(peer, answer);
         if sequence != reply.sequence {
@@ -137,9 +137,9 @@ fn read_answer(result: Option<pb::append_reply::Result>) -> VoterAnswer {
     use pb::append_reply::Result as Reply;
     match result {
         Some(Reply::Success(_) | Reply::Partial(_) | Reply::Nothing(_) | Reply::Conflict(_)) => {
-            VoterAnswer::Follows
+            VoterAnswer::Agrees
         }
         Some(Reply::HigherVote(_)) => VoterAnswer::VotedLater,
-        Some(Reply::Failed(_)) | None => VoterAnswer::None,
+        Some(Reply::Failed(_)) | None => VoterAnswer::Abstains,
     }
 }
