@@ -5,7 +5,8 @@
 //! dials go on in the background and join the rotation. A dead endpoint therefore costs no time.
 //!
 //! A slot that failed leaves the rotation. It is dialled again in the background after a growing
-//! pause, or at once if no other slot is connected. Names are resolved at each dial.
+//! pause, or at once if no other slot is connected. Names are resolved at each dial. A member that
+//! [falls silent](crate::liveness) counts as failed.
 
 use std::error::Error as StdError;
 use std::io;
@@ -13,18 +14,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::io::InspectReader;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::dial::{Connector, Route, Verifier};
-use crate::duplex::H2;
+use crate::duplex::Duplex;
 use crate::endpoint::{Endpoint, Security};
 use crate::error::{Attempt, Error, Result, root_cause};
+use crate::liveness::Liveness;
 use crate::pause::jittered;
 use crate::tls::TlsOptions;
 
@@ -86,7 +92,7 @@ struct Slot {
 
 #[derive(Debug, Default)]
 struct SlotState {
-    channel: Option<Channel>,
+    channel: Option<(Channel, Arc<Liveness>)>,
     /// Counts the connections, so that a late failure of an old one is ignored.
     generation: u64,
     failures: u32,
@@ -101,6 +107,7 @@ struct SlotState {
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
+    pub(crate) liveness: Arc<Liveness>,
     slot: Arc<Slot>,
     generation: u64,
 }
@@ -127,8 +134,7 @@ impl Balancer {
             .map(|endpoint| {
                 let tls = options.tls_for(&endpoint);
                 let is_secured = tls.is_some();
-                let (timeout, keep_alive) = (options.dial_timeout, options.keep_alive);
-                let dialer = endpoint.dialer(is_secured, timeout, keep_alive)?;
+                let dialer = endpoint.dialer(is_secured, options.keep_alive)?;
                 if let Some(tls) = &tls {
                     // Reports unusable files now instead of at each dial.
                     tls.check()?;
@@ -210,6 +216,29 @@ impl Balancer {
         }
     }
 
+    /// Waits until the member of `connection` is silent while another one answers. Then takes the connection
+    /// out of the rotation, and returns the error for its requests.
+    pub(crate) async fn silence(&self, connection: &Connection) -> Error {
+        if self.slots.len() == 1 {
+            return std::future::pending().await;
+        }
+        let check = || greet(connection.channel.clone());
+        let check_others = || self.another_answers(&connection.slot);
+        connection.liveness.silence(check, check_others).await;
+        connection.failed();
+        Error::ConnectionLost {
+            endpoint: connection.endpoint().to_owned(),
+            reason: "the member does not answer, but another one does".to_owned(),
+        }
+    }
+
+    /// Returns when an endpoint other than that of `silent` has answered a health check.
+    async fn another_answers(&self, silent: &Arc<Slot>) {
+        let others = self.slots.iter().filter(|slot| !Arc::ptr_eq(slot, silent));
+        let mut checks: FuturesUnordered<_> = others.map(Slot::wait_for_answer).collect();
+        checks.next().await;
+    }
+
     /// Returns the connection of the next connected slot. Dials the slots that are due in the
     /// background.
     fn connected(&self) -> Option<Connection> {
@@ -275,6 +304,8 @@ fn keep_last_reasons(attempts: &mut Vec<Attempt>, round: Vec<Attempt>) {
     }
 }
 
+type Opened = std::result::Result<TokioIo<Box<dyn Duplex>>, tower::BoxError>;
+
 type Report = mpsc::Sender<std::result::Result<Connection, Attempt>>;
 
 impl Slot {
@@ -285,12 +316,28 @@ impl Slot {
 
     fn connection(self: &Arc<Self>) -> Option<Connection> {
         let state = self.state();
-        let channel = state.channel.clone()?;
+        let (channel, liveness) = state.channel.clone()?;
         Some(Connection {
             channel,
+            liveness,
             slot: Arc::clone(self),
             generation: state.generation,
         })
+    }
+
+    /// Returns when this endpoint has answered a health check. Dials it if necessary.
+    async fn wait_for_answer(self: &Arc<Self>) {
+        loop {
+            match self.connection() {
+                Some(connection) => match greet(connection.channel.clone()).await {
+                    Ok(()) => return,
+                    Err(_) => connection.failed(),
+                },
+                None if self.is_due(Instant::now()) => self.dial_in_background(None),
+                None => {}
+            }
+            sleep(REDIAL_PAUSE.0).await;
+        }
     }
 
     /// Returns true if this endpoint was never connected and has refused the last attempt.
@@ -336,19 +383,21 @@ impl Slot {
         if let Some(connection) = self.connection() {
             return Ok(connection);
         }
-        match self.open().await {
+        let liveness = Arc::new(Liveness::new());
+        match self.open(&liveness).await {
             Ok(channel) => {
                 let mut state = self.state();
                 state.generation += 1;
                 state.failures = 0;
                 state.rejected = false;
                 state.redial_at = None;
-                state.channel = Some(channel.clone());
+                state.channel = Some((channel.clone(), Arc::clone(&liveness)));
                 tracing::debug!(endpoint = self.route.endpoint.as_str(), "connected");
                 let generation = state.generation;
                 drop(state);
                 Ok(Connection {
                     channel,
+                    liveness,
                     slot: Arc::clone(self),
                     generation,
                 })
@@ -375,22 +424,24 @@ impl Slot {
         }
     }
 
-    async fn connect(&self) -> std::result::Result<Channel, tonic::transport::Error> {
-        let is_verified = self.verifier.is_some();
-        if self.route.tls.is_none() && self.route.connector.is_none() && !is_verified {
-            return self.dialer.connect().await;
-        }
+    async fn connect(
+        &self,
+        liveness: Arc<Liveness>,
+    ) -> std::result::Result<Channel, tonic::transport::Error> {
+        let (is_verified, limit) = (self.verifier.is_some(), self.dial_timeout);
         let (route, mut is_first) = (self.route.clone(), true);
-        let connector = tower::service_fn(move |_: Uri| {
+        let connector = tower::service_fn(move |uri: Uri| -> BoxFuture<'static, Opened> {
             // tonic replaces a broken connection by itself, and the new one would not be verified.
             let may_connect = std::mem::take(&mut is_first) || !is_verified;
-            let route = route.clone();
-            async move {
-                match may_connect {
-                    true => route.open(H2).await.map(TokioIo::new),
-                    false => Err(io::Error::other("the connection was closed")),
+            let (route, liveness) = (route.clone(), Arc::clone(&liveness));
+            Box::pin(async move {
+                if !may_connect {
+                    return Err(io::Error::other("the connection was closed").into());
                 }
-            }
+                let stream = route.open_h2(uri, limit).await?;
+                let stream = InspectReader::new(stream, move |_| liveness.note_read());
+                Ok(TokioIo::new(Box::new(stream) as Box<dyn Duplex>))
+            })
         });
         self.dialer.connect_with_connector(connector).await
     }
@@ -399,14 +450,19 @@ impl Slot {
     ///
     /// A connection alone proves little: the kernel accepts it for a process that is stopped or
     /// speaks another protocol. No request is sent before the server has answered.
-    async fn open(&self) -> std::result::Result<Channel, Unreachable> {
-        let channel = self.connect().await.map_err(|err| Unreachable {
+    async fn open(&self, liveness: &Arc<Liveness>) -> std::result::Result<Channel, Unreachable> {
+        let connected = self.connect(Arc::clone(liveness)).await;
+        let channel = connected.map_err(|err| Unreachable {
             reason: root_cause(&err),
             refused: is_refusal(&err),
             rejected: false,
         })?;
+        let sent = Instant::now();
         let reason = match timeout(self.dial_timeout, greet(channel.clone())).await {
-            Ok(Ok(())) => return self.verify(channel).await,
+            Ok(Ok(())) => {
+                liveness.note_round_trip(sent.elapsed());
+                return self.verify(channel).await;
+            }
             Ok(Err(status)) if self.route.tls.is_none() => {
                 let cause = root_cause(&status);
                 format!("{cause}; if it speaks TLS, write https://")

@@ -83,7 +83,8 @@ impl Builder {
 
     /// Pings a silent connection after `interval` (at least 10 s) while a request or a watch uses
     /// it, and closes it if no answer comes within `timeout`. Default 10 s each. Without pings a
-    /// watch would wait forever for a server that lost its power.
+    /// watch would wait forever for a server that lost its power. A client with several endpoints leaves a
+    /// silent member sooner, if another one answers.
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
         self.dial.keep_alive = Some((interval, timeout));
         self
@@ -414,7 +415,7 @@ impl Client {
             });
         }
         let deadline = self.deadline();
-        retry::run(&self.balancer(), rule, deadline, |channel| {
+        retry::run(&self.balancer(), rule, size, deadline, |channel| {
             call.attempt(channel, self.head(deadline, token))
         })
         .await
@@ -487,7 +488,8 @@ impl Client {
         requests: mpsc::Receiver<WatchRequest>,
     ) -> Result<(Streaming<WatchResponse>, Connection, Option<Token>)> {
         let token = self.who().await?;
-        let connection = self.balancer().connect(self.deadline()).await?;
+        let balancer = self.balancer();
+        let connection = balancer.connect(self.deadline()).await?;
         let requests = futures_util::stream::unfold(requests, |mut requests| async move {
             requests.recv().await.map(|request| (request, requests))
         });
@@ -496,7 +498,11 @@ impl Client {
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max);
         let deadline = self.deadline();
-        let opened = timeout_at(deadline, stub.watch(request)).await;
+        let opened = tokio::select! {
+            biased;
+            opened = timeout_at(deadline, stub.watch(request)) => opened,
+            error = balancer.silence(&connection) => return Err(error),
+        };
         let lost = |reason: String| Error::ConnectionLost {
             endpoint: connection.endpoint().to_owned(),
             reason,

@@ -1,16 +1,21 @@
 //! Connections to an endpoint by TCP or a socket file, with or without TLS.
 
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
+use hyper_util::client::legacy::connect::HttpConnector;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+use tonic::codegen::http::Uri;
 use tonic::transport::Channel;
+use tower::{BoxError, ServiceExt as _};
 
-use crate::duplex::Duplex;
 #[cfg(feature = "tls")]
 use crate::duplex::HTTP1;
+use crate::duplex::{Duplex, H2};
 #[cfg(feature = "tls")]
 use crate::endpoint::Security;
 use crate::endpoint::{Address, Endpoint};
@@ -64,6 +69,23 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Connects to the endpoint at `uri` for HTTP/2, within `limit`.
+    pub(crate) async fn open_h2(
+        &self,
+        uri: Uri,
+        limit: Duration,
+    ) -> Result<Box<dyn Duplex>, BoxError> {
+        let is_tcp = matches!(self.endpoint.address(), Address::Tcp { .. });
+        if is_tcp && self.tls.is_none() && self.connector.is_none() {
+            // Divides the time among the addresses of a name.
+            let mut tcp = HttpConnector::new();
+            tcp.set_nodelay(true);
+            tcp.set_connect_timeout(Some(limit));
+            return Ok(Box::new(tcp.oneshot(uri).await?.into_inner()));
+        }
+        Ok(timeout(limit, self.open(H2)).await??)
+    }
+
     /// Connects to the endpoint, with a TLS handshake if there are options for it.
     pub(crate) async fn open(&self, protocol: &'static [u8]) -> io::Result<Box<dyn Duplex>> {
         let plain: Box<dyn Duplex> = match (&self.connector, self.endpoint.address()) {

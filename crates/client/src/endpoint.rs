@@ -147,7 +147,6 @@ impl Endpoint {
     pub(crate) fn dialer(
         &self,
         is_secured: bool,
-        dial_timeout: Duration,
         keep_alive: Option<(Duration, Duration)>,
     ) -> Result<tonic::transport::Endpoint> {
         let bad = |err: tonic::transport::Error| Error::BadEndpoint {
@@ -164,8 +163,6 @@ impl Endpoint {
         let mut dialer = tonic::transport::Endpoint::from_shared(self.uri())
             .map_err(bad)?
             .origin(origin)
-            .connect_timeout(dial_timeout)
-            .tcp_nodelay(true)
             // One large range fills the default 64 KiB window at once.
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(8 << 20)
@@ -202,9 +199,7 @@ mod tests {
             let endpoint = Endpoint::parse(text).expect(text);
             assert_eq!(endpoint.uri(), uri);
             assert_eq!(endpoint.as_str(), text);
-            endpoint
-                .dialer(false, Duration::from_secs(1), None)
-                .expect(text);
+            endpoint.dialer(false, None).expect(text);
         }
     }
 

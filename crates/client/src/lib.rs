@@ -13,6 +13,10 @@
 //! deadline passes, the write's fate is unknown, and the program gets an error that says so. Reads are
 //! repeated until the deadline while a server is unavailable.
 //!
+//! A client with several endpoints leaves a member that has been silent for 1.4 s, if another one answers.
+//! Reads, renewals and watches go on there. A write to the silent member fails with an unknown fate, but not
+//! before a quarter of its time limit.
+//!
 //! # Connection
 #![cfg_attr(feature = "tls", doc = concat!("```\n", include_str!("examples/connection.rs"), "\n```"))]
 //! # Configuration
@@ -58,6 +62,7 @@ pub mod http1;
 mod kv;
 mod lease;
 mod limits;
+mod liveness;
 mod login;
 mod maintenance;
 mod namespace;

@@ -4,6 +4,7 @@
 //! |---|---|---|---|
 //! | no connection could be made | not sent | again | again |
 //! | the connection broke | unknown | again, elsewhere | reported |
+//! | the member [fell silent](crate::liveness) | unknown | again, elsewhere | reported |
 //! | a server answered Unavailable | unknown | again | reported |
 //! | a member without a vote refused | not sent | again, elsewhere | again, elsewhere |
 //! | a server answered anything else | answered | reported | reported |
@@ -26,7 +27,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Status};
 
-use crate::channel::Balancer;
+use crate::channel::{Balancer, Connection};
 use crate::error::{Error, Result, code_name, root_cause};
 use crate::pause::jittered;
 
@@ -99,10 +100,11 @@ pub(crate) fn never_answered(status: &Status) -> bool {
 /// One attempt to send a request. It keeps the answer.
 pub(crate) type Attempt<'a> = BoxFuture<'a, std::result::Result<(), Status>>;
 
-/// Sends a request until it is answered, `rule` forbids another attempt, or `deadline` passes.
+/// Sends a request of `bytes` until it is answered, `rule` forbids another attempt, or `deadline` passes.
 pub(crate) async fn run<'a>(
     balancer: &Balancer,
     rule: Rule,
+    bytes: usize,
     deadline: Instant,
     send: impl Fn(Channel) -> Attempt<'a>,
 ) -> Result<()> {
@@ -111,7 +113,16 @@ pub(crate) async fn run<'a>(
     loop {
         let connection = balancer.connect(deadline).await?;
         let sent = Instant::now();
-        let Ok(outcome) = timeout_at(deadline, send(connection.channel.clone())).await else {
+        let _unanswered = connection.liveness.note_request(bytes);
+        let outcome = tokio::select! {
+            biased;
+            outcome = timeout_at(deadline, send(connection.channel.clone())) => outcome,
+            error = give_up(balancer, &connection, rule, deadline) => match rule {
+                Rule::Repeatable => continue,
+                Rule::AtMostOnce => return Err(error),
+            },
+        };
+        let Ok(outcome) = outcome else {
             // The next request avoids a server that was silent for long.
             if sent.elapsed() >= Duration::from_secs(1) {
                 connection.failed();
@@ -158,6 +169,24 @@ pub(crate) async fn run<'a>(
             sleep_until(wake).await;
         }
     }
+}
+
+/// Returns when a request should stop waiting for the silent member of `connection`. A write waits for a part
+/// of its time at least, because a member that was only paused can still report its fate.
+fn give_up<'a>(
+    balancer: &'a Balancer,
+    connection: &'a Connection,
+    rule: Rule,
+    deadline: Instant,
+) -> BoxFuture<'a, Error> {
+    let sent = Instant::now();
+    Box::pin(async move {
+        let error = balancer.silence(connection).await;
+        if rule == Rule::AtMostOnce {
+            sleep_until(sent + deadline.saturating_duration_since(sent) / 4).await;
+        }
+        error
+    })
 }
 
 /// Limits the attempts of a request that is refused because its caller's identity is outdated.

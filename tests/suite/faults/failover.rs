@@ -1,11 +1,14 @@
-//! Clients of the followers do not notice that the leader is killed.
+//! Clients of the followers do not notice that the leader fails, and the leader's own clients leave it.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_client::Client;
+use kvd_client::{Client, GetOptions, PutOptions, Session, WatchOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Options, Workload};
+use rustix::process::Signal;
+use tokio::time::timeout;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -39,4 +42,66 @@ async fn no_request_through_a_follower_fails_when_the_leader_is_killed() -> Resu
     let mut histories = running.finish(&Histories::new()).await?;
     workload::read_back(&mut histories, &followers[0]).await?;
     workload::verify(&histories)
+}
+
+/// Stops the leader with `signal` while a client of all members has a watch on each, and a session waits
+/// for a lock. Pings and time limits are longer than the test, so they cannot be what moves the client on.
+async fn client_leaves_the_leader(signal: Signal) -> Result<()> {
+    let cluster = Cluster::start(3, &[]).await?;
+    let never = 10 * SOON;
+    let client = Client::builder(cluster.client_urls())
+        .request_timeout(never)
+        .keep_alive(never, never)
+        .build()?;
+    let mut watches = Vec::new();
+    let is_watched = |index: usize| {
+        let watchers = cluster.members[index].metric("etcd_debugging_mvcc_watcher_total");
+        watchers.is_ok_and(|count| count > 0.0)
+    };
+    while !(0..3).all(is_watched) {
+        ensure!(watches.len() < 1_000, "a member gets no watch");
+        watches.push(client.watch("key", WatchOptions::new()).await?);
+    }
+    let (holder, waiter) = (
+        Session::new(&client, 600).await?,
+        Session::new(&client, 600).await?,
+    );
+    let held = holder.lock("lock").await?;
+    let lease = holder.lease();
+    let waiting = tokio::spawn(async move { waiter.lock("lock").await });
+    wait::until("the waiter's key", SOON, || async {
+        ensure!(client.get("lock/", GetOptions::new().prefix()).await?.count == 2);
+        Ok(())
+    })
+    .await?;
+
+    let leader = cluster.leader().await?;
+    cluster.members[leader].signal(signal)?;
+    // One of three requests in a row goes to the leader.
+    for _ in 0..3 {
+        timeout(SOON, client.get("key", GetOptions::new())).await??;
+        ensure!(timeout(SOON, client.lease_renew(lease)).await??.ttl == 600);
+    }
+    let survivor = client.only(&cluster.members[(leader + 1) % 3].client_url())?;
+    // A busy machine can cause further elections, in which a put may fail.
+    wait::until("a put", SOON, || async {
+        Ok(survivor.put("key", "value", PutOptions::new()).await?)
+    })
+    .await?;
+    for watch in &mut watches {
+        ensure!(!timeout(SOON, watch.next()).await??.events.is_empty());
+    }
+    timeout(SOON, held.unlock()).await??;
+    let _next = timeout(SOON, waiting).await???;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_renewals_watches_and_locks_leave_a_silent_leader() -> Result<()> {
+    client_leaves_the_leader(Signal::STOP).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_renewals_watches_and_locks_leave_a_killed_leader() -> Result<()> {
+    client_leaves_the_leader(Signal::KILL).await
 }

@@ -583,7 +583,7 @@ async fn a_connection_that_failed_is_replaced() {
     assert_eq!(connections().await, 1);
 
     let lost = || Status::from_error(std::io::Error::from(ErrorKind::BrokenPipe).into());
-    let write = run(&balancer, Rule::AtMostOnce, soon(LONG), |_| {
+    let write = run(&balancer, Rule::AtMostOnce, 0, soon(LONG), |_| {
         Box::pin(ready(Err(lost())))
     });
     let err = write.await.expect_err("lost");
@@ -593,7 +593,7 @@ async fn a_connection_that_failed_is_replaced() {
     // A short silence says nothing about the connection; a second does.
     for (silence, expected) in [(10, 2), (1_500, 3)] {
         let deadline = soon(Duration::from_millis(silence));
-        let silent = run(&balancer, Rule::AtMostOnce, deadline, |_| {
+        let silent = run(&balancer, Rule::AtMostOnce, 0, deadline, |_| {
             Box::pin(pending())
         });
         let err = silent.await.expect_err("silent");

@@ -243,6 +243,8 @@ impl Task {
 
     async fn serve(&mut self, wire: &mut Wire) -> Ended {
         let mut has_handles = true;
+        let (balancer, connection) = (self.client.balancer(), wire.connection.clone());
+        let mut silence = Box::pin(balancer.silence(&connection));
         loop {
             if !wire.asked_for_first
                 && let Some(entry) = self.waiting.front()
@@ -271,6 +273,7 @@ impl Task {
                     None => has_handles = false,
                 },
                 () = self.dropped.notified() => self.cancel_dropped(wire),
+                error = &mut silence => return Ended::Broken(error),
                 permit = wire.requests.clone().reserve_owned(), if !wire.outgoing.is_empty() => {
                     if let (Ok(permit), Some(next)) = (permit, wire.outgoing.pop_front()) {
                         permit.send(next);
