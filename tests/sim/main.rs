@@ -13,6 +13,7 @@
 //!      ├ faults     what goes wrong
 //!      ├ damage     a run of its own, in which the files of logs are damaged
 //!      ├ stores     the same for the files of stores
+//!      ├ once       a run of its own, in which leaders die with puts in flight
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
 //!      ├ paused     no stale read from a leader that was paused
@@ -50,6 +51,7 @@ mod leases;
 mod logs;
 mod member;
 mod net;
+mod once;
 mod operator;
 mod paused;
 mod readers;
@@ -60,6 +62,7 @@ mod take_over;
 mod watchers;
 
 use anyhow::Result;
+use kvd_raft::Bug;
 
 /// Runs the seeds of CI, or those that `KVD_SIM_SEEDS` and `KVD_SEED` give.
 #[test]
@@ -137,4 +140,33 @@ fn two_clusters() -> Result<()> {
 #[ignore = "runs under the simulated clock: see a_migration_notices_clients_that_stay_and_a_source_that_changes"]
 fn changing_source() -> Result<()> {
     seeds::play(guards::play)
+}
+
+#[test]
+fn puts_are_applied_exactly_once() -> Result<()> {
+    seeds::all("puts_in_flight", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see puts_are_applied_exactly_once"]
+fn puts_in_flight() -> Result<()> {
+    seeds::play(once::play)
+}
+
+#[test]
+fn a_put_that_is_applied_twice_is_caught() -> Result<()> {
+    seeds::all("overlooked_batch", 1)?;
+    seeds::all("overlooked_snapshot", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
+fn overlooked_batch() -> Result<()> {
+    seeds::play(async |random| once::play_with(Bug::OverlookedBatch, random).await)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
+fn overlooked_snapshot() -> Result<()> {
+    seeds::play(async |random| once::play_with(Bug::OverlookedSnapshot, random).await)
 }

@@ -31,8 +31,8 @@
 //!
 //! # Guarantees
 //!
-//! - A command is applied at most once for each time it was proposed. It is never proposed again
-//!   once it may have been appended.
+//! - A command is applied at most once for each time it was proposed. It is proposed again
+//!   only if it can never commit ([`verdicts`]).
 //! - An entry that `apply` gets is on disk on a quorum. Every member gets the entries in the same
 //!   order.
 //! - `purged ≤ snapshot ≤ applied ≤ committed ≤ last`. `purged` never passes the index that the
@@ -85,6 +85,7 @@ mod node;
 mod options;
 mod pace;
 mod peer_service;
+mod planted;
 mod prober;
 mod promoter;
 mod purge;
@@ -115,6 +116,8 @@ pub use membership::Member;
 pub use node::Node;
 pub use options::{IsRemoved, OnFailed, Options, ProposeFailure};
 pub use peer_service::PeerService;
+#[cfg(feature = "sim")]
+pub use planted::Bug;
 pub use seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
 pub use state_machine::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
 pub use status::{Damage, Role, Status};

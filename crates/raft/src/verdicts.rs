@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::commands::Commands;
+use crate::planted::Bug;
 use crate::state_machine::{Committed, Payload};
 
 /// The fate of a batch.
@@ -65,6 +66,7 @@ impl Verdicts {
         let mut open = self.open.lock();
         for entry in entries {
             let first_id = match &entry.payload {
+                _ if Bug::OverlookedBatch.is_planted() => None,
                 Payload::Commands(commands) => commands.first_id(),
                 Payload::Blank | Payload::Membership(_) => None,
             };
@@ -83,7 +85,9 @@ impl Verdicts {
 
     /// Gives up on all batches, because this member has installed a snapshot that may contain them.
     pub(crate) fn note_snapshot(&self) {
-        self.open.lock().clear();
+        if !Bug::OverlookedSnapshot.is_planted() {
+            self.open.lock().clear();
+        }
     }
 }
 
