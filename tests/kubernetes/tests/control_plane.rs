@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::programs::etcd;
@@ -56,15 +56,40 @@ fn create(api: &ApiServer, prefix: &str, stop: &AtomicBool) -> Result<Created> {
     Ok(created)
 }
 
+/// The member that the API server of [`kill_remote_leader`] is not connected to.
+const REMOTE: usize = 2;
+
+/// Makes the member [`REMOTE`] the leader, kills it and restarts it.
+async fn kill_remote_leader(cluster: &mut Cluster, api: &ApiServer) -> Result<()> {
+    let header = cluster.members[REMOTE].status().await?.header;
+    let id = format!("{:x}", header.context("a header")?.member_id);
+    wait::until("the handover", READY_DEADLINE, || async {
+        let leader = cluster.leader().await?;
+        if leader != REMOTE {
+            let moved = cluster.members[leader].kvctl(&["move-leader", &id])?;
+            bail!("member {leader} led: {moved:?}");
+        }
+        Ok(())
+    })
+    .await?;
+    tokio::time::sleep(CALM / 3).await;
+    let logged = api.log().len();
+    cluster.members[REMOTE].kill()?;
+    api.list()?;
+    tokio::time::sleep(CALM).await;
+    // The API server also logs the errors of its own requests, and those that it retries.
+    let log = api.log().split_off(logged);
+    ensure!(!log.contains("etcdserver: "), "{log}");
+    cluster.restart(REMOTE).await
+}
+
 /// Kills the leader, restarts it, and then restarts one member after the other, as an update does.
 async fn faults(cluster: &mut Cluster) -> Result<()> {
-    for _ in 0..2 {
-        let leader = cluster.leader().await?;
-        cluster.members[leader].kill()?;
-        tokio::time::sleep(CALM).await;
-        cluster.restart(leader).await?;
-        tokio::time::sleep(CALM).await;
-    }
+    let leader = cluster.leader().await?;
+    cluster.members[leader].kill()?;
+    tokio::time::sleep(CALM).await;
+    cluster.restart(leader).await?;
+    tokio::time::sleep(CALM).await;
     for index in 0..cluster.members.len() {
         cluster.members[index].terminate(READY_DEADLINE).await?;
         cluster.restart(index).await?;
@@ -133,7 +158,9 @@ fn under_load<T>(
 #[ignore = "needs kube-apiserver, kubectl"]
 async fn an_api_server_lists_nothing_again_while_members_are_killed() -> Result<()> {
     let mut cluster = Cluster::start(3, FLAGS).await?;
-    let api = ApiServer::start(&cluster.client_urls()).await?;
+    let api = ApiServer::start(&cluster.client_urls()[..REMOTE]).await?;
+    let ((), failures) = under_load(&[&api], "failover", kill_remote_leader(&mut cluster, &api))?;
+    ensure!(failures.is_empty(), "{failures:#?}");
     under_load(&[&api], "faults", faults(&mut cluster))?;
     objects_are_readable(&api, &cluster)
 }
