@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness kubernetes tenants fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -112,6 +112,13 @@ robustness: programs
 		KVD_ROBUSTNESS_SECONDS=$$(($(or $(MINUTES),60) * 60)) $(if $(SEED),KVD_SEED=$(SEED)) \
 		$(if $(PAUSES),KVD_ROBUSTNESS_PAUSES=$(PAUSES)) \
 		$(CARGO) test -p kvd-tests --test robustness -- --nocapture
+
+# Counts false elections in a bad network, beside the release in the folder KVD_RELEASED:
+# make elections MINUTES=60.
+elections: programs
+	KVD_BIN=$(CURDIR)/target/dist/kvd KVD_RELEASED=$(or $(KVD_RELEASED),$$(.ci/released)) \
+		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) $(if $(SEED),KVD_SEED=$(SEED)) \
+		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
 # Manifests and chart on a real Kubernetes cluster on this machine, as root. Wants containerd, runc,
 # containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, and in PATH the

@@ -5,16 +5,21 @@
 //! ```
 //! Members know each other by the addresses of their relays. A relay asks the system which member's
 //! process made a connection, so any pair of members can be cut. Bytes between two members that are
-//! cut wait until the cut ends, as on a network that loses every packet.
+//! cut wait until the cut ends, as on a network that loses every packet. A relay can also reset
+//! connections, or stop for a while, as a proxy does.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use futures_util::FutureExt;
+use futures_util::future::try_join;
+use rustix::net::sockopt::set_socket_linger;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -27,16 +32,23 @@ use crate::wait;
 /// Most pieces in flight in one direction of a connection.
 const PIECES: usize = 4_096;
 
-/// Pairs of members that cannot talk, the lower one first.
-type Cut = BTreeSet<(usize, usize)>;
+/// Pairs of members, the lower one first.
+type Pairs = BTreeSet<(usize, usize)>;
+
+fn ordered(pairs: impl IntoIterator<Item = (usize, usize)>) -> Pairs {
+    let pairs = pairs.into_iter().map(|(a, b)| (a.min(b), a.max(b)));
+    pairs.collect()
+}
 
 /// The network between the members of a cluster. It ends when this is dropped.
 #[derive(Debug)]
 pub struct Network {
-    cut: watch::Sender<Cut>,
+    cut: watch::Sender<Pairs>,
+    reset: watch::Sender<Pairs>,
+    stopped: watch::Sender<Option<usize>>,
     processes: watch::Sender<Vec<Option<u32>>>,
     _ports: Vec<Port>,
-    _relays: JoinSet<()>,
+    _relays: JoinSet<Result<()>>,
 }
 
 impl Network {
@@ -46,6 +58,7 @@ impl Network {
     /// Errors: when no port is free.
     pub async fn between(cluster: &mut Cluster, delay: Duration) -> Result<Network> {
         let (cut, processes) = (watch::Sender::default(), watch::Sender::default());
+        let (reset, stopped) = (watch::Sender::default(), watch::Sender::default());
         let (mut ports, mut relays) = (Vec::new(), JoinSet::new());
         for (index, member) in cluster.members.iter_mut().enumerate() {
             let port = Port::reserve()?;
@@ -57,6 +70,8 @@ impl Network {
                 address: SocketAddr::from(([127, 0, 0, 1], port.number())),
                 delay,
                 cut: cut.subscribe(),
+                reset: reset.subscribe(),
+                stopped: stopped.subscribe(),
                 processes: processes.subscribe(),
             };
             relays.spawn(relay.run(listener));
@@ -64,6 +79,8 @@ impl Network {
         }
         Ok(Network {
             cut,
+            reset,
+            stopped,
             processes,
             _ports: ports,
             _relays: relays,
@@ -79,8 +96,18 @@ impl Network {
 
     /// Cuts exactly these pairs of members and reconnects all others.
     pub fn cut(&self, pairs: impl IntoIterator<Item = (usize, usize)>) {
-        let pairs = pairs.into_iter().map(|(a, b)| (a.min(b), a.max(b)));
-        self.cut.send_replace(pairs.collect());
+        self.cut.send_replace(ordered(pairs));
+    }
+
+    /// Resets the open connections between these pairs of members.
+    pub fn reset(&self, pairs: impl IntoIterator<Item = (usize, usize)>) {
+        self.reset.send_replace(ordered(pairs));
+    }
+
+    /// Stops the relay in front of `member`, and starts all others. A stopped relay closes its connections
+    /// and refuses new ones.
+    pub fn stop_relay(&self, member: Option<usize>) {
+        self.stopped.send_replace(member);
     }
 }
 
@@ -90,12 +117,26 @@ struct Relay {
     to: usize,
     address: SocketAddr,
     delay: Duration,
-    cut: watch::Receiver<Cut>,
+    cut: watch::Receiver<Pairs>,
+    reset: watch::Receiver<Pairs>,
+    stopped: watch::Receiver<Option<usize>>,
     processes: watch::Receiver<Vec<Option<u32>>>,
 }
 
 impl Relay {
-    async fn run(self, listener: TcpListener) {
+    async fn run(self, mut listener: TcpListener) -> Result<()> {
+        let (address, mut stopped) = (listener.local_addr()?, self.stopped.clone());
+        loop {
+            tokio::select! {
+                () = self.accept(listener) => return Ok(()),
+                _ = stopped.wait_for(|member| *member == Some(self.to)) => {}
+            }
+            stopped.wait_for(|member| *member != Some(self.to)).await?;
+            listener = TcpListener::bind(address).await?;
+        }
+    }
+
+    async fn accept(&self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         while let Ok((stream, from)) = listener.accept().await {
             let relay = self.clone();
@@ -105,38 +146,55 @@ impl Relay {
         }
     }
 
-    async fn pass(self, stream: TcpStream, from: SocketAddr) -> Result<()> {
+    async fn pass(mut self, mut stream: TcpStream, from: SocketAddr) -> Result<()> {
         let to = stream.local_addr()?;
         let sender = wait::until("its process", Duration::from_secs(10), || async {
+            // No process has a connection that it has closed, and each look costs much.
+            let ready = stream.ready(Interest::READABLE).now_or_never();
+            if ready.is_some_and(|ready| ready.is_ok_and(|it| it.is_read_closed())) {
+                return Ok(None);
+            }
             let processes = self.processes.borrow().clone();
             // The table is long on a busy machine, and other connections must go on.
             let looking = tokio::task::spawn_blocking(move || owner(from, to, &processes));
-            looking.await?.context("nobody has it")
+            looking.await?.context("nobody has it").map(Some)
         })
-        .await?;
+        .await?
+        .context("the connection is closed")?;
         let pair = (sender.min(self.to), sender.max(self.to));
         // TCP's handshake takes a round trip, too.
         tokio::time::sleep(2 * self.delay).await;
         let mut cut = self.cut.clone();
         cut.wait_for(|cut| !cut.contains(&pair)).await?;
-        let there = TcpStream::connect(self.address).await?;
+        let mut there = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
         there.set_nodelay(true)?;
-        let ((read, write), (read_there, write_there)) = (stream.into_split(), there.into_split());
-        tokio::try_join!(
-            carry(read, write_there, self.delay, self.cut.clone(), pair),
-            carry(read_there, write, self.delay, self.cut.clone(), pair),
-        )?;
+        let ((read, write), (read_there, write_there)) = (stream.split(), there.split());
+        let carrying = try_join(
+            carry(read, write_there, self.delay, cut.clone(), pair),
+            carry(read_there, write, self.delay, cut, pair),
+        );
+        self.reset.mark_unchanged();
+        let reset = async {
+            while self.reset.changed().await.is_ok() && !self.reset.borrow().contains(&pair) {}
+        };
+        tokio::select! {
+            carried = carrying => return carried.map(drop),
+            () = reset => {}
+        }
+        for socket in [stream, there] {
+            set_socket_linger(socket, Some(Duration::ZERO))?;
+        }
         Ok(())
     }
 }
 
 /// Carries bytes in one direction until the connection ends.
 async fn carry(
-    mut from: OwnedReadHalf,
-    mut to: OwnedWriteHalf,
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
     delay: Duration,
-    mut cut: watch::Receiver<Cut>,
+    mut cut: watch::Receiver<Pairs>,
     pair: (usize, usize),
 ) -> Result<()> {
     let (sender, mut pieces) = mpsc::channel(PIECES);
@@ -171,13 +229,11 @@ async fn carry(
 ///
 /// Both ends must match, because the system uses one local port for connections to different addresses.
 fn owner(from: SocketAddr, to: SocketAddr, processes: &[Option<u32>]) -> Option<usize> {
-    let table = fs::read_to_string("/proc/self/net/tcp").ok()?;
-    let ends = [from, to].map(|address| format!("0100007F:{:04X}", address.port()));
-    let line = table
-        .lines()
-        .map(|line| line.split_whitespace().collect::<Vec<_>>())
-        .find(|line| line.get(1..3).is_some_and(|columns| columns == ends))?;
-    let socket = format!("socket:[{}]", line.get(9)?);
+    let table = BufReader::new(File::open("/proc/self/net/tcp").ok()?);
+    let ends = format!("0100007F:{:04X} 0100007F:{:04X}", from.port(), to.port());
+    let mut lines = table.lines().map_while(Result::ok);
+    let line = lines.find(|line| line.contains(&ends))?;
+    let socket = format!("socket:[{}]", line.split_whitespace().nth(9)?);
     let has_it = |id: &Option<u32>| {
         let mut files = id
             .and_then(|id| fs::read_dir(format!("/proc/{id}/fd")).ok())

@@ -3,6 +3,9 @@
 //! A program of its own: other tests beside these could keep members waiting until they hold an election.
 #![allow(missing_docs)]
 
+mod elections;
+
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -17,10 +20,20 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Starts members with default flags in a network where an answer takes `round_trip`.
 async fn start(size: usize, round_trip: Duration) -> Result<(Cluster, Network)> {
+    start_program(None, size, round_trip).await
+}
+
+/// As [`start`], with another program than that of this build.
+async fn start_program(
+    program: Option<&Path>,
+    size: usize,
+    round_trip: Duration,
+) -> Result<(Cluster, Network)> {
     let mut cluster = Cluster::prepare(size, &[])?;
     let network = Network::between(&mut cluster, round_trip / 2).await?;
     let initial_cluster = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members {
+        member.set_program(program);
         member.start(&initial_cluster)?;
     }
     network.meet(&cluster);
