@@ -22,6 +22,10 @@ use crate::wait;
 
 /// The line that a member logs when it is ready for clients.
 pub const READY: &str = "ready to serve client requests";
+/// The line that a member logs about its longest turn of the thread of consensus.
+const LONG_TURN: &str = "one piece of work has delayed the heartbeats";
+/// CPU time of a turn that fails any test, in milliseconds: half of an election timeout.
+const TURN_MS_MAX: u64 = 500;
 
 /// Finds the binary `name`: by its environment variable, or in the build folder of this test.
 ///
@@ -64,6 +68,8 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// A member: its folder, its ports and, while it runs, its process.
+///
+/// Dropping it fails the test if one piece of work has kept its thread of consensus for very long.
 #[derive(Debug)]
 pub struct Member {
     name: String,
@@ -388,6 +394,17 @@ impl Member {
             .with_context(|| format!("no {name}"))
     }
 
+    /// Returns the most resident memory that the process has had, in bytes.
+    ///
+    /// Errors: when the process does not run.
+    pub fn peak_memory(&self) -> Result<u64> {
+        let pid = self.pid().context("the member does not run")?;
+        let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let number = line.and_then(|line| line.split_whitespace().next());
+        Ok(number.context("the member has exited")?.parse::<u64>()? * 1024)
+    }
+
     /// Checks that no piece of work has kept the thread of consensus for long. The member measures CPU time,
     /// and the limit leaves room for builds that are not optimised.
     ///
@@ -460,8 +477,33 @@ impl Drop for Member {
         }
         if std::thread::panicking() {
             eprintln!("---- end of {}'s log\n{}", self.name, tail(&self.log()));
+            return;
+        }
+        for start in 1..=self.starts {
+            // Some tests remove the folder.
+            let log = fs::read_to_string(self.folder.join(format!("log.{start}")));
+            let longest = longest_turn_ms(&log.unwrap_or_default());
+            assert!(
+                longest < TURN_MS_MAX,
+                "{} has kept the thread of consensus for {longest} ms of CPU time: move that work to \
+                 another thread",
+                self.name
+            );
         }
     }
+}
+
+/// Returns the longest turn in a log, or 0.
+fn longest_turn_ms(log: &str) -> u64 {
+    let turns = log.lines().filter(|line| line.contains(LONG_TURN));
+    let times = turns.filter_map(|line| {
+        let mut numbers = line
+            .split_once("cpu")?
+            .1
+            .split(|it: char| !it.is_ascii_digit());
+        numbers.find_map(|number| number.parse().ok())
+    });
+    times.max().unwrap_or(0)
 }
 
 fn tail(log: &str) -> String {

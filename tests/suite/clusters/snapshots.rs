@@ -198,15 +198,6 @@ async fn a_learner_begins_with_a_snapshot_and_its_progress_is_told() -> Result<(
     Ok(())
 }
 
-/// Returns the peak memory of `member`'s process since the last [`forget_peak`], in bytes.
-fn peak(member: &Member) -> Result<u64> {
-    let pid = member.pid().context("it runs")?;
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kibibytes = line.context("a peak")?.trim().trim_end_matches(" kB");
-    Ok(kibibytes.parse::<u64>()? * 1024)
-}
-
 fn forget_peak(member: &Member) -> Result<()> {
     let pid = member.pid().context("it runs")?;
     Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
@@ -281,10 +272,13 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     fall_behind(&cluster, 0, 0).await?;
     println!(
         "peak of the member that has it, loading: {} MiB",
-        peak(&cluster.members[0])? >> 20
+        cluster.members[0].peak_memory()? >> 20
     );
     forget_peak(&cluster.members[0])?;
-    println!("before sending: {} MiB", peak(&cluster.members[0])? >> 20);
+    println!(
+        "before sending: {} MiB",
+        cluster.members[0].peak_memory()? >> 20
+    );
 
     let request = MemberAddRequest {
         peer_ur_ls: vec![cluster.members[1].peer_url()],
@@ -330,7 +324,7 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
         println!("{} MiB were sent", bytes as u64 >> 20);
     }
     for (member, what) in cluster.members.iter().zip(["sender", "receiver"]) {
-        println!("peak of the {what}: {} MiB", peak(member)? >> 20);
+        println!("peak of the {what}: {} MiB", member.peak_memory()? >> 20);
     }
     for line in cluster.members.iter().flat_map(|member| {
         let log = member.log();
