@@ -1,13 +1,15 @@
 //! A quiet client alone, and beside a neighbour that does one thing at full speed.
 //!
-//! Both use the same member, each with connections of its own. The quiet client does a put and a get every
-//! 20 ms, and beside a storm of logins it logs in instead.
+//! Both use the same member, a follower if there is one. Each has connections and threads of its own. The
+//! goal holds if the quiet client has no error, and its p99 is within three times its own alone, or 25 ms.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt};
 use hdrhistogram::Histogram;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
@@ -19,15 +21,22 @@ use kvd_api::pb::etcdserverpb::{
     AuthenticateRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
     WatchRequest,
 };
+use kvd_api::pb::kvdpb::Quota;
+use kvd_api::pb::kvdpb::operations_client::OperationsClient;
 use serde::Serialize;
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use crate::load;
 use crate::secure::{Auth, Connection, PASSWORD, Security, USER};
 use crate::servers::{Cluster, Kind, Start};
 
-/// Time between two puts of the quiet client.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Time between two requests of the quiet client, and after a refusal of the neighbour.
+const PAUSE: Duration = Duration::from_millis(10);
+/// The goal: a p99 of at most this factor of the one alone, or of this many microseconds.
+const GOAL: (u64, u64) = (3, 25_000);
+/// Number of pairs in a page.
+const PAGE: i64 = 500;
 /// Time for the neighbour to reach its full speed.
 const RAMP_UP: Duration = Duration::from_millis(500);
 /// Number and size of the values that the neighbour lists.
@@ -42,6 +51,10 @@ enum Noise {
     Lists,
     /// Does the same in a transaction with a put.
     TxnLists,
+    /// Asks for 200 pages of 4 MB, and reads none.
+    UnreadLists,
+    /// Keeps 20 puts of 100 kB in flight, beyond a quota of 20 MB. etcd has no quotas, and takes them.
+    Quota,
     /// Has 10,000 watchers of the quiet client's key, and reads no events.
     Watches,
     /// Keeps 50 logins in flight.
@@ -49,10 +62,12 @@ enum Noise {
 }
 
 impl Noise {
-    const ALL: [Noise; 5] = [
+    const ALL: [Noise; 7] = [
         Noise::Puts,
         Noise::Lists,
         Noise::TxnLists,
+        Noise::UnreadLists,
+        Noise::Quota,
         Noise::Watches,
         Noise::Logins,
     ];
@@ -62,10 +77,30 @@ impl Noise {
         match self {
             Noise::Puts => (10, 100),
             Noise::Lists | Noise::TxnLists => (1, 1),
+            Noise::UnreadLists => (1, 200),
+            Noise::Quota => (10, 2),
             Noise::Watches => (10, 10),
             Noise::Logins => (1, 50),
         }
     }
+
+    /// Returns the requests that the quiet client takes turns with.
+    fn probes(self) -> &'static [Probe] {
+        match self {
+            Noise::Logins => &[Probe::Put, Probe::Get, Probe::Login],
+            Noise::UnreadLists => &[Probe::Put, Probe::Get, Probe::Page],
+            _ => &[Probe::Put, Probe::Get],
+        }
+    }
+}
+
+/// A request of the quiet client.
+#[derive(Clone, Copy, Debug)]
+enum Probe {
+    Put,
+    Get,
+    Page,
+    Login,
 }
 
 /// The quiet client's times in one phase.
@@ -76,10 +111,11 @@ struct Phase {
     errors: u64,
 }
 
-/// The effect of one neighbour on one server.
+/// The effect of one neighbour on one request to one server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Neighbour {
     noise: String,
+    request: String,
     server: String,
     members: usize,
     alone: Phase,
@@ -88,49 +124,84 @@ pub struct Neighbour {
     memory: u64,
 }
 
+impl Neighbour {
+    fn meets_goal(&self) -> bool {
+        let (alone, beside) = (self.alone, self.beside);
+        alone.errors + beside.errors == 0 && beside.p99_us <= (GOAL.0 * alone.p99_us).max(GOAL.1)
+    }
+}
+
 /// Measures each kind of neighbour with a cluster of its own, for `length` alone and `length` beside it.
 ///
 /// Errors: when a cluster does not start or cannot be filled.
 pub async fn measure(kind: &Kind, start: Start<'_>, length: Duration) -> Result<Vec<Neighbour>> {
     let mut results = Vec::new();
     for noise in Noise::ALL {
-        let auth = if noise == Noise::Logins {
-            Auth::Simple
-        } else {
-            Auth::None
-        };
-        let security = Security { auth, tls: false };
-        let cluster = Cluster::start(kind, Start { security, ..start }).await?;
-        if matches!(noise, Noise::Lists | Noise::TxnLists) {
-            load::fill(&cluster, LISTED.0, LISTED.1).await?;
-        }
-        let connection = cluster.connect(0).await?;
-        let alone = quiet(&connection, noise, length).await?;
-        let (mut loops, (connections, each)) = (JoinSet::new(), noise.loops());
-        for _ in 0..connections {
-            let connection = cluster.connect(0).await?;
-            for _ in 0..each {
-                loops.spawn(noisy(connection.clone(), noise));
-            }
-        }
-        tokio::time::sleep(RAMP_UP).await;
-        let result = Neighbour {
-            noise: format!("{noise:?}").to_lowercase(),
-            server: kind.name().to_owned(),
-            members: start.members,
-            alone,
-            beside: quiet(&connection, noise, length).await?,
-            memory: cluster.memory()?,
-        };
-        // A neighbour that has ended has not been measured.
-        if let Some(ended) = loops.try_join_next() {
-            ended??;
-        }
-        loops.shutdown().await;
-        eprintln!("{result:?}");
-        results.push(result);
+        // On shared threads, the quiet client would wait for the neighbour's tasks.
+        let threads = tokio::runtime::Runtime::new()?;
+        let measured = measure_one(kind, start, length, noise, threads.handle()).await;
+        threads.shutdown_background();
+        results.extend(measured.with_context(|| format!("{} beside {noise:?}", kind.name()))?);
     }
     Ok(results)
+}
+
+async fn measure_one(
+    kind: &Kind,
+    start: Start<'_>,
+    length: Duration,
+    noise: Noise,
+    threads: &Handle,
+) -> Result<Vec<Neighbour>> {
+    let auth = if noise == Noise::Logins {
+        Auth::Simple
+    } else {
+        Auth::None
+    };
+    let security = Security { auth, tls: false };
+    let cluster = Cluster::start(kind, Start { security, ..start }).await?;
+    let connection = cluster.connect(0).await?;
+    if matches!(noise, Noise::Lists | Noise::TxnLists | Noise::UnreadLists) {
+        load::fill(&cluster, LISTED.0, LISTED.1).await?;
+    }
+    if noise == Noise::Quota && !matches!(kind, Kind::Etcd(_)) {
+        let quota = Quota {
+            prefix: "noisy".into(),
+            history_bytes: Some(20_000_000),
+            ..Quota::default()
+        };
+        OperationsClient::new(connection.clone())
+            .set_quota(quota)
+            .await?;
+    }
+    let alone = quiet(&connection, noise, length).await?;
+    let (mut loops, (connections, each)) = (JoinSet::new(), noise.loops());
+    for _ in 0..connections {
+        let _entered = threads.enter();
+        let connection = cluster.connect(0).await?;
+        for _ in 0..each {
+            loops.spawn(noisy(connection.clone(), noise));
+        }
+    }
+    tokio::time::sleep(RAMP_UP).await;
+    let beside = quiet(&connection, noise, length).await?;
+    let memory = cluster.memory()?;
+    // A neighbour that has ended has not been measured.
+    if let Some(ended) = loops.try_join_next() {
+        ended??;
+    }
+    loops.shutdown().await;
+    let phases = noise.probes().iter().zip(alone).zip(beside);
+    let results = phases.map(|((probe, alone), beside)| Neighbour {
+        noise: format!("{noise:?}").to_lowercase(),
+        request: format!("{probe:?}").to_lowercase(),
+        server: kind.name().to_owned(),
+        members: start.members,
+        alone,
+        beside,
+        memory,
+    });
+    Ok(results.inspect(|result| eprintln!("{result:?}")).collect())
 }
 
 fn put(key: &'static str, value: Bytes) -> PutRequest {
@@ -149,6 +220,13 @@ fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
     }
 }
 
+fn page() -> RangeRequest {
+    RangeRequest {
+        limit: PAGE,
+        ..range("key/", "key0")
+    }
+}
+
 async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
     let (name, password) = (USER.to_owned(), PASSWORD.to_owned());
     let mut auth = AuthClient::new(connection.clone());
@@ -157,29 +235,31 @@ async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
         .map(drop)
 }
 
-async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Result<Phase> {
-    let mut kv = KvClient::new(connection.clone());
-    let (mut times, mut errors) = (Histogram::<u64>::new(3)?, 0);
+/// Returns the times of each of the [probes](Noise::probes).
+async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Result<Vec<Phase>> {
+    let mut kv = KvClient::new(connection.clone()).max_decoding_message_size(usize::MAX);
+    let mut tallies = vec![(Histogram::<u64>::new(3)?, 0); noise.probes().len()];
     let end = Instant::now() + length;
-    for is_put in [true, false].into_iter().cycle() {
-        let began = Instant::now();
-        let result = match (noise, is_put) {
-            (Noise::Logins, _) => log_in(connection).await,
-            (_, true) => kv.put(put("quiet", "value".into())).await.map(drop),
-            (_, false) => kv.range(range("quiet", "")).await.map(drop),
-        };
-        times.record(u64::try_from(began.elapsed().as_micros())?)?;
-        errors += u64::from(result.is_err());
-        if Instant::now() >= end {
-            break;
+    while Instant::now() < end {
+        for (probe, (times, errors)) in noise.probes().iter().zip(&mut tallies) {
+            let began = Instant::now();
+            let result = match probe {
+                Probe::Put => kv.put(put("quiet", "value".into())).await.map(drop),
+                Probe::Get => kv.range(range("quiet", "")).await.map(drop),
+                Probe::Page => kv.range(page()).await.map(drop),
+                Probe::Login => log_in(connection).await,
+            };
+            times.record(u64::try_from(began.elapsed().as_micros())?)?;
+            *errors += u64::from(result.is_err());
+            tokio::time::sleep(PAUSE).await;
         }
-        tokio::time::sleep(PAUSE / 2).await;
     }
-    Ok(Phase {
+    let phases = tallies.into_iter().map(|(times, errors)| Phase {
         p50_us: times.value_at_quantile(0.5),
         p99_us: times.value_at_quantile(0.99),
         errors,
-    })
+    });
+    Ok(phases.collect())
 }
 
 /// Makes noise until it is aborted. It repeats requests that the server refuses.
@@ -196,10 +276,16 @@ async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
     };
     loop {
         let result = match noise {
-            Noise::Puts => kv.put(put("noisy", value.clone())).await.map(drop),
+            Noise::Puts | Noise::Quota => kv.put(put("noisy", value.clone())).await.map(drop),
             Noise::Lists => kv.range(range("key/", "key0")).await.map(drop),
             Noise::TxnLists => kv.txn(txn.clone()).await.map(drop),
             Noise::Logins => log_in(&connection).await,
+            Noise::UnreadLists => {
+                // The first poll sends the request.
+                let mut call = Box::pin(kv.range(page()));
+                (&mut call).now_or_never().transpose()?;
+                std::future::pending().await
+            }
             Noise::Watches => return watch_without_reading(connection).await,
         };
         if result.is_err() {
@@ -222,16 +308,20 @@ async fn watch_without_reading(connection: Connection) -> Result<()> {
 
 /// Returns the table of the results, or nothing if there are none.
 pub fn markdown(results: &[Neighbour]) -> String {
-    let mut text = String::new();
-    if !results.is_empty() {
-        text.push_str(
-            "\n| neighbour | members | server | alone p50 us | alone p99 us | beside p50 us | beside p99 us | \
-             errors | MiB |\n|---|---|---|---|---|---|---|---|---|\n",
-        );
+    if results.is_empty() {
+        return String::new();
     }
-    for one in results {
+    let mut text = String::from(
+        "\n| neighbour | request | members | server | alone p50 us | alone p99 us | beside p50 us | \
+         beside p99 us | errors | MiB | goal |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
+    );
+    let mut rows: Vec<_> = results.iter().collect();
+    rows.sort_by_key(|one| (one.members, &one.noise, &one.request));
+    let mut misses: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for one in rows {
         let Neighbour {
             noise,
+            request,
             server,
             members,
             alone,
@@ -240,15 +330,28 @@ pub fn markdown(results: &[Neighbour]) -> String {
         } = one;
         let row = writeln!(
             text,
-            "| {noise} | {members} | {server} | {} | {} | {} | {} | {} | {} |",
+            "| {noise} | {request} | {members} | {server} | {} | {} | {} | {} | {} | {} | {} |",
             alone.p50_us,
             alone.p99_us,
             beside.p50_us,
             beside.p99_us,
             alone.errors + beside.errors,
             memory >> 20,
+            if one.meets_goal() { "holds" } else { "MISSED" },
         );
         row.unwrap_or_default();
+        let missed = (!one.meets_goal()).then(|| format!("{request} beside {noise}"));
+        misses.entry((members, server)).or_default().extend(missed);
+    }
+    text.push_str(
+        "\nThe goal is no error, and a p99 within three times the one alone or 25 ms.\n\n",
+    );
+    for ((members, server), missed) in misses {
+        let verdict = match missed.is_empty() {
+            true => "holds".to_owned(),
+            false => format!("missed for {}", missed.join(", ")),
+        };
+        writeln!(text, "- {server}, {members} members: {verdict}").unwrap_or_default();
     }
     text
 }
