@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// A client, as far as its connection tells. `kvd` puts one into the extensions of every HTTP request
@@ -17,7 +18,26 @@ pub struct PeerInfo {
     /// True if the request came through the JSON gateway. As in etcd, a certificate does not stand
     /// for a user there.
     pub gateway: bool,
+    /// Tells apart the connections that have no address.
+    pub serial: u32,
 }
+
+impl PeerInfo {
+    /// Describes a new connection from `address`.
+    pub fn accepted(address: Option<SocketAddr>) -> PeerInfo {
+        static SERIAL: AtomicU32 = AtomicU32::new(1);
+        PeerInfo {
+            address,
+            serial: SERIAL.fetch_add(1, Ordering::Relaxed),
+            ..PeerInfo::default()
+        }
+    }
+}
+
+/// Stands before and after the pieces of a long reply in a stream within the process. It is no message,
+/// because no field has the number 0. Each piece is a message: the first has all fields but the last one,
+/// and the others have some items of that repeated field.
+pub const PIECES_MARK: &[u8] = &[0];
 
 /// Size of the prefix of a gRPC message: one byte for compression and four for the length.
 pub const PREFIX_BYTES: usize = 5;

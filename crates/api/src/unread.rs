@@ -14,8 +14,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::error::stalled;
-
 /// Time for which a client may pause in the middle of a long message.
 pub const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum size of the copies, in bytes.
@@ -45,10 +43,11 @@ impl Drop for Watchdog {
 }
 
 /// Returns the bytes of `pieces`. Drops them when `is_too_long` returns true for the time since the client
-/// last read. The answer then ends with [`stalled`].
+/// last read. The answer then ends with the status that `end` returns.
 pub fn with_deadline(
     pieces: Pieces,
     is_too_long: impl Fn(Duration) -> bool + Send + 'static,
+    end: fn() -> Status,
 ) -> Pieces {
     let sending = Arc::new(Mutex::new(Sending {
         pieces: Some(pieces),
@@ -71,7 +70,7 @@ pub fn with_deadline(
     }));
     let copies = stream::poll_fn(move |context| {
         let _until_sent = &watchdog;
-        lock(&sending).poll_copy(context)
+        lock(&sending).poll_copy(context, end)
     });
     copies.boxed()
 }
@@ -98,16 +97,20 @@ fn lock(sending: &Mutex<Sending>) -> MutexGuard<'_, Sending> {
 }
 
 impl Sending {
-    fn poll_copy(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+    fn poll_copy(
+        &mut self,
+        context: &mut Context<'_>,
+        end: fn() -> Status,
+    ) -> Poll<Option<Result<Bytes, Status>>> {
         let Some(pieces) = &mut self.pieces else {
             self.pieces = Some(stream::empty().boxed());
-            return Poll::Ready(Some(Err(stalled())));
+            return Poll::Ready(Some(Err(end())));
         };
         while self.rest.is_empty() {
             (self.rest, self.sent_at) = (Bytes::new(), None);
             match ready!(pieces.poll_next_unpin(context)) {
                 Some(Ok(piece)) => self.rest = piece,
-                end => return Poll::Ready(end),
+                last => return Poll::Ready(last),
             }
         }
         let copy = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(COPY_BYTES)]);

@@ -1,6 +1,7 @@
 //! Calls the member's own RPCs in process, with encoded messages.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
@@ -23,7 +24,8 @@ pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
 /// The member's RPCs.
 pub trait Rpcs: Send + Sync + 'static {
     /// Calls the RPC at `path` for the client at `peer`. Each reply holds the memory that it and its JSON
-    /// take, so it is kept until that is sent.
+    /// take, so it is kept until that is sent. A long reply in a stream comes in pieces between two
+    /// [marks](kvd_api::call::PIECES_MARK).
     ///
     /// Errors: those of the RPC before its first reply.
     fn call(
@@ -44,6 +46,11 @@ pub trait Rpcs: Send + Sync + 'static {
         _bytes: u64,
     ) -> BoxFuture<'static, Result<Reserved, Status>> {
         Box::pin(async { Ok(Box::new(()) as Reserved) })
+    }
+
+    /// Returns true if a client that has not read for `pause` keeps memory from others.
+    fn is_wanted_back(&self, _pause: Duration) -> bool {
+        false
     }
 
     /// Runs `work` on so many bytes on a thread that serves no connection, in a turn of a client.

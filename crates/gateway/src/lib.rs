@@ -34,6 +34,7 @@ pub mod fuzzing;
 mod hangup;
 mod info;
 mod json;
+mod lines;
 mod login;
 mod member;
 mod metrics;

@@ -135,8 +135,12 @@ pub trait Member: Send + Sync + 'static {
     /// Returns true if the member with this ID was removed from the cluster.
     fn is_removed(&self, id: u64) -> bool;
 
-    /// Counts keys by folder, confirmed by a quorum.
-    fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
+    /// Counts keys by folder in a turn of the client at `peer`, confirmed by a quorum.
+    fn folders(
+        &self,
+        peer: &PeerInfo,
+        query: FolderQuery,
+    ) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
 
     /// Returns the hash of this member's own data at `revision`, or at the current revision if it
     /// is 0. The error has etcd's text.

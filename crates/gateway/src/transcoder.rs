@@ -17,8 +17,10 @@ use crate::json;
 
 /// Largest text or message that is converted on the thread of the connection, in bytes.
 pub(crate) const SHORT_BYTES: usize = 16 * 1024;
+/// Size of a text above which a client that does not read it may lose it, in bytes.
+pub(crate) const LONG_BYTES: usize = 64 * 1024;
 /// Memory that a request takes relative to its JSON: the text, the message and the command.
-const COPIES: u64 = 3;
+pub(crate) const COPIES: u64 = 3;
 /// Memory that a value takes while it is decoded, in bytes.
 const VALUE_BYTES: u64 = 128;
 

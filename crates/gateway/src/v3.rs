@@ -12,6 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use http::request::Parts;
 use http::{HeaderMap, Method, header};
 use kvd_api::call::parse_timeout;
+use kvd_api::error::stalled;
 use kvd_api::unread;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
@@ -19,7 +20,7 @@ use tokio::time::Instant;
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
 use crate::routes;
-use crate::transcoder::Transcoder;
+use crate::transcoder::{LONG_BYTES, Transcoder};
 use crate::v3_stream::{self, Requests};
 
 /// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
@@ -28,8 +29,6 @@ const OVERHEAD_BYTES: usize = 512 * 1024;
 /// Limit for the size of a request's JSON, relative to its protobuf form. Base64 needs a third
 /// more.
 const JSON_FACTOR: usize = 2;
-/// Size of a reply above which a client that does not read loses it after a deadline.
-const LONG_BYTES: usize = 64 * 1024;
 
 /// The JSON gateway: the routes, and the RPCs that they lead to.
 pub(crate) struct Gateway {
@@ -59,6 +58,11 @@ impl Gateway {
             routes: routes.collect(),
             max_message_bytes: max_request_bytes.saturating_add(OVERHEAD_BYTES),
         }
+    }
+
+    /// Returns the member's RPCs.
+    pub(crate) fn rpcs(&self) -> Arc<dyn Rpcs> {
+        Arc::clone(&self.rpcs)
     }
 
     /// Maximum size of one JSON request.
@@ -123,9 +127,9 @@ impl Gateway {
             Body::from(text)
         } else {
             let text = stream::iter([Ok(text)]).boxed();
-            Body::from_stream(unread::with_deadline(text, |pause| {
-                pause >= unread::PAUSE_MAX
-            }))
+            let rpcs = transcoder.rpcs;
+            let is_too_long = move |pause| pause >= unread::PAUSE_MAX || rpcs.is_wanted_back(pause);
+            Body::from_stream(unread::with_deadline(text, is_too_long, stalled))
         });
         (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
         v3_stream::set_headers(&mut response);

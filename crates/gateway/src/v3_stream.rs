@@ -21,13 +21,11 @@ use tokio::time::timeout;
 use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
 use crate::json::ObjectScanner;
+use crate::lines::lines;
 use crate::transcoder::{SHORT_BYTES, Transcoder};
 
 /// Name that grpc-gateway gives to the header with the RPC's content type.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
-
-/// The texts before and after the JSON of a reply.
-const LINE: [&str; 2] = ["{\"result\":", "}\n"];
 
 /// The JSON objects in a request's body.
 pub(crate) struct Requests {
@@ -175,25 +173,7 @@ pub(crate) async fn respond(
     let Some(first) = first else {
         return Response::new(Body::empty());
     };
-    let state = (transcoder, output, replies, Some(first));
-    let lines = stream::unfold(Some(state), |state| async move {
-        let (transcoder, output, mut replies, first) = state?;
-        let next = match first {
-            Some(first) => Ok(first),
-            None => replies.next().await.transpose()?,
-        };
-        let line = match next {
-            Ok(message) => transcoder.encode(&output, message, LINE).await,
-            Err(error) => Err(error),
-        };
-        Some(match line {
-            Ok(line) => (
-                Ok::<_, std::convert::Infallible>(line),
-                Some((transcoder, output, replies, None)),
-            ),
-            Err(error) => (Ok(Bytes::from(error.to_stream_line())), None),
-        })
-    });
+    let lines = lines(transcoder, output, first, replies);
     let mut response = Response::new(Body::from_stream(lines));
     set_headers(&mut response);
     response

@@ -20,13 +20,21 @@ use futures_util::{SinkExt, StreamExt};
 use http::request::Parts;
 use http::{HeaderValue, Method, header};
 use http_body_util::BodyExt;
+use kvd_api::call::PeerInfo;
+use kvd_api::unread::PAUSE_MAX;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
+use crate::call::{Rpcs, Stage};
+use crate::error::Error;
+use crate::transcoder::LONG_BYTES;
 use crate::v3::{self, Gateway};
 
 /// The subprotocol with which a web page sends a token, because it cannot set headers: `Bearer,
 /// TOKEN`.
 const BEARER: &str = "Bearer";
+/// Size of a line above which its rest needs a share of the memory, because a message must be whole.
+const UNRESERVED_BYTES: usize = 4 << 20;
 
 /// Returns true if the client asks for a websocket.
 pub(crate) fn is_wanted(request: &Request) -> bool {
@@ -76,7 +84,7 @@ async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
         () = answer(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
-    let _gone = to_client.close().await;
+    let _gone = timeout(PAUSE_MAX, to_client.close()).await;
 }
 
 /// Passes on the client's messages until it leaves. Without `is_stream`, only the first message
@@ -111,29 +119,60 @@ async fn answer(
     request: Request,
     to_client: &mut SplitSink<WebSocket, Message>,
 ) {
+    let peer = request
+        .extensions()
+        .get::<PeerInfo>()
+        .cloned()
+        .unwrap_or_default();
+    let rpcs = gateway.rpcs();
     let mut body = v3::answer(gateway, request).await.into_body();
-    let mut line = BytesMut::new();
+    let (mut line, mut reserved) = (BytesMut::new(), Vec::new());
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        // A line of a stream is one frame. The only reply of a call has no line break, and may be in pieces.
-        match data.strip_suffix(b"\n") {
-            Some(whole) if !send(to_client, data.slice_ref(whole)).await => return,
-            Some(_) => {}
-            None => line.extend_from_slice(&data),
+        if line.len() > UNRESERVED_BYTES {
+            // The socket copies the line.
+            match rpcs
+                .reserve(&peer, Stage::Decoding, 2 * data.len() as u64)
+                .await
+            {
+                Ok(share) => reserved.push(share),
+                Err(refusal) => {
+                    line = BytesMut::from(Error::from(refusal).to_stream_line().trim_end());
+                    break;
+                }
+            }
+        }
+        // The only reply of a call has no line break.
+        let end = data.strip_suffix(b"\n");
+        line.extend_from_slice(end.unwrap_or(&data));
+        if end.is_some() {
+            if !send(&*rpcs, to_client, std::mem::take(&mut line).freeze()).await {
+                return;
+            }
+            reserved.clear();
         }
     }
     if !line.is_empty() {
-        send(to_client, line.freeze()).await;
+        send(&*rpcs, to_client, line.freeze()).await;
     }
 }
 
-/// Sends a message. Returns false if the client has gone.
-async fn send(to_client: &mut SplitSink<WebSocket, Message>, line: Bytes) -> bool {
+/// Sends a message. Returns false if the client has gone, or does not take a long one while others need its
+/// memory.
+async fn send(rpcs: &dyn Rpcs, to_client: &mut SplitSink<WebSocket, Message>, line: Bytes) -> bool {
+    let (is_long, began) = (line.len() > LONG_BYTES, Instant::now());
     // JSON is always UTF-8.
-    match line.try_into() {
-        Ok(text) => to_client.send(Message::Text(text)).await.is_ok(),
-        Err(_) => false,
+    let Ok(text) = line.try_into() else {
+        return false;
+    };
+    let mut sending = to_client.send(Message::Text(text));
+    loop {
+        match timeout(PAUSE_MAX, &mut sending).await {
+            Ok(sent) => return sent.is_ok(),
+            Err(_) if is_long && rpcs.is_wanted_back(began.elapsed()) => return false,
+            Err(_) => {}
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The RPCs that clients reach, directly or through the JSON gateway.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
@@ -43,6 +44,10 @@ impl Rpcs for ThroughGateway {
         };
         let share = self.port.reserve(peer, kind, bytes);
         Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })
+    }
+
+    fn is_wanted_back(&self, pause: Duration) -> bool {
+        self.port.is_wanted_back(pause)
     }
 
     fn run_long(

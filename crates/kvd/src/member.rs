@@ -15,6 +15,7 @@ use kvd_api::standing::Standing;
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
 use kvd_server::cluster::members;
+use kvd_server::fair::ClientId;
 use kvd_server::features::Features;
 use kvd_server::features::autopilot::Autopilot;
 use kvd_server::features::v2::{V2Keys, Watch, Wish};
@@ -163,8 +164,13 @@ impl Member for ServedMember {
         apply::is_removed(&self.member.store, id)
     }
 
-    fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
-        Box::pin(async { Ok(folders::folders(&self.member, query).await?) })
+    fn folders(
+        &self,
+        peer: &PeerInfo,
+        query: FolderQuery,
+    ) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
+        let client = ClientId::new(None, peer);
+        Box::pin(async move { Ok(folders::folders(&self.member, client, query).await?) })
     }
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
@@ -270,22 +276,33 @@ impl Member for ServedMember {
 }
 
 impl V2 for ServedMember {
-    fn write(&self, request: V2Request, as_root: bool) -> BoxFuture<'_, Result<V2Reply, String>> {
+    fn write(
+        &self,
+        peer: &PeerInfo,
+        request: V2Request,
+        as_root: bool,
+    ) -> BoxFuture<'_, Result<V2Reply, String>> {
+        let client = ClientId::new(None, peer);
         Box::pin(async move {
             self.opening.opened().await;
-            self.v2.write(request, as_root).await.map_err(text)
+            self.v2.write(client, request, as_root).await.map_err(text)
         })
     }
 
     fn get(
         &self,
+        peer: &PeerInfo,
         path: Bytes,
         recursive: bool,
         quorum: bool,
     ) -> BoxFuture<'_, Result<V2Reply, String>> {
+        let client = ClientId::new(None, peer);
         Box::pin(async move {
             self.opening.opened().await;
-            self.v2.get(&path, recursive, quorum).await.map_err(text)
+            self.v2
+                .get(client, &path, recursive, quorum)
+                .await
+                .map_err(text)
         })
     }
 

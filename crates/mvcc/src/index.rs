@@ -9,6 +9,7 @@
 mod bounded;
 mod content;
 mod meters;
+mod walk;
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -23,6 +24,8 @@ use crate::pin::Holds;
 use crate::revision::Revision;
 pub(crate) use bounded::Place;
 pub(crate) use content::IndexContent;
+pub use walk::RevisionFilter;
+use walk::Walk;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };
@@ -32,6 +35,7 @@ const SLICE: usize = if cfg!(test) { 64 } else { 4096 };
 pub(crate) struct KeyRange<'a> {
     key: &'a [u8],
     end: RangeEnd<'a>,
+    filter: Option<&'a RevisionFilter>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +54,14 @@ impl<'a> KeyRange<'a> {
             [0] => RangeEnd::Unbounded,
             end => RangeEnd::Before(end),
         };
-        KeyRange { key, end }
+        let filter = None;
+        KeyRange { key, end, filter }
+    }
+
+    /// Has a [visit](Index::visit) skip the keys that do not pass `filter`. It still counts them.
+    pub(crate) fn filtered(self, filter: &'a RevisionFilter) -> Self {
+        let filter = Some(filter);
+        KeyRange { filter, ..self }
     }
 
     /// Returns the bounds of the range after the key `resume`, or `None` if nothing can be there.
@@ -203,31 +214,9 @@ impl Index {
         let current = state.current;
         let at = if at <= 0 { current } else { at };
         state.check(at)?;
-        let bound = |most: Option<usize>| {
-            most.map_or(i64::MAX, |most| i64::try_from(most).unwrap_or(i64::MAX))
-        };
-        let (limit, counted) = (bound(most.visited), bound(most.counted));
-        let mut count = 0;
-        let mut resume = None;
+        let mut walk = Walk::new(range, Revision::new(at + 1, 0), most);
         loop {
-            resume = if count < limit {
-                state.slice_at(range, resume.as_deref(), Some(at), slice, |key, entry| {
-                    if let Some(key_state) = entry.get(at) {
-                        each(key, key_state, entry.lease_of(key_state));
-                        count += 1;
-                    }
-                    count < limit
-                })
-            } else {
-                let most = CountLimits {
-                    counted: counted - count,
-                    visited: slice,
-                };
-                let (rest, last) = state.count(range, resume.as_deref(), at, most);
-                count += rest;
-                last
-            };
-            if resume.is_none() || (count >= limit && count >= counted) {
+            if let Some(count) = walk.advance(&state, slice, &mut each) {
                 return Ok(Visited { count, current });
             }
             if hold {

@@ -99,6 +99,7 @@ pub use edits::{Changes, TableEdit};
 pub use error::{Error, Result};
 pub use hash::HashKv;
 pub use hash_files::hash_files;
+pub use index::RevisionFilter;
 pub use inspect::{Inspection, inspect};
 pub use lease::{Expiry, Lease, LeaseChange, Lessor};
 pub use listing::{ListOptions, Listing, LongRange, RangeSize, Weight};

@@ -105,12 +105,12 @@ pub(crate) fn measure(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    limit: usize,
+    options: &RangeOptions,
 ) -> Result<RangeSize> {
+    let range = range.filtered(&options.filter);
     let most = RangeOptions {
-        limit,
-        count_max: limit,
-        ..RangeOptions::default()
+        count_max: options.limit,
+        ..*options
     };
     let (size, _) = view.visit(
         index,

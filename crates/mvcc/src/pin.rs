@@ -102,13 +102,9 @@ impl Pin {
     /// Measures like [`Store::measure`](crate::Store::measure).
     ///
     /// Errors: faults of this member.
-    pub fn measure(&self, key: &[u8], end: &[u8], limit: usize) -> Result<RangeSize> {
-        listing::measure(
-            &self.parts.index,
-            self.view(),
-            KeyRange::new(key, end),
-            limit,
-        )
+    pub fn measure(&self, key: &[u8], end: &[u8], options: &RangeOptions) -> Result<RangeSize> {
+        let range = KeyRange::new(key, end);
+        listing::measure(&self.parts.index, self.view(), range, options)
     }
 
     fn view(&self) -> View {

@@ -10,7 +10,7 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
-use crate::index::{Index, KeyRange, Place, VisitLimits, Visited};
+use crate::index::{Index, KeyRange, Place, RevisionFilter, VisitLimits, Visited};
 use crate::key_index::KeyState;
 use crate::records::Records;
 use crate::revision::Revision;
@@ -44,6 +44,9 @@ pub struct RangeOptions {
     /// Maximum size of all pairs, in bytes. A longer range is not read, and fails with
     /// [`Error::TooLong`]. Zero means no maximum.
     pub bytes_max: usize,
+    /// The pairs that are read. The others count for the limit and for [`RangeResult::count`]. A
+    /// transaction that writes ignores it.
+    pub filter: RevisionFilter,
 }
 
 impl RangeOptions {
@@ -151,7 +154,7 @@ pub(crate) fn range(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<RangeResult> {
-    let mut most = options.most();
+    let (mut most, range) = (options.most(), range.filtered(&options.filter));
     if options.count_only {
         most.visited = Some(0);
         let ((), visited) = view.visit(index, range, most, |(), _, _, _| {})?;

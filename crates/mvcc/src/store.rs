@@ -126,19 +126,17 @@ impl Store {
         (self.parts().index).weigh(range, options.revision, limit, visited_max)
     }
 
-    /// Returns the size of the first `limit` pairs of a range, or of all if it is 0. Reads only the
-    /// index.
+    /// Returns the size of the pairs that a range with these `options` reads. Reads only the index.
     ///
     /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
     pub fn measure(
         &self,
         key: &[u8],
         range_end: &[u8],
-        revision: i64,
-        limit: usize,
+        options: &RangeOptions,
     ) -> Result<RangeSize> {
-        let range = KeyRange::new(key, range_end);
-        listing::measure(&self.parts().index, View::At(revision), range, limit)
+        let (range, view) = (KeyRange::new(key, range_end), View::At(options.revision));
+        listing::measure(&self.parts().index, view, range, options)
     }
 
     /// Returns the value of `key` in a small table, including the writer's latest changes.

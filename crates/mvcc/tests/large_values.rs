@@ -88,7 +88,11 @@ fn no_work_takes_memory_for_all_values() {
     let (store, mut writer) = open();
     put_all(&mut writer);
     store.flush().expect("flushes");
-    let size = |store: &Store| store.measure(b"\0", b"\0", 0, 0).expect("visits");
+    let size = |store: &Store| {
+        store
+            .measure(b"\0", b"\0", &Default::default())
+            .expect("visits")
+    };
     let written = size(&store);
     drop(writer);
     store.close();

@@ -7,15 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use futures_util::{StreamExt, stream};
+use futures_util::{SinkExt, StreamExt, stream};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-    WatchCreateRequest, WatchRequest, compare,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, WatchCreateRequest, WatchRequest, compare,
 };
 use kvd_api::wire::WatchResponse;
 use kvd_tests::cluster::Cluster;
@@ -31,7 +31,7 @@ use tonic::transport::Channel;
 const PATIENCE: Duration = Duration::from_secs(60);
 const MANY_OPS: &str = "--max-txn-ops=5000";
 
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+pub(super) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest {
         key: key.into(),
         value: value.into(),
@@ -40,7 +40,7 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
 }
 
 /// Lists the keys that begin with `many/`.
-fn list() -> RangeRequest {
+pub(super) fn list() -> RangeRequest {
     RangeRequest {
         key: "many/".into(),
         range_end: "many0".into(),
@@ -48,7 +48,10 @@ fn list() -> RangeRequest {
     }
 }
 
-fn delete(RangeRequest { key, range_end, .. }: RangeRequest, prev_kv: bool) -> DeleteRangeRequest {
+pub(super) fn delete(
+    RangeRequest { key, range_end, .. }: RangeRequest,
+    prev_kv: bool,
+) -> DeleteRangeRequest {
     DeleteRangeRequest {
         key,
         range_end,
@@ -56,7 +59,7 @@ fn delete(RangeRequest { key, range_end, .. }: RangeRequest, prev_kv: bool) -> D
     }
 }
 
-fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
+pub(super) fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
     let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
     TxnRequest {
         success: ops.collect(),
@@ -64,12 +67,12 @@ fn txn(ops: impl IntoIterator<Item = Op>) -> TxnRequest {
     }
 }
 
-async fn client(member: &Member) -> Result<KvClient<Channel>> {
+pub(super) async fn client(member: &Member) -> Result<KvClient<Channel>> {
     Ok(member.kv().await?.max_decoding_message_size(usize::MAX))
 }
 
 /// Puts `count` keys below `many/`, with values that do not compress.
-async fn fill(kv: &mut KvClient<Channel>, count: usize, size: usize) -> Result<()> {
+pub(super) async fn fill(kv: &mut KvClient<Channel>, count: usize, size: usize) -> Result<()> {
     let mut random = StdRng::seed_from_u64(1);
     let puts = (0..count).map(|number| {
         let mut value = vec![0; size];
@@ -249,6 +252,103 @@ async fn a_write_whose_list_does_not_fit_has_no_effect() -> Result<()> {
     };
     assert_eq!(kv.range(count).await?.get_ref().count, 20);
     Ok(())
+}
+
+/// The member has no memory for the whole list.
+#[tokio::test(flavor = "multi_thread")]
+async fn untaken_branches_and_filtered_pairs_need_no_memory() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, 20, 500_000).await?;
+    // Together they are longer than a message can be.
+    let lists = txn(vec![Op::RequestRange(list()); 32]);
+    let nested = txn(vec![Op::RequestTxn(lists.clone()); 32]);
+    let new = Op::RequestPut(put("many/new", ""));
+    for (taken, untaken) in [(txn([new]), nested), (txn([]), lists)] {
+        let failure = untaken.success;
+        ensure!(
+            kv.txn(TxnRequest { failure, ..taken })
+                .await?
+                .get_ref()
+                .succeeded
+        );
+    }
+    let newest = RangeRequest {
+        min_create_revision: 22,
+        ..list()
+    };
+    let answer = kv.range(newest.clone()).await?.into_inner();
+    let keys: Vec<_> = answer.decode_kvs()?.into_iter().map(|it| it.key).collect();
+    ensure!(keys == ["many/new"] && answer.count == 21, "{keys:?}");
+    kv.txn(txn([
+        Op::RequestPut(put("other", "")),
+        Op::RequestRange(newest),
+    ]))
+    .await?;
+    let address = member.client_address();
+    let get = move || request_within(PATIENCE, &address, "GET", "/v1/folders", "", "");
+    let folders = tokio::task::spawn_blocking(get).await??;
+    ensure!(
+        folders.json()?["folders"][0]["keys"] == 21,
+        "{}",
+        folders.body
+    );
+    member.check_longest_turn()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_json_watcher_gets_a_revision_that_does_not_fit_into_memory() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, 30, 100_000).await?;
+    kv.delete_range(delete(list(), false)).await?;
+    let create = r#"{"create_request": {"key": "bWFueS8=", "range_end": "bWFueTA=", "prev_kv": true,
+        "start_revision": 8, "watch_id": 5}}"#;
+    let url = format!("ws://{}/v3/watch", member.client_address());
+    let (mut socket, _) = tokio_tungstenite::connect_async(url).await?;
+    socket.send(create.into()).await?;
+    let line = socket.skip(1).next().await.context("a line")??;
+    let line: serde_json::Value = serde_json::from_str(line.to_text()?)?;
+    let events = line["result"]["events"].as_array().context("events")?;
+    ensure!(events.len() == 30 && line["result"]["watch_id"] == "5");
+    for event in events {
+        let value = event["prev_kv"]["value"].as_str().context("a value")?;
+        assert_eq!(value.len(), 100_000_usize.div_ceil(3) * 4);
+    }
+    member.check_longest_turn()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, 60, 100_000).await?;
+    let stored = kv.range(list()).await?.into_inner().decode_kvs()?;
+    let sent = || member.metric("etcd_network_client_grpc_sent_bytes_total");
+    let (mut paused, before) = (watch_previous(member, false).await?, sent()?);
+    let header = kv
+        .delete_range(delete(list(), false))
+        .await?
+        .into_inner()
+        .header;
+    wait::until("the response has begun", PATIENCE, || async {
+        ensure!(sent()? > before + 6e6);
+        Ok(())
+    })
+    .await?;
+    let revision = header.context("a header")?.revision;
+    kv.compact(CompactionRequest {
+        revision,
+        physical: true,
+    })
+    .await?;
+    let events = paused.message().await?.context("events")?.decode_events()?;
+    let previous = events.into_iter().filter_map(|it| it.prev_kv);
+    ensure!(previous.eq(stored), "the watcher got other pairs");
+    member.check_longest_turn()
 }
 
 /// Counts the neighbour's writes that pass a quiet put. In order of arrival, all that are in flight would.

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::join_all;
 use kvd_client::{Client, Code, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{http, programs, wait};
@@ -42,10 +43,11 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     }
     ensure!(started.elapsed() >= Duration::from_millis(500));
 
-    // An answer counts, and this one takes 1,000 s of the rate.
+    // An answer counts, and this one takes 1,000 s of the rate. So only one of many passes.
     root.set("a/large", vec![0; 100_000]).await?;
     limit("set --user=batch --bytes=100")?;
-    batch.value("a/large").await?;
+    let at_once = join_all((0..10).map(|_| batch.value("a/large"))).await;
+    ensure!(at_once.iter().flatten().count() == 1);
     is_refused(batch.set("a/refused", "").await)?;
     ensure!(root.value("a/refused").await?.is_none());
     batch.lease_keep_alive_once(lease).await?;

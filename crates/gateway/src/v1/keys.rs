@@ -25,6 +25,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use super::{V1, answer};
+use crate::call::peer_of;
 use crate::error::{self, Error, Result};
 use crate::form::Form;
 
@@ -46,7 +47,7 @@ async fn count(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
     let query = read(head.uri.query().unwrap_or_default())?;
     v1.authorize(&head, TXN, &reading(&query)).await?;
-    let counted = v1.member.folders(query).await?;
+    let counted = v1.member.folders(&peer_of(&head), query).await?;
     let folders = counted.folders.iter().map(|folder| {
         let mut line = json!({
             "name": STANDARD.encode(&folder.name),

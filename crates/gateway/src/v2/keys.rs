@@ -10,15 +10,21 @@ use futures_util::StreamExt;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
+use kvd_api::error::stalled;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
+use kvd_api::unread::PAUSE_MAX;
+use tokio::time::timeout;
+use tonic::Status;
 
 use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
 use super::guard::Passed;
 use super::request::{self, KeysRequest};
 use super::{Api, V2Watching, guard, json};
+use crate::call::{Reserved, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
+use crate::transcoder::{COPIES, SHORT_BYTES};
 
 const PREFIX: &str = "/v2/keys";
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -47,6 +53,10 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
         .get::<PeerInfo>()
         .cloned()
         .unwrap_or_default();
+    let _reserved = match reserve(&api, &peer, request.body().size_hint().upper()).await {
+        Ok(reserved) => reserved,
+        Err(refusal) => return too_many_requests(refusal.message().to_owned()),
+    };
     let keys_request = read(request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
@@ -62,6 +72,30 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
     };
     response.headers_mut().insert(CLUSTER_ID, api.cluster_id());
     response
+}
+
+/// Waits for the memory of a body with this length. A short one needs none.
+async fn reserve(
+    api: &Api,
+    peer: &PeerInfo,
+    length: Option<u64>,
+) -> Result<Option<Reserved>, Status> {
+    let most = FORM_BYTES_MAX as u64;
+    let length = length.map_or(most, |length| length.min(most));
+    if length <= SHORT_BYTES as u64 {
+        return Ok(None);
+    }
+    let reserved = api.rpcs.reserve(peer, Stage::Reading, length * COPIES);
+    reserved.await.map(Some)
+}
+
+fn failure(cause: String) -> Response {
+    let (code, cause) = (RAFT_INTERNAL, cause.into());
+    error::of_keys(&V2Error { code, cause }, 0)
+}
+
+fn too_many_requests(cause: String) -> Response {
+    (StatusCode::TOO_MANY_REQUESTS, failure(cause)).into_response()
 }
 
 /// Reads a request from its path, query and form.
@@ -82,9 +116,9 @@ async fn read(request: Request) -> Result<KeysRequest, V2Error> {
                 .eq_ignore_ascii_case("application/x-www-form-urlencoded")
         });
     if is_form && [Method::PUT, Method::POST].contains(&head.method) {
-        let body = Limited::new(body, FORM_BYTES_MAX)
-            .collect()
+        let body = timeout(PAUSE_MAX, Limited::new(body, FORM_BYTES_MAX).collect())
             .await
+            .map_err(|_| invalid(stalled().message().to_owned()))?
             .map_err(|error| {
                 invalid(if error.is::<http_body_util::LengthLimitError>() {
                     "http: POST too large".to_owned()
@@ -108,35 +142,44 @@ async fn answer_throttled(
     request: KeysRequest,
     passed: &Passed,
 ) -> Response {
-    let failure = |cause: String| {
-        let (code, cause) = (RAFT_INTERNAL, cause.into());
-        error::of_keys(&V2Error { code, cause }, 0)
-    };
     let as_root = matches!(passed, Passed::Root(_));
     let bytes = match &request {
         KeysRequest::Write(request, _) => request.path.len() + request.value.len(),
         _ => 0,
     };
     if let Err(cause) = api.tree.throttle(peer, as_root, bytes as u64).await {
-        return (StatusCode::TOO_MANY_REQUESTS, failure(cause)).into_response();
+        return too_many_requests(cause);
     }
-    let response = answer(api, request, passed).await.unwrap_or_else(failure);
+    let response = answer(api, peer, request, passed)
+        .await
+        .unwrap_or_else(failure);
     api.tree
         .charge_answer(peer, as_root, response.body().size_hint().lower());
     response
 }
 
-async fn answer(api: &Api, request: KeysRequest, passed: &Passed) -> Result<Response, String> {
+async fn answer(
+    api: &Api,
+    peer: &PeerInfo,
+    request: KeysRequest,
+    passed: &Passed,
+) -> Result<Response, String> {
     let as_root = matches!(passed, Passed::Root(_));
     Ok(match request {
         KeysRequest::Get {
             path,
             recursive,
             quorum,
-        } => reply(api, &api.tree.get(path, recursive, quorum).await?, false),
-        KeysRequest::Write(request, no_value) => {
-            reply(api, &api.tree.write(request, as_root).await?, no_value)
-        }
+        } => reply(
+            api,
+            &api.tree.get(peer, path, recursive, quorum).await?,
+            false,
+        ),
+        KeysRequest::Write(request, no_value) => reply(
+            api,
+            &api.tree.write(peer, request, as_root).await?,
+            no_value,
+        ),
         KeysRequest::Watch {
             path,
             recursive,

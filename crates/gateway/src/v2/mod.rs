@@ -41,11 +41,17 @@ use crate::member::Member;
 pub trait V2: Send + Sync + 'static {
     /// Changes the tree. The implementation fills in time and lease. `as_root` is true if the
     /// client is root.
-    fn write(&self, request: V2Request, as_root: bool) -> BoxFuture<'_, Result<V2Reply, String>>;
+    fn write(
+        &self,
+        peer: &PeerInfo,
+        request: V2Request,
+        as_root: bool,
+    ) -> BoxFuture<'_, Result<V2Reply, String>>;
 
     /// Reads a node. With `quorum`, a quorum confirms the read.
     fn get(
         &self,
+        peer: &PeerInfo,
         path: Bytes,
         recursive: bool,
         quorum: bool,

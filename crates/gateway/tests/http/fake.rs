@@ -105,7 +105,11 @@ impl Member for FakeMember {
         id == 0xdead
     }
 
-    fn folders(&self, query: FolderQuery) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
+    fn folders(
+        &self,
+        _: &PeerInfo,
+        query: FolderQuery,
+    ) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
         Box::pin(async move {
             if query.revision == 1 {
                 return Err(WireError::Compacted.into());

@@ -196,10 +196,7 @@ pub(super) async fn run<G: Serve, H: Serve>(
             let connection = SniffedConnection {
                 stream: Rewind::new(first_bytes, stream),
                 protocol,
-                peer: PeerInfo {
-                    address,
-                    ..PeerInfo::default()
-                },
+                peer: PeerInfo::accepted(address),
                 ticket: options.until_request(ticket),
                 stop: stop.child(),
             };
@@ -266,10 +263,9 @@ impl Handshake<'_> {
             stream: Rewind::new(first_bytes, stream),
             protocol,
             peer: PeerInfo {
-                address,
                 common_name: accepted.common_name,
                 tls: true,
-                ..PeerInfo::default()
+                ..PeerInfo::accepted(address)
             },
             ticket: options.until_request(ticket),
             stop,

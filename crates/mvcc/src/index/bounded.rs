@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{Index, KeyRange, SLICE, VisitLimits, Visited};
+use super::{Index, KeyRange, SLICE, VisitLimits, Visited, Walk};
 use crate::error::{Error, Result};
 use crate::key_index::KeyState;
 use crate::key_tree::CountLimits;
@@ -87,10 +87,7 @@ impl Index {
         most: VisitLimits,
         mut each: impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Result<Visited> {
-        let bound =
-            |most: Option<usize>| most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
-        let (limit, counted) = (bound(most.visited), bound(most.counted));
-        let (at, mut count, mut resume) = (before.main - 1, 0, None);
+        let (at, mut walk) = (before.main - 1, Walk::new(range, before, most));
         loop {
             let state = self.state.read();
             if at < state.compacted && installs != self.installs.load(Ordering::Relaxed) {
@@ -99,27 +96,7 @@ impl Index {
                     message: "a snapshot of the leader has replaced the store".into(),
                 });
             }
-            // The tallies of the tree know only whole revisions.
-            resume = if count < limit || before.sub > 0 {
-                state.slice_at(range, resume.as_deref(), Some(at), SLICE, |key, entry| {
-                    if let Some(key_state) = entry.before(before) {
-                        if count < limit {
-                            each(key, key_state, entry.lease_of(key_state));
-                        }
-                        count += 1;
-                    }
-                    count != limit || limit == 0
-                })
-            } else {
-                let most = CountLimits {
-                    counted: counted - count,
-                    visited: SLICE,
-                };
-                let (rest, last) = state.count(range, resume.as_deref(), at, most);
-                count += rest;
-                last
-            };
-            if resume.is_none() || (count >= limit && count >= counted) {
+            if let Some(count) = walk.advance(&state, SLICE, &mut each) {
                 return Ok(Visited { count, current: at });
             }
         }

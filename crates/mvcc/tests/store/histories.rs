@@ -375,6 +375,7 @@ impl History {
             keys_only: self.rng.random_bool(0.2),
             count_max: 0,
             bytes_max: 0,
+            ..RangeOptions::default()
         };
         let model = &self.model;
         let range = match self.store().range(key.as_bytes(), end.as_bytes(), &options) {

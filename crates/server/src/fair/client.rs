@@ -16,12 +16,12 @@ pub struct ClientId {
 impl ClientId {
     /// Names the connection `peer` of a `user`, if the user is known.
     pub fn new(user: Option<&str>, peer: &PeerInfo) -> ClientId {
-        let (address, port) = peer.address.map_or((0, 0), |address| {
+        let (address, port) = peer.address.map_or((0, peer.serial), |address| {
             let number = match address.ip().to_canonical() {
                 IpAddr::V4(ip) => ip.to_bits().into(),
                 IpAddr::V6(ip) => hash(&ip.octets()),
             };
-            (number, address.port())
+            (number, address.port().into())
         });
         let name = user.or(peer.common_name.as_deref());
         ClientId {
@@ -71,6 +71,12 @@ mod tests {
             ..PeerInfo::default()
         };
         ClientId::new(user, &peer)
+    }
+
+    #[test]
+    fn the_connections_of_a_unix_socket_are_those_of_one_client() {
+        let [one, other] = [(); 2].map(|()| ClientId::new(None, &PeerInfo::accepted(None)));
+        assert!(one != other && one.whole() == other.whole());
     }
 
     #[test]

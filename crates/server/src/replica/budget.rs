@@ -274,6 +274,11 @@ pub struct Share {
 }
 
 impl Share {
+    /// Returns its size.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Returns the same bytes. They keep the share until the last slice of them is dropped.
     pub fn attach(self, bytes: impl Into<Bytes>) -> Bytes {
         keeping(bytes, self)
@@ -328,7 +333,11 @@ mod tests {
         let share = budget.take(ClientId::default(), Use::List, 1000);
         let piece = share.expect("memory is free").attach(vec![0; 1 << 20]);
         let pieces = stream::iter([Ok(piece)]).boxed();
-        let mut answer = kvd_api::unread::with_deadline(pieces, |pause| pause >= PAUSE_MAX);
+        let mut answer = kvd_api::unread::with_deadline(
+            pieces,
+            |pause| pause >= PAUSE_MAX,
+            kvd_api::error::stalled,
+        );
         let mut read = Vec::new();
         for _ in 0..3 {
             tokio::time::sleep(PAUSE_MAX / 2).await;

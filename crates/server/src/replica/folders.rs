@@ -13,11 +13,15 @@ use crate::state::apply::v2;
 /// permission.
 ///
 /// Errors: those of [`MemberContext::wait_readable`] and [`kvd_mvcc::Store::folders`].
-pub async fn folders(member: &MemberContext, mut query: FolderQuery) -> Result<Folders> {
+pub async fn folders(
+    member: &MemberContext,
+    client: ClientId,
+    mut query: FolderQuery,
+) -> Result<Folders> {
     member.wait_readable(Freshness::Linearizable).await?;
     if !member.config.v2_keys_visible {
         v2::hide(&query.key, &mut query.range_end);
     }
     let count = move |store: &kvd_mvcc::Store| Ok(store.folders(&query)?);
-    read_off_thread(&member.store, ClientId::default(), count).await
+    read_off_thread(&member.store, client, count).await
 }

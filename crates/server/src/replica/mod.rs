@@ -22,7 +22,7 @@ pub(crate) mod protocol;
 pub mod scans;
 pub(crate) mod standings;
 pub(crate) mod status;
-mod throttle;
+pub mod throttle;
 pub(crate) mod upstream;
 pub mod waiters;
 mod window;

@@ -104,9 +104,20 @@ pub(crate) async fn off_thread<T: Send + 'static>(
     read: impl FnOnce(&Store) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let store = store.clone();
-    finished(tokio::task::spawn_blocking(move || read(&store)).await)
+    blocking(move || read(&store)).await
+}
+
+/// Runs `work` on a thread that may block.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    finished(tokio::task::spawn_blocking(work).await)
 }
 
 fn finished<T>(read: std::result::Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
-    read.unwrap_or_else(|error| Err(Error::Internal(format!("a read did not finish: {error}"))))
+    read.unwrap_or_else(|error| {
+        Err(Error::Internal(format!(
+            "work on another thread did not finish: {error}"
+        )))
+    })
 }

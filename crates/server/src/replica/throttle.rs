@@ -1,5 +1,7 @@
 //! Delays and refuses requests by the [rate limits](crate::state::rate_limits) of their sender.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvd_api::error::WireError;
@@ -15,6 +17,57 @@ const REFUSAL: WireError = WireError::NoMemory;
 /// Time between two tries of a request that is never refused.
 const RETRY: Duration = Duration::from_millis(500);
 
+/// Charges the answers of one call to the rates of its client.
+pub struct Bill {
+    member: Arc<MemberContext>,
+    sender: Sender,
+    deadline: Option<Instant>,
+    /// Bytes that were charged before the answer.
+    prepaid: AtomicU64,
+}
+
+impl Bill {
+    /// Makes the bill of a call that ends at `deadline`.
+    pub(crate) fn new(
+        member: &Arc<MemberContext>,
+        sender: Sender,
+        deadline: Option<Instant>,
+    ) -> Arc<Bill> {
+        Arc::new(Bill {
+            member: Arc::clone(member),
+            sender,
+            deadline,
+            prepaid: AtomicU64::new(0),
+        })
+    }
+
+    /// Waits until a long answer fits into the rate, and charges it before it is read. Otherwise any number
+    /// of lists could begin before the first one is charged.
+    ///
+    /// Errors: those of [`MemberContext::throttle`].
+    pub(crate) async fn prepay(&self, bytes: u64) -> Result<()> {
+        if self.prepaid.load(Ordering::Relaxed) > 0 {
+            return Ok(());
+        }
+        let (limits, now) = (&self.member.rate_limits, Instant::now());
+        let delay = limits.reserve_answer(&self.sender, bytes, now, delay_max(self.deadline, now));
+        self.member.delay_or_refuse(delay).await?;
+        self.prepaid.store(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Charges an answer, less what was prepaid.
+    pub(crate) fn charge(&self, bytes: u64) {
+        let unpaid = bytes.saturating_sub(self.prepaid.swap(0, Ordering::Relaxed));
+        self.member.charge_answer(&self.sender, unpaid);
+    }
+}
+
+fn delay_max(deadline: Option<Instant>, now: Instant) -> Duration {
+    let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(now));
+    left.min(RATE_WAIT_MAX)
+}
+
 impl MemberContext {
     /// Waits until a request of `bytes` fits into the rates of its sender.
     ///
@@ -26,17 +79,16 @@ impl MemberContext {
         deadline: Option<Instant>,
     ) -> Result<()> {
         let now = Instant::now();
-        let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(now));
-        match self
-            .rate_limits
-            .reserve(sender, bytes, now, left.min(RATE_WAIT_MAX))
-        {
-            Some(delay) => {
-                self.delay(delay).await;
-                Ok(())
-            }
-            None => self.refuse_for_rate(),
-        }
+        let delay = (self.rate_limits).reserve(sender, bytes, now, delay_max(deadline, now));
+        self.delay_or_refuse(delay).await
+    }
+
+    async fn delay_or_refuse(&self, delay: Option<Duration>) -> Result<()> {
+        let Some(delay) = delay else {
+            return self.refuse_for_rate();
+        };
+        self.delay(delay).await;
+        Ok(())
     }
 
     /// Waits until a request fits into the rates of its sender, however long that takes.

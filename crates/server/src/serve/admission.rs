@@ -49,8 +49,10 @@ impl Head {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
-        if *member.is_tied.borrow() && KEY_RPCS.iter().any(|it| self.rpc.path.starts_with(it)) {
-            return Err(WireError::CorruptCluster.into());
+        if let Err(tie) = member.check_not_tied()
+            && KEY_RPCS.iter().any(|it| self.rpc.path.starts_with(it))
+        {
+            return Err(tie.into());
         }
         if let Some(id) = self.migration_id {
             host.features.migration.refuse_loop(id)?;
@@ -79,6 +81,7 @@ impl Head {
             rule,
             auth_revision: 0,
             retries_left: limits::AUTH_RETRIES_MAX,
+            bill: None,
         };
         if auth.is_enabled() && !matches!(call.rule, Rule::Public | Rule::Open | Rule::Messages) {
             let identified = call.identify().await;

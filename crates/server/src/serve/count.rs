@@ -10,10 +10,9 @@ use prost::Message;
 use tonic::Code;
 
 use super::head::{Head, Host};
-use crate::replica::context::MemberContext;
+use crate::replica::throttle::Bill;
 use crate::services::call::Call;
 use crate::state::auth::Caller;
-use crate::state::rate_limits::Sender;
 use crate::telemetry::audit::{About, Describe, Pending};
 use crate::telemetry::busiest::{Client, Visit};
 use crate::telemetry::metrics::OpenCall;
@@ -26,8 +25,8 @@ pub(super) struct Count {
     line: Option<Box<Pending>>,
     span: Option<Box<Span>>,
     visit: Option<Box<Visit>>,
-    /// The client whose rate limits the answers count against.
-    payer: Option<Box<(Arc<MemberContext>, Sender)>>,
+    /// Charges the answers, if there are rate limits.
+    pub(super) bill: Option<Arc<Bill>>,
     is_stream: bool,
 }
 
@@ -42,7 +41,7 @@ impl Count {
             line: Pending::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             visit: None,
-            payer: None,
+            bill: None,
             is_stream: rpc.counters.is_stream(),
         }
     }
@@ -90,15 +89,10 @@ impl Count {
         }
     }
 
-    /// Charges the answers to the rate limits of `client`.
-    pub(super) fn charge_answers_to(&mut self, member: &Arc<MemberContext>, client: Sender) {
-        self.payer = Some(Box::new((Arc::clone(member), client)));
-    }
-
     /// Adds the size of a message for the client, if the busiest names or a rate limit need it.
     pub(super) fn visited(&mut self, bytes: impl Fn() -> u64) {
-        if let Some((member, client)) = self.payer.as_deref() {
-            member.charge_answer(client, bytes());
+        if let Some(bill) = &self.bill {
+            bill.charge(bytes());
         }
         if let Some(visit) = &mut self.visit {
             visit.answered(bytes());

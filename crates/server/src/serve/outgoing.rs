@@ -1,10 +1,12 @@
 //! Writes the gRPC messages of a stream of replies.
 //!
 //! Short messages that are ready together become one frame. A [long](crate::services::long) one is sent in
-//! pieces. Large ones are compressed on another thread.
+//! pieces, and its stream ends if the client pauses in it while others need the memory. Large ones are
+//! compressed on another thread.
 
 use std::io::Write;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -14,13 +16,14 @@ use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use kvd_api::call::{PREFIX_BYTES, prefix};
-use kvd_api::error::{WireError, internal};
+use kvd_api::error::{WireError, internal, watch_paused};
 use kvd_api::unread;
 use prost::Message;
 use tonic::Status;
 
 use crate::fair::ClientId;
 use crate::limits::SHORT_REQUEST_BYTES;
+use crate::replica::budget::Budget;
 use crate::replica::off_thread::in_turn;
 use crate::services::long::Answer;
 
@@ -72,14 +75,20 @@ pub(super) struct Framed<S> {
     compresses_for: Option<ClientId>,
     /// Bytes that come before the next reply.
     pending: Option<unread::Pieces>,
+    budget: Arc<Budget>,
 }
 
 impl<S> Framed<S> {
-    pub(super) fn new(replies: S, compresses_for: Option<ClientId>) -> Framed<S> {
+    pub(super) fn new(
+        replies: S,
+        compresses_for: Option<ClientId>,
+        budget: Arc<Budget>,
+    ) -> Framed<S> {
         Framed {
             replies: Some(replies),
             compresses_for,
             pending: None,
+            budget,
         }
     }
 
@@ -97,7 +106,10 @@ impl<S> Framed<S> {
             Answer::Short(message) => (message, None),
             Answer::Held(held) => (held.0, Some(held.1)),
             Answer::Long(pieces) => {
-                self.pending = Some(pieces.framed().map_err(Status::from).boxed());
+                let pieces = pieces.framed().map_err(Status::from).boxed();
+                let budget = Arc::clone(&self.budget);
+                let is_too_long = move |pause| budget.is_wanted_back(pause);
+                self.pending = Some(unread::with_deadline(pieces, is_too_long, watch_paused));
                 return Ok(());
             }
         };

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
@@ -113,6 +114,11 @@ impl ClientPort {
             ClientId::new(None, peer),
         );
         Box::pin(async move { Ok(budget.share(client, kind, bytes).await?) })
+    }
+
+    /// Returns true if a client that has not read for `pause` keeps memory from others.
+    pub fn is_wanted_back(&self, pause: Duration) -> bool {
+        self.0.host.member.budget.is_wanted_back(pause)
     }
 
     /// Runs `work` on so many bytes on another thread, in a turn of the client at `peer`.

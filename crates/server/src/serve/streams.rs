@@ -7,11 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use futures_util::stream::{Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
-use http_body_util::StreamBody;
-use kvd_api::call::{PeerInfo, before};
-use kvd_api::error::{deadline_exceeded, undecodable};
+use kvd_api::call::{PIECES_MARK, PeerInfo, before};
+use kvd_api::error::{deadline_exceeded, stalled, undecodable};
 use kvd_api::unread;
 use prost::Message;
 use tokio::time::sleep_until;
@@ -21,11 +20,10 @@ use tonic::{Code, Status};
 use super::count::Count;
 use super::head::{Head, Host};
 use super::incoming;
-use super::outgoing::{Framed, with_trailers};
-use super::unary::{only, response};
+use super::outgoing::Framed;
+use super::unary::{only, whole};
 use crate::fair::ClientId;
 use crate::limits;
-use crate::replica::budget::{Budget, Use};
 use crate::replica::off_thread::in_turn;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
@@ -126,33 +124,30 @@ where
     let respond = move |opening: Opening, body| -> BoxFuture<'static, Response<Body>> {
         let (member, head) = (&opening.host.member, &opening.head);
         let (encoding, client) = (head.encoding, head.client(member, &opening.peer));
-        let budget = (head.rpc.path == RANGE_STREAM).then(|| Arc::clone(&member.budget));
+        let (budget, keeps_share) = (Arc::clone(&member.budget), head.rpc.path == RANGE_STREAM);
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));
         let opened = open(opening, requests);
         Box::pin(async move {
             let framed = match opened.await {
-                Ok(replies) => Framed::new(replies, encoding.map(|_| client)),
+                Ok(replies) => Framed::new(replies, encoding.map(|_| client), Arc::clone(&budget)),
                 Err(status) => return status.into_http(),
             };
-            let Some(budget) = budget else {
-                return response(encoding, StreamBody::new(with_trailers(framed)));
-            };
-            let framed = unread::with_deadline(framed.boxed(), move |it| budget.is_wanted_back(it));
-            response(encoding, StreamBody::new(with_trailers(framed)))
+            if !keeps_share {
+                return whole(encoding, framed);
+            }
+            let is_too_long = move |pause| budget.is_wanted_back(pause);
+            whole(
+                encoding,
+                unread::with_deadline(framed.boxed(), is_too_long, stalled),
+            )
         })
     };
     let pass = move |opening: Opening, messages: Requests<Bytes>| -> Passing {
-        let member = &opening.host.member;
-        let (budget, client) = (
-            Arc::clone(&member.budget),
-            opening.head.client(member, &opening.peer),
-        );
         let requests = opening.decode(messages);
         let opened = open(opening, requests);
         Box::pin(async move {
-            let replies = opened.await?;
-            let encode = move |(reply, _)| for_gateway(reply, Arc::clone(&budget), client);
-            Ok(replies.and_then(encode).boxed())
+            let replies = opened.await?.map_ok(|(reply, _)| for_gateway(reply));
+            Ok(replies.try_flatten().boxed())
         })
     };
     Handler {
@@ -161,26 +156,18 @@ where
     }
 }
 
-/// Returns the whole message of a reply. A long one holds the memory that its JSON takes.
-///
-/// Errors: those of the pieces, and of waiting for the memory.
-async fn for_gateway<M: Message>(
-    reply: Answer<M>,
-    budget: Arc<Budget>,
-    client: ClientId,
-) -> Result<Bytes, Status> {
-    let pieces = match reply {
-        Answer::Short(message) => return Ok(message.encode_to_vec().into()),
-        Answer::Held(held) => return Ok(held.1.attach(held.0.encode_to_vec())),
-        Answer::Long(pieces) => pieces,
-    };
-    let whole = async move {
-        // The pieces have shares of their own, which must not wait for this one.
-        let bytes = pieces.length * limits::JSON_ANSWER_FACTOR;
-        let share = budget.share(client, Use::of_answer(bytes), bytes).await?;
-        Ok(share.attach(pieces.whole().await?))
-    };
-    Box::pin(whole).await
+/// Returns the message of a reply, or the pieces of a long one between two [marks](PIECES_MARK).
+fn for_gateway<M: Message>(reply: Answer<M>) -> Replies<Bytes> {
+    let one = |message| stream::iter([Ok(message)]);
+    match reply {
+        Answer::Short(message) => one(message.encode_to_vec().into()).boxed(),
+        Answer::Held(held) => one(held.1.attach(held.0.encode_to_vec())).boxed(),
+        Answer::Long(pieces) => {
+            let mark = || one(Bytes::from_static(PIECES_MARK));
+            let pieces = pieces.unframed().map_err(Status::from);
+            mark().chain(pieces).chain(mark()).boxed()
+        }
+    }
 }
 
 impl Opening {

@@ -11,6 +11,7 @@ use prost::Message;
 use super::count::Count;
 use super::head::Head;
 use crate::error::Result;
+use crate::replica::throttle::Bill;
 use crate::services::call::Call;
 use crate::state::auth::{Caller, Rule};
 
@@ -30,10 +31,9 @@ impl Head {
             return Ok(());
         }
         let (sender, bytes) = (call.sender(), message.len() as u64);
-        call.member
-            .throttle(&sender, bytes, self.deadline())
-            .await?;
-        count.charge_answers_to(&call.member, sender);
+        let deadline = self.deadline();
+        call.member.throttle(&sender, bytes, deadline).await?;
+        count.bill = Some(Bill::new(&call.member, sender, deadline));
         Ok(())
     }
 }

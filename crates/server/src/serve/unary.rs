@@ -9,14 +9,14 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt, ready};
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, Response};
-use http_body::{Body as HttpBody, Frame};
+use http::{HeaderValue, Response};
+use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
 use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
-use kvd_api::error::{internal, undecodable};
+use kvd_api::error::{internal, stalled, undecodable};
 use kvd_api::unread;
 use prost::Message;
 use tonic::body::Body;
@@ -183,7 +183,7 @@ impl Route {
                     Incoming::Reading(reading) => reading.await?,
                 };
                 head.rpc.counters.received(message.len());
-                let call = match head.admit(host, peer, &mut count).await {
+                let mut call = match head.admit(host, peer, &mut count).await {
                     Ok(call) => call,
                     Err(refusal) => {
                         let describe = || {
@@ -196,6 +196,7 @@ impl Route {
                 };
                 if host.member.rate_limits.is_any() {
                     Box::pin(head.throttle(&call, &message, &mut count)).await?;
+                    call.bill.clone_from(&count.bill);
                 }
                 let _decoded = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {
                     bytes if bytes <= limits::SHORT_ANSWER_BYTES as u64 => None,
@@ -283,7 +284,7 @@ impl Route {
             let budget = Arc::clone(&self.host.member.budget);
             let is_too_long =
                 move |pause| pause >= unread::PAUSE_MAX || budget.is_wanted_back(pause);
-            pieces = unread::with_deadline(pieces, is_too_long);
+            pieces = unread::with_deadline(pieces, is_too_long, stalled);
         }
         whole(self.head.encoding, pieces)
     }
@@ -310,21 +311,16 @@ async fn reserve_decoded(call: &Call, bytes: u64) -> Result<Share, Status> {
     Ok(budget.share(call.client(), Use::Decoded, bytes).await?)
 }
 
-/// Makes a response without an error from the frames of its body.
+/// Makes a response from the frames of its body. An error among them becomes its status.
 pub(super) fn whole(
     encoding: Option<CompressionEncoding>,
-    frames: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    frames: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
 ) -> Response<Body> {
-    let status = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let end = stream::once(ready(Ok(Frame::trailers(status))));
-    response(
-        encoding,
-        StreamBody::new(frames.map_ok(Frame::data).chain(end)),
-    )
+    response(encoding, StreamBody::new(outgoing::with_trailers(frames)))
 }
 
 /// Makes a response whose messages have this compression.
-pub(super) fn response<B>(encoding: Option<CompressionEncoding>, body: B) -> Response<Body>
+fn response<B>(encoding: Option<CompressionEncoding>, body: B) -> Response<Body>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {

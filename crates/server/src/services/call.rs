@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::fair::ClientId;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
+use crate::replica::throttle::Bill;
 use crate::state::auth::{Caller, Credentials, Rule};
 use crate::state::rate_limits::Sender;
 use crate::telemetry::audit::{About, Pending};
@@ -42,6 +43,8 @@ pub struct Call {
     pub auth_revision: u64,
     /// Number of times that the request may be repeated.
     pub retries_left: u8,
+    /// Charges a long answer, if there are rate limits.
+    pub bill: Option<Arc<Bill>>,
 }
 
 impl Call {
@@ -108,6 +111,16 @@ impl Call {
         Sender {
             user: user.or_else(|| Credentials::name(&self.peer, true)),
             address: self.peer.address.map(|address| address.ip()),
+        }
+    }
+
+    /// Waits until an answer of so many bytes fits into the client's rates.
+    ///
+    /// Errors: those of [`Bill::prepay`].
+    pub(crate) async fn prepay(&self, bytes: u64) -> Result<()> {
+        match &self.bill {
+            Some(bill) => bill.prepay(bytes).await,
+            None => Ok(()),
         }
     }
 

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::wire::WatchResponse;
-use kvd_mvcc::{Event, LongRange, Store};
+use kvd_mvcc::Event;
 use prost::Message;
-use tokio::sync::oneshot;
 
+use super::call::Call;
 use super::fragments::fragments;
-use super::long::{Answer, Pieces, begin_field, cuts, field_length, hold_for_a_while};
+use super::long::{Answer, Pieces, begin_field, cuts, field_length};
+use super::previous::PreviousPairs;
 use crate::error::Result;
 use crate::fair::ClientId;
 use crate::limits;
@@ -31,11 +32,9 @@ const PREV_KV: u32 = 3;
 pub(super) struct LongEvents {
     events: Arc<[Arc<Event>]>,
     /// The previous pair of each event, if the watcher wants them.
-    previous: Option<LongRange>,
+    previous: Option<Arc<PreviousPairs>>,
     /// The length of each event's field.
     lengths: Vec<usize>,
-    /// Keeps the previous pairs from compaction.
-    until_sent: Option<oneshot::Sender<()>>,
 }
 
 impl LongEvents {
@@ -43,17 +42,21 @@ impl LongEvents {
     ///
     /// Errors: those of [`in_turn`].
     pub(super) async fn new(
-        store: &Store,
+        member: &MemberContext,
         client: ClientId,
         events: Arc<[Arc<Event>]>,
         wants_previous: bool,
     ) -> Result<LongEvents> {
-        let (store, count) = (store.clone(), events.len());
+        let (store, budget) = (member.store.clone(), Arc::clone(&member.budget));
+        let (count, runtime) = (events.len(), tokio::runtime::Handle::current());
         let measure = move || {
-            let previous = wants_previous.then(|| store.previous_pairs(&events));
+            // The task that supervises the pairs needs a runtime that runs tasks.
+            let _entered = runtime.enter();
+            let keep = || PreviousPairs::keep(store.previous_pairs(&events), store, budget, client);
+            let previous = wants_previous.then(keep);
             Ok(LongEvents::measure(events, previous))
         };
-        let mut long = match count <= limits::INLINE_RANGE_KEYS {
+        match count <= limits::INLINE_RANGE_KEYS {
             true => measure(),
             false => {
                 in_turn(
@@ -63,18 +66,14 @@ impl LongEvents {
                 )
                 .await
             }
-        }?;
-        let hold = long.previous.as_mut().and_then(|pairs| pairs.hold.take());
-        long.until_sent = hold.map(|hold| hold_for_a_while(vec![hold]));
-        Ok(long)
+        }
     }
 
-    fn measure(events: Arc<[Arc<Event>]>, previous: Option<LongRange>) -> LongEvents {
+    fn measure(events: Arc<[Arc<Event>]>, previous: Option<Arc<PreviousPairs>>) -> LongEvents {
         let mut long = LongEvents {
             events,
             previous,
             lengths: Vec::new(),
-            until_sent: None,
         };
         let places = 0..long.events.len();
         long.lengths = places.map(|at| field_length(long.content(at))).collect();
@@ -87,7 +86,7 @@ impl LongEvents {
     }
 
     fn previous_length(&self, place: usize) -> usize {
-        (self.previous.as_ref()).map_or(0, |pairs| pairs.lengths[place] as usize)
+        (self.previous.as_ref()).map_or(0, |pairs| pairs.lengths()[place] as usize)
     }
 
     fn content(&self, place: usize) -> usize {
@@ -103,12 +102,17 @@ impl LongEvents {
     /// Errors: those of [`Pieces::new`].
     pub(super) fn responses(
         self,
-        member: &MemberContext,
+        call: &Call,
         client: ClientId,
         empty: &WatchResponse,
         fragment_limit: usize,
     ) -> Result<Vec<Answer<WatchResponse>>> {
-        let long = Arc::new(self);
+        let (long, member) = (Arc::new(self), &call.member);
+        let copies = if call.peer.gateway {
+            limits::JSON_ANSWER_FACTOR
+        } else {
+            1
+        };
         let respond = |(empty, places): (WatchResponse, Range<usize>)| {
             let (head, lengths) = (empty.encode_to_vec(), &long.lengths[places.clone()]);
             let length = head.len() + lengths.iter().sum::<usize>();
@@ -119,7 +123,9 @@ impl LongEvents {
                 let (long, budget) = (Arc::clone(&long), Arc::clone(&budget));
                 async move {
                     let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
-                    let share = budget.wait(client, Use::Events, bytes as u64).await;
+                    let share = budget
+                        .wait(client, Use::Events, bytes as u64 * copies)
+                        .await;
                     let piece = match long.previous {
                         Some(_) => {
                             in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await

@@ -26,6 +26,7 @@ use super::call::Call;
 use super::layout::Layout;
 use super::leader_check::Replies;
 use super::long::Answer;
+use super::reads::Effect;
 use super::{header, range_stream, reads, validate};
 use crate::error::{Error, Result};
 use crate::limits;
@@ -192,7 +193,14 @@ pub(crate) async fn delete_range(
         return Ok(Answer::new(response, share));
     }
     let lay_out = move |deferred| Layout::of_delete(&response, deferred);
-    Box::pin(reads::complete(&call, deferred, share, lay_out)).await
+    Box::pin(reads::complete(
+        &call,
+        Effect::Committed,
+        deferred,
+        share,
+        lay_out,
+    ))
+    .await
 }
 
 /// Carries out a write whose answer may have the results of `reads`. Returns its response, the reads that it
@@ -223,7 +231,13 @@ async fn reserve_before(
     let Call { member, caller, .. } = call;
     let permit = |view: &View| commands::permit(view, &*member.leases, request, caller.as_ref());
     member.authorize(permit).await?;
-    reads::reserve_for(call, reads).await
+    match (reads::short_size(&member.store, &reads), request) {
+        (Some(bytes), _) => reads::reserve_short(call, &reads, bytes).await,
+        (None, command::Request::Txn(txn)) => {
+            Box::pin(reads::reserve_likely(call, txn.clone())).await
+        }
+        (None, _) => Box::pin(reads::reserve_long(call, reads)).await,
+    }
 }
 
 /// Answers Txn.
@@ -232,7 +246,9 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     let form = validate::txn(&request, member.config.txn_ops_max);
     let mut reads = Vec::new();
     apply::possible_reads(&request, &mut reads);
+    let mut effect = Effect::Committed;
     let (mut response, deferred, share) = if apply::is_read_only(&request) {
+        effect = Effect::None;
         form?;
         let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
         member.authorize(check).await?;
@@ -260,7 +276,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
             .then(|| reads::force(&call, length as u64))
     });
     let lay_out = move |deferred| Layout::of_txn(response, deferred);
-    Box::pin(reads::complete(&call, deferred, share, lay_out)).await
+    Box::pin(reads::complete(&call, effect, deferred, share, lay_out)).await
 }
 
 async fn read_only_txn(
@@ -270,7 +286,11 @@ async fn read_only_txn(
 ) -> Result<(TxnResponse, Vec<Deferred>, Option<Share>)> {
     let member = &call.member;
     prepare_read(call, apply::is_serializable(&request), || request.clone()).await?;
-    let share = reads::reserve_for(call, reads).await?;
+    // Long reads get their memory when the branch is known.
+    let share = match reads::short_size(&member.store, &reads) {
+        Some(bytes) => reads::reserve_short(call, &reads, bytes).await?,
+        None => None,
+    };
     let reading = member
         .auth
         .reading(call.current_caller()?, |view, caller| {

@@ -91,17 +91,16 @@ impl Pieces {
 
     /// Returns the gRPC prefix and the pieces. The stream holds the memory for them.
     pub(crate) fn framed(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
-        let Pieces {
-            length,
-            pieces,
-            share,
-        } = self;
-        let prefix = prefix(length).map(|prefix| Ok(Bytes::from_owner(prefix)));
-        futures_util::stream::iter(prefix)
-            .chain(pieces)
-            .inspect(move |_| {
-                let _until_sent = &share;
-            })
+        let prefix = prefix(self.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
+        futures_util::stream::iter(prefix).chain(self.unframed())
+    }
+
+    /// Returns the pieces. The stream holds the memory for them.
+    pub(crate) fn unframed(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
+        let Pieces { pieces, share, .. } = self;
+        pieces.inspect(move |_| {
+            let _until_sent = &share;
+        })
     }
 
     /// Returns the whole message. It holds the memory for it.

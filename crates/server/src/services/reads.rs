@@ -1,21 +1,29 @@
 //! Reserves the memory for the pairs in an answer, before they are read.
 //!
-//! A write reserves it before it is proposed, because a committed write must not be refused.
+//! A write reserves it before it is proposed, because a committed write must not be refused. A transaction
+//! reserves it for the branches that it would take at that moment.
 
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
-use kvd_api::pb::etcdserverpb::RangeRequest;
-use kvd_mvcc::{RangeSize, Store};
+use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
+use kvd_api::unread::PAUSE_MAX;
+use kvd_mvcc::{RangeOptions, RangeSize, Store};
 use prost::Message;
+use tokio::time::timeout;
 
 use super::call::Call;
 use super::layout::{AHEAD, Layout};
 use super::long::Answer;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::budget::{Share, Use};
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply::{self, Deferred, Work};
+
+/// Part of its share by which an answer may have grown since the reservation.
+const GROWTH_PART: u64 = 4;
+/// Most memory that the answer to a committed write takes above the limit, in bytes.
+const FORCED_MAX: u64 = 64 << 20;
 
 /// The size of the ranges in an answer.
 #[derive(Clone, Copy, Default)]
@@ -29,16 +37,16 @@ struct Needs {
 }
 
 impl Needs {
-    /// Adds a range. `measure` gets its limit. A range that fails takes nothing, and fails again later.
+    /// Adds a range. A range that fails takes nothing, and fails again later.
     fn add(
         &mut self,
         request: &RangeRequest,
-        measure: impl FnOnce(usize) -> kvd_mvcc::Result<RangeSize>,
+        measure: impl FnOnce(&RangeOptions) -> kvd_mvcc::Result<RangeSize>,
     ) {
         if request.count_only {
             return;
         }
-        let size = measure(apply::limit_at_store(request)).unwrap_or_default();
+        let size = measure(&apply::options_at_store(request)).unwrap_or_default();
         let content = apply::pair_bytes(request, size);
         // Only a plain range can be read while it is sent.
         if apply::is_plain(request) {
@@ -113,70 +121,146 @@ pub(super) fn force(call: &Call, content: u64) -> Share {
     (call.member.budget).force(call.client(), Use::of_answer(bytes), bytes)
 }
 
+/// Returns the size of the results of `reads`, or `None` if finding it takes long.
+pub(super) fn short_size(store: &Store, reads: &[RangeRequest]) -> Option<u64> {
+    let mut work = Work::new(true);
+    let is_short = reads.iter().all(|read| work.range(store, read)) || is_one_key(reads);
+    is_short.then_some(work.bytes)
+}
+
+fn is_one_key(reads: &[RangeRequest]) -> bool {
+    matches!(reads, [only] if only.range_end.is_empty())
+}
+
 /// Waits for the memory of an answer with the results of these `reads`.
 ///
 /// Errors: [`WireError::NoMemory`], [`WireError::AnswerTooLong`].
 pub(super) async fn reserve_for(call: &Call, reads: Vec<RangeRequest>) -> Result<Option<Share>> {
-    let (store, mut work) = (&call.member.store, Work::new(true));
-    let is_one_key = matches!(&reads[..], [only] if only.range_end.is_empty());
-    if reads.iter().all(|read| work.range(store, read)) || is_one_key {
-        return reserve(call, is_one_key, work.bytes).await;
+    match short_size(&call.member.store, &reads) {
+        Some(bytes) => reserve_short(call, &reads, bytes).await,
+        None => Box::pin(reserve_long(call, reads)).await,
     }
-    Box::pin(reserve_long(call, reads)).await
+}
+
+/// Does the same for reads whose [size](short_size) is known.
+pub(super) async fn reserve_short(
+    call: &Call,
+    reads: &[RangeRequest],
+    bytes: u64,
+) -> Result<Option<Share>> {
+    if bytes <= limits::SHORT_ANSWER_BYTES as u64 {
+        return Ok(None);
+    }
+    Box::pin(call.prepay(bytes)).await?;
+    reserve(call, is_one_key(reads), bytes).await
 }
 
 /// Does the same for reads that are known to be long.
 pub(super) async fn reserve_long(call: &Call, reads: Vec<RangeRequest>) -> Result<Option<Share>> {
+    let measure = move |store: &Store| Ok(measure(store, &reads));
+    let needs = read_off_thread(&call.member.store, call.client(), measure).await?;
+    reserve_needs(call, needs).await
+}
+
+/// Does the same for the branches of `txn` that it would take at once.
+pub(super) async fn reserve_likely(call: &Call, txn: TxnRequest) -> Result<Option<Share>> {
+    if call.member.upstream().is_none() {
+        // A stale state would choose other branches.
+        call.member.read_barrier().await?;
+    }
     let measure = move |store: &Store| {
-        let mut needs = Needs::default();
-        for read in &reads {
-            let measure = |limit| store.measure(&read.key, &read.range_end, read.revision, limit);
-            needs.add(read, measure);
-        }
-        Ok(needs)
+        let mut reads = Vec::new();
+        apply::likely_reads(store, &txn, &mut reads)?;
+        Ok(measure(store, &reads))
     };
     let needs = read_off_thread(&call.member.store, call.client(), measure).await?;
+    reserve_needs(call, needs).await
+}
+
+fn measure(store: &Store, reads: &[RangeRequest]) -> Needs {
+    let mut needs = Needs::default();
+    for read in reads {
+        needs.add(read, |options| {
+            store.measure(&read.key, &read.range_end, options)
+        });
+    }
+    needs
+}
+
+async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Share>> {
     prefix(needs.content).ok_or(WireError::AnswerTooLong)?;
     let Some(bytes) = needs.bytes(call) else {
         return Ok(None);
     };
-    let budget = &call.member.budget;
-    Ok(Some(
-        budget
-            .share(call.client(), Use::of_answer(bytes), bytes)
-            .await?,
-    ))
+    call.prepay(needs.content).await?;
+    let share = (call.member.budget).share(call.client(), Use::of_answer(bytes), bytes);
+    Ok(Some(share.await?))
 }
 
-/// Answers with a response that lacks the results of `reads`. `lay_out` adds them.
+/// Waits for the memory of the answer to a committed write, whose reservation was too small: its ranges have
+/// grown, or another write has made it take other branches. In the end it takes the memory anyway.
 ///
-/// Without a `share` the ranges were short when the request arrived. If they have grown since, the answer
-/// waits for memory and then takes it anyway.
+/// Errors: [`Error::Unknown`] if so much could get the member killed. A refusal would claim that the write
+/// had no effect.
+async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Share> {
+    let (budget, client, kind) = (&call.member.budget, call.client(), Use::of_answer(bytes));
+    if bytes <= FORCED_MAX {
+        let share = budget.share(client, kind, bytes).await;
+        return Ok(share.unwrap_or_else(|_| budget.force(client, kind, bytes)));
+    }
+    if prefix(needs.content).is_some()
+        && let Ok(share) = timeout(PAUSE_MAX, budget.wait(client, kind, bytes)).await
+    {
+        return Ok(share);
+    }
+    Err(Error::Unknown(format!(
+        "kvd: the write is committed, but there is no memory for its answer of {} bytes: read its ranges \
+         in pages",
+        needs.content
+    )))
+}
+
+/// The kind of request whose answer is completed.
+#[derive(Clone, Copy)]
+pub(super) enum Effect {
+    /// It only reads, so it can be refused.
+    None,
+    /// It is committed.
+    Committed,
+}
+
+/// Answers with a response that lacks the results of `reads`. `lay_out` adds them. Waits for their memory,
+/// unless `share` is enough.
 ///
-/// Errors: faults of the store.
+/// Errors: those of [`reserve_for`] or [`reserve_committed`]; faults of the store.
 pub(super) async fn complete<M>(
     call: &Call,
+    effect: Effect,
     reads: Vec<Deferred>,
     mut share: Option<Share>,
     lay_out: impl FnOnce(Vec<Deferred>) -> Result<Layout> + Send + 'static,
 ) -> Result<Answer<M>> {
-    let (store, budget, client) = (&call.member.store, &call.member.budget, call.client());
-    if share.is_none() {
-        let reads = reads.clone();
-        let measure = move |_: &Store| {
-            let mut needs = Needs::default();
-            for Deferred { request, pin, .. } in &reads {
-                needs.add(request, |limit| {
-                    pin.measure(&request.key, &request.range_end, limit)
-                });
-            }
-            Ok(needs)
-        };
-        if let Some(bytes) = read_off_thread(store, client, measure).await?.bytes(call) {
-            let kind = Use::of_answer(bytes);
-            let granted = budget.share(client, kind, bytes).await;
-            share = Some(granted.unwrap_or_else(|_| budget.force(client, kind, bytes)));
+    let (store, client) = (&call.member.store, call.client());
+    let measure = move |_: &Store| {
+        let mut needs = Needs::default();
+        for Deferred { request, pin, .. } in &reads {
+            needs.add(request, |options| {
+                pin.measure(&request.key, &request.range_end, options)
+            });
         }
+        Ok((needs, reads))
+    };
+    let (needs, reads) = read_off_thread(store, client, measure).await?;
+    let reserved = share.as_ref().map_or(0, Share::bytes);
+    if let Some(bytes) = needs.bytes(call)
+        && bytes > reserved + reserved / GROWTH_PART
+    {
+        // Two answers must not each keep what the other waits for.
+        drop(share);
+        share = match effect {
+            Effect::None => reserve_needs(call, needs).await?,
+            Effect::Committed => Some(reserve_committed(call, needs, bytes).await?),
+        };
     }
     let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
     Ok(Answer::Long(layout.pieces(client, share)?))

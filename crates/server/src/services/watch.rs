@@ -280,13 +280,13 @@ impl Session {
                 } else {
                     usize::MAX
                 };
-                let long = LongEvents::new(&member.store, client, events, wish.prev_kv).await?;
+                let long = LongEvents::new(member, client, events, wish.prev_kv).await?;
                 self.count(id, count, || long.bytes());
                 let empty = WatchResponse {
                     watch_id: id,
                     ..self.response(revision)
                 };
-                let responses = long.responses(&self.call.member, client, &empty, limit)?;
+                let responses = long.responses(&self.call, client, &empty, limit)?;
                 self.long.extend(responses);
             }
         }

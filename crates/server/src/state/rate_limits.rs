@@ -167,17 +167,41 @@ impl RateLimits {
         now: Instant,
         delay_max: Duration,
     ) -> Option<Duration> {
+        self.reserve_units(sender, 1, bytes, now, delay_max)
+    }
+
+    /// Does the same for the bytes of an answer. Only the rate of bytes delays it.
+    pub(crate) fn reserve_answer(
+        &self,
+        sender: &Sender,
+        bytes: u64,
+        now: Instant,
+        delay_max: Duration,
+    ) -> Option<Duration> {
+        self.reserve_units(sender, 0, bytes, now, delay_max)
+    }
+
+    fn reserve_units(
+        &self,
+        sender: &Sender,
+        requests: u64,
+        bytes: u64,
+        now: Instant,
+        delay_max: Duration,
+    ) -> Option<Duration> {
         let mut buckets = self.buckets.lock();
-        let delays = sender
-            .names()
-            .filter_map(|name| Some(buckets.get(&name)?.delay(now)));
+        let own = sender.names().filter_map(|name| buckets.get(&name));
+        let delays = own.map(|own| match requests {
+            0 => own.bytes.delay(now),
+            _ => own.delay(now),
+        });
         let delay = delays.max().unwrap_or_default();
         if delay > delay_max {
             return None;
         }
         for name in sender.names() {
             if let Some(own) = buckets.get_mut(&name) {
-                own.requests.charge(1, now);
+                own.requests.charge(requests, now);
                 own.bytes.charge(bytes, now);
             }
         }

@@ -22,6 +22,7 @@ use crate::datadir::damage::{self, Marker, WAY_BACK};
 use crate::datadir::spare::{self, Peer};
 use crate::datadir::{identity, origin};
 use crate::error::{Error, Result};
+use crate::replica::off_thread::blocking;
 
 /// Number of new stores in a row that may fail their check.
 const REPAIRS_MAX: u32 = 3;
@@ -225,13 +226,6 @@ fn refused(status: Status) -> Error {
         }
         _ => Error::Peer(Box::new(status)),
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let finished = tokio::task::spawn_blocking(work).await;
-    finished.map_err(|error| Error::Internal(format!("the repair did not finish: {error}")))?
 }
 
 /// Reads the chunks of a channel, on a thread that may block.

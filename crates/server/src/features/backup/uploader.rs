@@ -26,6 +26,7 @@ use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
+use crate::replica::off_thread::blocking;
 use crate::state::apply::{self, Applied, commands};
 
 /// Number of tries to change the state while other members do so, too.
@@ -386,16 +387,4 @@ impl Uploader {
             backup: Some(state),
         })
     }
-}
-
-/// Runs work that blocks on the store and on uploads.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| {
-        Err(Error::Internal(format!(
-            "a part of the backup did not finish: {error}"
-        )))
-    })
 }

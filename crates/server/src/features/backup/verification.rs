@@ -13,11 +13,12 @@ use kvd_mvcc::{EngineKind, HashKv, Position, Store, Table};
 
 use super::point::Point;
 use super::upload::{self, Sink};
-use super::uploader::{LISTED_LATE, Uploader, blocking, head};
+use super::uploader::{LISTED_LATE, Uploader, head};
 use crate::datadir::directories::remove;
 use crate::datadir::snapshot::Import;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
+use crate::replica::off_thread::blocking;
 
 /// Number of tries to find a state that can be compared.
 const ATTEMPTS: usize = 3;

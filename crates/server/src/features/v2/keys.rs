@@ -13,7 +13,7 @@ use super::watch::{self, Watch, Wish};
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
-use crate::replica::off_thread::off_thread;
+use crate::replica::off_thread::read_off_thread;
 use crate::state::apply::v2::{self, Refusal};
 use crate::state::apply::{Applied, Pinned, Reply};
 use crate::state::auth::Caller;
@@ -45,7 +45,12 @@ impl V2Keys {
     /// use the v2 API, and applying the request checks that.
     ///
     /// Errors: those of [`MemberContext::submit`].
-    pub async fn write(&self, mut request: V2Request, as_root: bool) -> Result<V2Reply> {
+    pub async fn write(
+        &self,
+        client: ClientId,
+        mut request: V2Request,
+        as_root: bool,
+    ) -> Result<V2Reply> {
         self.member.check_not_tied()?;
         let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
         request.path = v2::clean(&request.path);
@@ -65,7 +70,7 @@ impl V2Keys {
             match self
                 .member
                 .submit(
-                    ClientId::default(),
+                    client,
                     caller.clone(),
                     command::Request::V2(request.clone()),
                     Ok(()),
@@ -101,7 +106,13 @@ impl V2Keys {
     /// Reads a node. With `quorum` the read is linearizable, else it uses this member's state.
     ///
     /// Errors: those of [`MemberContext::read_barrier`]; faults of the store.
-    pub async fn get(&self, path: &[u8], recursive: bool, quorum: bool) -> Result<V2Reply> {
+    pub async fn get(
+        &self,
+        client: ClientId,
+        path: &[u8],
+        recursive: bool,
+        quorum: bool,
+    ) -> Result<V2Reply> {
         self.member.check_not_tied()?;
         let path = v2::clean(path);
         if quorum {
@@ -112,7 +123,7 @@ impl V2Keys {
         }
         // A directory may have very many nodes.
         let read = move |store: &Store| read(store, &path, recursive);
-        let reply = off_thread(&self.member.store, read).await?;
+        let reply = read_off_thread(&self.member.store, client, read).await?;
         let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
         self.member.metrics.v2.count(Kind::Get, is_found);
         Ok(reply)

@@ -63,16 +63,21 @@ pub(crate) fn previous_pairs(key: &Bytes, range_end: &Bytes) -> RangeRequest {
 pub(crate) fn possible_reads(txn: &TxnRequest, reads: &mut Vec<RangeRequest>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
-            Some(Request::RequestRange(range)) => reads.push(range.clone()),
-            Some(Request::RequestPut(put)) if put.prev_kv => {
-                reads.push(previous_pairs(&put.key, &Bytes::new()));
-            }
-            Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
-                reads.push(previous_pairs(&delete.key, &delete.range_end));
-            }
             Some(Request::RequestTxn(nested)) => possible_reads(nested, reads),
-            _ => {}
+            request => reads.extend(request.as_ref().and_then(read_of)),
         }
+    }
+}
+
+/// Returns the read whose pairs are in the response to an operation, unless that is a transaction.
+pub(super) fn read_of(request: &Request) -> Option<RangeRequest> {
+    match request {
+        Request::RequestRange(range) => Some(range.clone()),
+        Request::RequestPut(put) if put.prev_kv => Some(previous_pairs(&put.key, &Bytes::new())),
+        Request::RequestDeleteRange(delete) if delete.prev_kv => {
+            Some(previous_pairs(&delete.key, &delete.range_end))
+        }
+        _ => None,
     }
 }
 

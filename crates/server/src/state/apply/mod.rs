@@ -54,12 +54,12 @@ pub use protocol::protocol_level;
 pub(crate) use protocol::{check_supported, level_entry};
 pub(crate) use quotas::quotas;
 pub(crate) use range::{
-    Pinned, has_revision_filters, is_default_order, is_plain, key_after, limit_at_store,
+    Pinned, has_revision_filters, is_default_order, is_plain, key_after, options_at_store,
     pair_bytes, range_within,
 };
 pub use range::{View, range};
 pub(crate) use size::Work;
-pub(crate) use txn::deferred_txn;
+pub(crate) use txn::{deferred_txn, likely_reads};
 pub use txn::{is_read_only, is_serializable, read_only_txn};
 
 #[cfg(test)]

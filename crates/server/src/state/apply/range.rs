@@ -12,7 +12,9 @@ use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::{RangeRequest, ResponseHeader};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{Error, Pin, RangeOptions, RangeResult, RangeSize, Result, Store, WriteTxn};
+use kvd_mvcc::{
+    Error, Pin, RangeOptions, RangeResult, RangeSize, Result, RevisionFilter, Store, WriteTxn,
+};
 use prost::Message;
 
 /// A source of keys.
@@ -105,11 +107,10 @@ pub(crate) fn range_within(
     // Sorting by value needs the values, so they are removed at the end.
     let strips_values = request.keys_only && request.sort_target == SortTarget::Value as i32;
     let options = RangeOptions {
-        revision: request.revision,
-        limit: limit_at_store(request),
-        count_only: request.count_only,
         keys_only: request.keys_only && !strips_values,
-        ..bounds
+        count_max: bounds.count_max,
+        bytes_max: bounds.bytes_max,
+        ..options_at_store(request)
     };
     let RangeResult {
         kvs,
@@ -154,10 +155,25 @@ pub fn is_default_order(request: &RangeRequest) -> bool {
 
 /// Returns true if the request filters pairs by create or mod revision.
 pub fn has_revision_filters(request: &RangeRequest) -> bool {
-    request.min_mod_revision != 0
-        || request.max_mod_revision != 0
-        || request.min_create_revision != 0
-        || request.max_create_revision != 0
+    filter(request) != RevisionFilter::default()
+}
+
+fn filter(request: &RangeRequest) -> RevisionFilter {
+    RevisionFilter {
+        modified: (request.min_mod_revision, request.max_mod_revision),
+        created: (request.min_create_revision, request.max_create_revision),
+    }
+}
+
+/// Returns the options that select the pairs which `request` reads from the store.
+pub(crate) fn options_at_store(request: &RangeRequest) -> RangeOptions {
+    RangeOptions {
+        revision: request.revision,
+        limit: limit_at_store(request),
+        count_only: request.count_only,
+        filter: filter(request),
+        ..RangeOptions::default()
+    }
 }
 
 /// Returns true if the answer is pairs as they are stored, in the order of their keys.
@@ -168,7 +184,7 @@ pub(crate) fn is_plain(request: &RangeRequest) -> bool {
 
 /// Returns the number of pairs to read from the store; 0 means all. It is one more than the
 /// request's limit, which shows if there are more.
-pub(crate) fn limit_at_store(request: &RangeRequest) -> usize {
+fn limit_at_store(request: &RangeRequest) -> usize {
     if request.limit <= 0 || !is_default_order(request) || has_revision_filters(request) {
         return 0;
     }
@@ -211,7 +227,7 @@ fn arrange(kvs: Vec<Bytes>, request: &RangeRequest) -> Result<Vec<Bytes>> {
     let mut pairs = Vec::with_capacity(kvs.len());
     for encoded in kvs {
         let kv = decode(&encoded)?;
-        if !is_filtered || passes(&kv, request) {
+        if filter(request).passes(kv.create_revision, kv.mod_revision) {
             pairs.push((kv, encoded));
         }
     }
@@ -224,21 +240,6 @@ fn arrange(kvs: Vec<Bytes>, request: &RangeRequest) -> Result<Vec<Bytes>> {
         SortOrder::Ascend | SortOrder::None => {}
     }
     Ok(pairs.into_iter().map(|(_, encoded)| encoded).collect())
-}
-
-fn passes(kv: &KeyValue, request: &RangeRequest) -> bool {
-    let within = |revision: i64, min: i64, max: i64| {
-        (min == 0 || revision >= min) && (max == 0 || revision <= max)
-    };
-    within(
-        kv.mod_revision,
-        request.min_mod_revision,
-        request.max_mod_revision,
-    ) && within(
-        kv.create_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    )
 }
 
 fn compare(a: &KeyValue, b: &KeyValue, target: SortTarget) -> Ordering {

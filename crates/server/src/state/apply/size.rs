@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, Tx
 use kvd_mvcc::{RangeOptions, Store};
 
 use super::kv::keeps_something;
-use super::range::{limit_at_store, pair_bytes};
+use super::range::{options_at_store, pair_bytes};
 use crate::limits;
 use crate::state::leases::Leases;
 
@@ -55,12 +55,7 @@ impl Work {
 
     /// Adds a range request.
     pub(crate) fn range(&mut self, store: &Store, request: &RangeRequest) -> bool {
-        let options = RangeOptions {
-            revision: request.revision,
-            limit: limit_at_store(request),
-            count_only: request.count_only,
-            ..RangeOptions::default()
-        };
+        let options = options_at_store(request);
         let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
         let weight = store.weigh(&request.key, &request.range_end, &options, left);
         weight.is_some_and(|it| {

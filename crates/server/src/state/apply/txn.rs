@@ -31,7 +31,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Error, RangeOptions, Store, WriteTxn, Writer};
 
-use super::deferred::{Deferred, Reads, lacking, previous_pairs, without_v2};
+use super::deferred::{Deferred, Reads, lacking, previous_pairs, read_of, without_v2};
 use super::kv::{
     check_lease, delete_range_in, header, keeps_something, previous, put_in, revision_in,
 };
@@ -110,6 +110,27 @@ pub(crate) fn deferred_txn(
     };
     let response = read_at(&current, current.revision(), store, request, defer)?;
     Ok((response, deferred))
+}
+
+/// Adds the reads to `reads` that the response to `request` would have if it were applied at once.
+///
+/// Errors: faults of the store.
+pub(crate) fn likely_reads(
+    store: &Store,
+    request: &TxnRequest,
+    reads: &mut Vec<RangeRequest>,
+) -> Result<(), Error> {
+    let branch = match holds(store, &request.compare)? {
+        true => &request.success,
+        false => &request.failure,
+    };
+    for request in branch.iter().filter_map(|op| op.request.as_ref()) {
+        match request {
+            Request::RequestTxn(nested) => likely_reads(store, nested, reads)?,
+            request => reads.extend(read_of(request)),
+        }
+    }
+    Ok(())
 }
 
 /// Answers a read-only transaction from a `view` at `revision`. `read` answers its ranges.

@@ -1,0 +1,94 @@
+//! Passes the first keys of a range to a caller and counts the rest, one slice at a time.
+
+use super::{IndexContent, KeyRange, VisitLimits};
+use crate::key_index::KeyState;
+use crate::key_tree::{CountLimits, Key};
+use crate::revision::Revision;
+
+/// Inclusive bounds for the revisions of pairs. 0 means no bound.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RevisionFilter {
+    /// The lowest and the highest revision of the last change.
+    pub modified: (i64, i64),
+    /// The lowest and the highest revision of the creation.
+    pub created: (i64, i64),
+}
+
+impl RevisionFilter {
+    /// Returns true if a pair with these revisions passes.
+    pub fn passes(&self, created: i64, modified: i64) -> bool {
+        let is_within =
+            |revision, (min, max)| (min == 0 || revision >= min) && (max == 0 || revision <= max);
+        is_within(created, self.created) && is_within(modified, self.modified)
+    }
+}
+
+/// A visit of a range that is under way.
+pub(super) struct Walk<'a> {
+    range: KeyRange<'a>,
+    /// The first change that is not a part of the visited state.
+    before: Revision,
+    /// The numbers of keys to pass on, and to count at least.
+    limit: i64,
+    counted: i64,
+    count: i64,
+    /// The last visited key.
+    resume: Option<Key>,
+}
+
+impl<'a> Walk<'a> {
+    pub(super) fn new(range: KeyRange<'a>, before: Revision, most: VisitLimits) -> Walk<'a> {
+        let bound =
+            |most: Option<usize>| most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
+        Walk {
+            range,
+            before,
+            limit: bound(most.visited),
+            counted: bound(most.counted),
+            count: 0,
+            resume: None,
+        }
+    }
+
+    /// Visits up to `slice` more keys. Returns the number of all keys once the walk has ended.
+    #[inline]
+    pub(super) fn advance(
+        &mut self,
+        state: &IndexContent,
+        slice: usize,
+        each: &mut impl FnMut(&[u8], KeyState, Option<i64>),
+    ) -> Option<i64> {
+        let (range, before, limit) = (self.range, self.before, self.limit);
+        let (at, resume, mut count) = (before.main - 1, self.resume.as_deref(), self.count);
+        let passes =
+            |it: KeyState| (range.filter).is_none_or(|by| by.passes(it.created, it.modified.main));
+        // The tallies of the tree know only whole revisions.
+        self.resume = if count < limit || before.sub > 0 {
+            state.slice_at(range, resume, Some(at), slice, |key, entry| {
+                let key_state = match before.sub {
+                    0 => entry.get(at),
+                    _ => entry.before(before),
+                };
+                let Some(key_state) = key_state else {
+                    return true;
+                };
+                if count < limit && passes(key_state) {
+                    each(key, key_state, entry.lease_of(key_state));
+                }
+                count += 1;
+                count != limit
+            })
+        } else {
+            let most = CountLimits {
+                counted: self.counted - count,
+                visited: slice,
+            };
+            let (rest, last) = state.count(range, resume, at, most);
+            count += rest;
+            last
+        };
+        self.count = count;
+        let has_ended = self.resume.is_none() || (count >= limit && count >= self.counted);
+        has_ended.then_some(count)
+    }
+}
