@@ -5,7 +5,7 @@ PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs fuzz soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -136,6 +136,11 @@ kubernetes:
 tenants:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test control_plane -- --nocapture --ignored fills_its_quota
+
+# Clients hog the memory of three members in nine ways, each alone and all at once. No member may pass its cap.
+hogs:
+	$(CARGO) test --workspace --no-run
+	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
 # Decoders with inputs that look for new ways through them; wants cargo-fuzz and a nightly compiler.
 fuzz:

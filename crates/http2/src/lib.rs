@@ -43,4 +43,4 @@ pub use connection::Connection;
 pub use error::{Error, Reason};
 pub use frame::PREFACE;
 pub use handler::{Handler, Quick};
-pub use settings::{Options, Throttle};
+pub use settings::{Options, Pressure, Throttle};

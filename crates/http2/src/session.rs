@@ -1,5 +1,7 @@
 //! The protocol: what each frame of the client does, and whose turn it is.
 
+mod control;
+mod shedding;
 mod throttle;
 
 use std::collections::BTreeSet;
@@ -14,14 +16,16 @@ use http::{HeaderMap, StatusCode};
 
 use crate::body::{Body, Inlet};
 use crate::error::{Error, Reason};
-use crate::frame::{self, Frame, flag, kind};
+use crate::frame::{Frame, flag, kind};
 use crate::handler::Handler;
 use crate::head::{Block, Head, Heads};
-use crate::settings::{self, FIRST_WINDOW, Options, STREAM_WINDOW, Setting, WINDOW_MAX};
+use crate::settings::{FIRST_WINDOW, Options, STREAM_WINDOW};
 use crate::stream::{Reply, Request, Step, Stream};
 use crate::streams::Streams;
 use crate::wake::Woken;
 use crate::wire::Wire;
+pub(crate) use shedding::CHECK;
+use shedding::{Footprint, STREAM_BYTES};
 use throttle::TimeSlice;
 
 /// Number of turns before the thread's other connections get theirs.
@@ -76,6 +80,7 @@ pub(crate) struct Session<H: Handler> {
     pub(crate) slice: TimeSlice,
     /// The time at which shrunk windows were last found necessary.
     throttled_at: Option<Instant>,
+    footprint: Footprint,
 }
 
 impl<H: Handler> Session<H> {
@@ -99,6 +104,7 @@ impl<H: Handler> Session<H> {
             taken: Arc::default(),
             slice: TimeSlice::default(),
             throttled_at: None,
+            footprint: Footprint::default(),
             options,
         }
     }
@@ -159,12 +165,15 @@ impl<H: Handler> Session<H> {
             let advance = || stream.advance(&self.handler, &mut self.wire, waker);
             // A fault in one answer must not end the others. The panic hook reports it.
             let step = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Step::Failed);
+            let is_complete = stream.is_complete();
+            if stream.counted > 0 || stream.has_held_data() {
+                self.recount(place);
+            }
             match step {
-                Step::Waits | Step::Starves if stream.held_answer() > 0 => self.keep(place, step),
                 Step::Waits => {}
                 Step::Starves => self.streams.starve(place),
                 Step::Continues => self.streams.queue(place),
-                Step::Done if stream.is_complete() => self.close(place),
+                Step::Done if is_complete => self.close(place),
                 // The rest of the request is not needed.
                 Step::Done => self.fail(place, Reason::NoError),
                 Step::Failed => self.fail(place, Reason::Internal),
@@ -173,6 +182,7 @@ impl<H: Handler> Session<H> {
                 break;
             }
         }
+        self.shed();
         Ok(())
     }
 
@@ -182,6 +192,7 @@ impl<H: Handler> Session<H> {
 
     fn close(&mut self, place: u32) {
         if let Some(stream) = self.streams.close(place) {
+            self.footprint.kept -= stream.counted;
             stream.break_off();
         }
     }
@@ -259,6 +270,7 @@ impl<H: Handler> Session<H> {
         let data = frame.unpadded()?;
         let length = frame.payload.len();
         self.room -= length as i64;
+        self.footprint.intake += length;
         if self.room < 0 {
             let what = "more data than the connection's window allows";
             return Err(Error::of(Reason::FlowControl, what));
@@ -292,6 +304,8 @@ impl<H: Handler> Session<H> {
                 }
                 if is_long {
                     self.pass_on(place);
+                } else if !frame.has(flag::END_STREAM) {
+                    self.recount(place);
                 }
             }
             Request::Arriving(inlet) => {
@@ -485,8 +499,11 @@ impl<H: Handler> Session<H> {
             room: STREAM_WINDOW.into(),
             credit: 0,
             is_widened: false,
+            counted: 0,
+            idle_checks: 0,
             reply,
         };
+        self.footprint.intake += STREAM_BYTES;
         self.streams.open(place, stream);
         self.streams.queue(place);
     }
@@ -503,91 +520,6 @@ impl<H: Handler> Session<H> {
         self.reset.remove(&frame.stream);
         if let Some(place) = self.streams.place(frame.stream) {
             self.close(place);
-        }
-        Ok(())
-    }
-
-    fn settings(&mut self, frame: Frame<'_>) -> Result<(), Error> {
-        if frame.stream != 0 {
-            return Err(Error::protocol("SETTINGS with a stream"));
-        }
-        if frame.has(flag::ACK) {
-            return match frame.payload.is_empty() {
-                true => Ok(()),
-                false => Err(Error::of(
-                    Reason::FrameSize,
-                    "an answer to SETTINGS has a payload",
-                )),
-            };
-        }
-        self.has_settings = true;
-        for setting in settings::read(&frame)? {
-            self.wire.set(setting);
-            self.is_resized |= matches!(setting, Setting::StreamWindow(_));
-        }
-        self.wire.frame(kind::SETTINGS, flag::ACK, 0, &[]);
-        Ok(())
-    }
-
-    /// Gives a turn to the answers that have waited for a larger window. Called once a turn, however often
-    /// the client has changed it.
-    ///
-    /// Errors: a window is too large.
-    fn resize(&mut self) -> Result<(), Error> {
-        let mut places = Vec::new();
-        for (place, stream) in self.streams.all() {
-            if self.wire.stream_window + stream.credit > WINDOW_MAX {
-                return Err(Error::of(Reason::FlowControl, "a window is too large"));
-            }
-            if stream.has_held_data() {
-                places.push(place);
-            }
-        }
-        for place in places {
-            self.streams.queue(place);
-        }
-        Ok(())
-    }
-
-    fn pinged(&mut self, frame: Frame<'_>) -> Result<(), Error> {
-        if frame.stream != 0 {
-            return Err(Error::protocol("PING with a stream"));
-        }
-        if frame.payload.len() != FAREWELL.len() {
-            return Err(Error::of(Reason::FrameSize, "PING must have 8 bytes"));
-        }
-        if !frame.has(flag::ACK) {
-            self.wire.frame(kind::PING, flag::ACK, 0, frame.payload);
-        } else if self.leaving == Leaving::Announced && frame.payload == FAREWELL {
-            self.leaving = Leaving::Final;
-            self.wire.go_away(self.last, Reason::NoError, "");
-        }
-        Ok(())
-    }
-
-    fn window(&mut self, frame: Frame<'_>) -> Result<(), Error> {
-        let more = frame::number(frame.number()?.to_be_bytes());
-        if frame.stream == 0 {
-            if more == 0 {
-                return Err(Error::protocol("a window grows by nothing"));
-            }
-            if !self.wire.open(more) {
-                return Err(Error::of(Reason::FlowControl, "a window is too large"));
-            }
-            self.streams.feed();
-            return Ok(());
-        }
-        let Some(place) = self.place_of(frame.stream)? else {
-            return Ok(());
-        };
-        if more == 0 {
-            self.fail(place, Reason::Protocol);
-        } else if let Some((stream, _)) = self.streams.get(place) {
-            stream.credit += i64::from(more);
-            match self.wire.stream_window + stream.credit > WINDOW_MAX {
-                true => self.fail(place, Reason::FlowControl),
-                false => self.streams.queue(place),
-            }
         }
         Ok(())
     }

@@ -46,8 +46,19 @@ pub struct Options {
 pub struct Throttle {
     /// Bytes of all streams that may wait for their readers before the windows of streams shrink.
     pub unread_max: usize,
-    /// Returns true if the process has too much memory. A connection that holds much then loses streams.
-    pub is_short_of_memory: fn() -> bool,
+    /// Returns the state of the process's memory.
+    pub pressure: fn() -> Pressure,
+}
+
+/// The state of the process's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pressure {
+    /// There is enough.
+    Low,
+    /// Little is left. A connection that keeps much loses the streams that have stalled.
+    Tight,
+    /// The process has too much. A connection that keeps much loses streams at once.
+    Short,
 }
 
 impl Default for Options {

@@ -89,6 +89,10 @@ pub(crate) struct Stream<H: Handler> {
     pub(crate) credit: i64,
     /// True if the request has got back the room that [`Wire::withheld`] takes.
     pub(crate) is_widened: bool,
+    /// The [kept bytes](Stream::kept_bytes) that the connection has counted.
+    pub(crate) counted: usize,
+    /// Number of checks since they were counted.
+    pub(crate) idle_checks: u8,
     pub(crate) reply: Reply<H>,
 }
 
@@ -237,10 +241,11 @@ impl<H: Handler> Stream<H> {
         matches!(&self.reply, Reply::Sending(sending) if !sending.held.is_empty())
     }
 
-    /// Returns the number of bytes that the answer to a short call keeps for its client.
-    pub(crate) fn held_answer(&self) -> usize {
-        match &self.reply {
-            Reply::Sending(sending) if sending.body.is_none() => sending.held.len(),
+    /// Returns the bytes that wait for the client: of an unread answer, or of a partial message.
+    pub(crate) fn kept_bytes(&self) -> usize {
+        match (&self.request, &self.reply) {
+            (_, Reply::Sending(sending)) => sending.held.len(),
+            (Request::Collecting(_, message), _) => message.len(),
             _ => 0,
         }
     }

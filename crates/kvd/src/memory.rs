@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
+use kvd_http2::Pressure;
 use kvd_server::limits::MEMORY_PERCENT;
 use kvd_server::telemetry::metrics::recent_private_bytes;
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -30,18 +31,28 @@ const STORE_TO_INDEX: u64 = 8;
 const EVENTS_PART: u64 = 8;
 /// Part of the limit by which the process may pass it before connections lose streams.
 const TOLERANCE_PART: u64 = 10;
+/// Part of the limit that is left when memory gets tight.
+const TIGHT_PART: u64 = 4;
 
-/// The memory above which the process [is short of it](is_short), in bytes.
-static SHORT_ABOVE: OnceLock<u64> = OnceLock::new();
+/// `--memory-limit`, in bytes.
+static LIMIT: OnceLock<u64> = OnceLock::new();
 
-/// Sets the limit for [`is_short`]. Only the first call counts.
+/// Sets the limit for [`pressure`]. Only the first call counts.
 pub fn set_limit(limit: u64) {
-    SHORT_ABOVE.get_or_init(|| limit.saturating_add(limit / TOLERANCE_PART));
+    LIMIT.get_or_init(|| limit);
 }
 
-/// Returns true if the process is clearly above its limit, so that waiting has not been enough.
-pub fn is_short() -> bool {
-    (SHORT_ABOVE.get()).is_some_and(|most| recent_private_bytes() > *most)
+/// Compares the memory of the process with its limit. It is short only clearly above the limit, when waiting
+/// has not been enough.
+pub fn pressure() -> Pressure {
+    let Some(limit) = LIMIT.get() else {
+        return Pressure::Low;
+    };
+    match recent_private_bytes() {
+        bytes if bytes > limit.saturating_add(limit / TOLERANCE_PART) => Pressure::Short,
+        bytes if bytes > limit - limit / TIGHT_PART => Pressure::Tight,
+        _ => Pressure::Low,
+    }
 }
 
 /// Returns how many bytes of events may wait for their watchers, in a process with `limit` bytes.

@@ -5,6 +5,7 @@
 mod bad_input;
 mod bounds;
 mod client;
+mod hogs;
 mod http;
 mod kvctl;
 mod kvctl_daily;

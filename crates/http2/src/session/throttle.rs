@@ -1,30 +1,23 @@
-//! Limits the memory and the time that one connection takes.
+//! Slows a client down, and limits the time that its connection takes.
 //!
 //! A stream may send 1 MiB at once, so a long message needs no extra round trip. When much of that waits for
 //! its readers, the server shrinks the window of all streams to that of a short call. A stream gets the rest
 //! back when its reader asks for more. Short calls and open streams go on as before.
 //!
 //! The server enforces only the wide window, because the client learns of the narrow one late. A client that
-//! ignores it, or has very many streams, loses streams while the process is short of memory.
+//! ignores it may [lose streams](super::shedding).
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::Session;
-use crate::error::Reason;
 use crate::frame::kind;
 use crate::handler::Handler;
 use crate::settings::{self, FIRST_WINDOW, STREAM_WINDOW};
-use crate::stream::{Request, Step, Stream};
+use crate::stream::{Request, Stream};
 
 /// Shortest time for which windows stay narrow.
 const NARROW_MIN: Duration = Duration::from_secs(1);
-/// Number of streams that a connection may have while the process is short of memory.
-const STREAMS_IN_NEED: usize = 256;
-/// Unread bytes that it may have then.
-const UNREAD_IN_NEED: usize = 8 << 20;
-/// Size of an unread answer that is never dropped, in bytes.
-const SMALL_ANSWER: usize = 4096;
 /// Time after which the thread's other tasks get their turn.
 const SLICE: Duration = Duration::from_millis(1);
 /// Number of turns of streams between two looks at the clock.
@@ -87,38 +80,9 @@ impl<H: Handler> Session<H> {
     }
 
     /// Returns the bytes of all streams that wait for their readers.
-    fn unread(&self) -> usize {
+    pub(super) fn unread(&self) -> usize {
         let window = i64::from(self.options.unread_max.max(FIRST_WINDOW));
         let used = usize::try_from(window - self.room).unwrap_or(0);
         used.saturating_sub(self.taken.load(Ordering::Relaxed))
-    }
-
-    fn is_short_of_memory(&self) -> bool {
-        (self.options.throttle).is_some_and(|throttle| (throttle.is_short_of_memory)())
-    }
-
-    /// Returns true if the connection must not keep more streams.
-    pub(super) fn has_too_many_streams(&self) -> bool {
-        self.streams.len() >= STREAMS_IN_NEED && self.is_short_of_memory()
-    }
-
-    /// Returns true if a request must end of which so many bytes are `unread`.
-    pub(super) fn must_drop_request(&self, unread: usize) -> bool {
-        unread > FIRST_WINDOW as usize
-            && self.unread() > UNREAD_IN_NEED
-            && self.is_short_of_memory()
-    }
-
-    /// Keeps an answer for which the client has no room, unless there is no memory for it.
-    pub(super) fn keep(&mut self, place: u32, step: Step) {
-        let held = self
-            .streams
-            .get(place)
-            .map_or(0, |(it, _)| it.held_answer());
-        if held > SMALL_ANSWER && self.has_too_many_streams() {
-            self.fail(place, Reason::EnhanceYourCalm);
-        } else if matches!(step, Step::Starves) {
-            self.streams.starve(place);
-        }
     }
 }

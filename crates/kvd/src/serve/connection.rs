@@ -37,7 +37,7 @@ const UNREAD_MAX: u32 = 256 * 1024 * 1024;
 /// The bounds of a client whose requests wait for memory.
 const THROTTLE: kvd_http2::Throttle = kvd_http2::Throttle {
     unread_max: 1024 * 1024,
-    is_short_of_memory: crate::memory::is_short,
+    pressure: crate::memory::pressure,
 };
 
 /// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). If there are many silent clients, the

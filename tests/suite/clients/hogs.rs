@@ -1,0 +1,287 @@
+//! Clients that hog memory on many connections cannot get a member killed.
+//!
+//! A container is killed when it passes its cap, and `--memory-limit` is 80 % of that by default. The tests
+//! set that limit, and compare the peak of resident memory with the cap, which needs no control group. The
+//! pages of files do not count, because the kernel takes them back before it kills.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::{join_all, try_join_all};
+use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::bounds::{client, fill, list, put, txn};
+
+/// The cap of each member in the long test, in bytes.
+const CAP: u64 = 384 << 20;
+/// Number of connections of each hog, and of streams on each.
+const CONNECTIONS: usize = 40;
+const STREAMS: u32 = 250;
+/// A key whose value is just too short to need a share of the memory, and a key with a long value.
+const SHORT: (&str, usize) = ("short", 60_000);
+const LONG: (&str, usize) = ("long", 1_000_000);
+
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const SETTINGS: u8 = 4;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+
+#[derive(Clone, Copy, Debug)]
+enum Hog {
+    Puts,
+    PartialPuts,
+    UnreadGets,
+    UnreadLists,
+    UnreadSortedLists,
+    UnreadTxnLists,
+    UnreadWatches,
+    UnreadJsonWatches,
+    PartialV2Forms,
+}
+
+const HOGS: [Hog; 9] = [
+    Hog::Puts,
+    Hog::PartialPuts,
+    Hog::UnreadGets,
+    Hog::UnreadLists,
+    Hog::UnreadSortedLists,
+    Hog::UnreadTxnLists,
+    Hog::UnreadWatches,
+    Hog::UnreadJsonWatches,
+    Hog::PartialV2Forms,
+];
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Returns all that a client sends for [`STREAMS`] calls, whose answers get a window of one byte. Each body
+/// lacks the last `missing` bytes of `message`.
+fn grpc_calls(rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
+    let path = format!("/etcdserverpb.{rpc}");
+    let headers = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":path", &path),
+        (":authority", "localhost"),
+        ("content-type", "application/grpc"),
+    ];
+    let literals = headers.map(|(name, value)| {
+        [
+            &[0, name.len() as u8],
+            name.as_bytes(),
+            &[value.len() as u8],
+            value.as_bytes(),
+        ]
+        .concat()
+    });
+    let length = (message.encoded_len() as u32).to_be_bytes();
+    let mut body = [&[0], &length[..], &message.encode_to_vec()].concat();
+    body.truncate(body.len() - missing);
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    bytes.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]));
+    for stream in (0..STREAMS).map(|number| 2 * number + 1) {
+        bytes.extend(frame(HEADERS, END_HEADERS, stream, &literals.concat()));
+        bytes.extend(frame(
+            DATA,
+            if missing == 0 { END_STREAM } else { 0 },
+            stream,
+            &body,
+        ));
+    }
+    bytes
+}
+
+/// Returns an HTTP/1 request whose body lacks `missing` bytes.
+fn http_request(target: &str, kind: &str, body: &str, missing: usize) -> Vec<u8> {
+    let length = body.len() + missing;
+    let headers = format!("Host: localhost\r\nContent-Type: {kind}\r\nContent-Length: {length}");
+    format!("{target} HTTP/1.1\r\n{headers}\r\n\r\n{body}").into()
+}
+
+fn get(key: &'static str) -> RangeRequest {
+    RangeRequest {
+        key: key.into(),
+        ..RangeRequest::default()
+    }
+}
+
+impl Hog {
+    /// Returns the bytes that each connection sends before it falls silent. `None` for a hog that goes on.
+    fn bytes(self) -> Option<Vec<u8>> {
+        Some(match self {
+            Hog::Puts => return None,
+            Hog::PartialPuts => grpc_calls("KV/Put", &put("noisy", vec![7; 16_000]), 1),
+            Hog::UnreadGets => grpc_calls("KV/Range", &get(SHORT.0), 0),
+            Hog::UnreadLists => grpc_calls("KV/Range", &list(), 0),
+            Hog::UnreadSortedLists => {
+                let mut sorted = list();
+                sorted.set_sort_order(SortOrder::Descend);
+                sorted.set_sort_target(SortTarget::Value);
+                grpc_calls("KV/Range", &sorted, 0)
+            }
+            Hog::UnreadTxnLists => {
+                let ops = [Op::RequestPut(put("noisy", "")), Op::RequestRange(list())];
+                grpc_calls("KV/Txn", &txn(ops), 0)
+            }
+            Hog::UnreadWatches => {
+                let create = WatchCreateRequest {
+                    key: SHORT.0.into(),
+                    start_revision: 1,
+                    prev_kv: true,
+                    ..WatchCreateRequest::default()
+                };
+                let request_union = Some(RequestUnion::CreateRequest(create));
+                let mut bytes = grpc_calls("Watch/Watch", &WatchRequest { request_union }, 0);
+                // Room for the response that confirms the watcher.
+                bytes.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 100]));
+                bytes
+            }
+            Hog::UnreadJsonWatches => {
+                let create = r#"{"create_request": {"key": "bG9uZw==", "prev_kv": true}}"#;
+                http_request("POST /v3/watch", "application/json", create, 0)
+            }
+            Hog::PartialV2Forms => {
+                let form = format!("value={}", "x".repeat(9_000_000));
+                http_request(
+                    "PUT /v2/keys/a",
+                    "application/x-www-form-urlencoded",
+                    &form,
+                    1,
+                )
+            }
+        })
+    }
+
+    /// Opens all connections, which stay until `tasks` is dropped. The member may refuse or end anything.
+    async fn start(self, member: &Member, tasks: &mut JoinSet<()>) -> Result<()> {
+        let bytes = self.bytes().map(bytes::Bytes::from);
+        let flooding = put("noisy", vec![7; 100_000]);
+        for _ in 0..CONNECTIONS {
+            if let Some(bytes) = bytes.clone() {
+                let mut socket = TcpStream::connect(member.client_address()).await?;
+                tasks.spawn(async move {
+                    let _may_be_ended = socket.write_all(&bytes).await;
+                    std::future::pending().await
+                });
+                continue;
+            }
+            let kv = client(member).await?;
+            for _ in 0..100 {
+                let (mut kv, flooding) = (kv.clone(), flooding.clone());
+                tasks.spawn(async move {
+                    loop {
+                        if kv.put(flooding.clone()).await.is_err() {
+                            sleep(Duration::from_millis(100)).await;
+                        }
+                    }
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the peak of a member's memory, less the pages of files.
+fn private_peak(member: &Member) -> Result<u64> {
+    let status = format!("/proc/{}/status", member.pid().context("the member runs")?);
+    let status = std::fs::read_to_string(status)?;
+    let files = status
+        .split_whitespace()
+        .skip_while(|word| *word != "RssFile:")
+        .nth(1);
+    let kibibytes: u64 = files.context("the member has exited")?.parse()?;
+    Ok(member.peak_memory()? - kibibytes * 1024)
+}
+
+/// Runs `hogs` against one of three members, beside a client that writes what they watch. Returns the highest
+/// peak of a member.
+async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
+    let limit = format!("--memory-limit={}", CAP / 100 * 80);
+    let flags = [&limit, "--enable-v2", "--quota-backend-bytes=8000000000"];
+    let cluster = Cluster::start(3, &flags).await?;
+    let (member, mut tasks) = (&cluster.members[0], JoinSet::new());
+    let mut kv = client(member).await?;
+    fill(&mut kv, 2_500, 8_000).await?;
+    let puts = [SHORT, LONG].map(|(key, size)| put(key, vec![7; size]));
+    kv.put(puts[0].clone()).await?;
+    for hog in hogs {
+        hog.start(member, &mut tasks).await?;
+    }
+    let (end, mut failures) = (Instant::now() + Duration::from_secs(8), 0);
+    while Instant::now() < end {
+        let answers = join_all(puts.clone().map(|put| {
+            let mut kv = kv.clone();
+            async move { kv.put(put).await }
+        }));
+        failures += answers.await.iter().filter(|it| it.is_err()).count();
+        sleep(Duration::from_millis(200)).await;
+    }
+    let mut peak = 0;
+    for member in &cluster.members {
+        peak = private_peak(member)?.max(peak);
+        member.check_longest_turn()?;
+    }
+    println!(
+        "{hogs:?}: {} MiB; {failures} large puts of another client failed",
+        peak >> 20
+    );
+    Ok(peak)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes minutes: make hogs"]
+async fn no_hog_and_no_mix_of_them_passes_the_cap() -> Result<()> {
+    let mut highest = peak_beside(&HOGS).await?;
+    for hog in HOGS {
+        highest = peak_beside(&[hog]).await?.max(highest);
+    }
+    ensure!(highest < CAP, "{} of {} MiB", highest >> 20, CAP >> 20);
+    Ok(())
+}
+
+/// Reads frames until the member has begun to answer each stream, or has reset it.
+async fn await_all_streams(socket: &mut TcpStream) -> Result<()> {
+    let mut streams = HashSet::from([0]);
+    while streams.len() <= STREAMS as usize {
+        let length = socket.read_u32().await? >> 8;
+        let _flags = socket.read_u8().await?;
+        streams.insert(socket.read_u32().await?);
+        socket.read_exact(&mut vec![0; length as usize]).await?;
+    }
+    Ok(())
+}
+
+/// The answers have 600 MB, and none is long enough for a share of the memory.
+#[tokio::test(flavor = "multi_thread")]
+async fn short_unread_answers_on_many_connections_are_bounded() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=100000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    kv.put(put(SHORT.0, vec![7; SHORT.1])).await?;
+    let calls = grpc_calls("KV/Range", &get(SHORT.0), 0);
+    let hog = async |_| {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&calls).await?;
+        await_all_streams(&mut socket).await?;
+        anyhow::Ok(socket)
+    };
+    let _sockets = try_join_all((0..CONNECTIONS).map(hog)).await?;
+    kv.put(put(LONG.0, vec![7; LONG.1])).await?;
+    let peak = private_peak(member)?;
+    ensure!(peak < 350_000_000, "{peak} bytes");
+    Ok(())
+}
