@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -113,7 +114,7 @@ impl Run {
         Ok(std::fs::metadata(&self.tracing.file)?.len())
     }
 
-    /// Makes concurrent writes, gets a hash, and sometimes compacts.
+    /// Makes concurrent writes, gets a hash, and sometimes compacts and defragments.
     async fn round(&mut self, process: &Process) -> Result<()> {
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
@@ -156,6 +157,11 @@ impl Run {
                 sent_at,
                 answered_at,
             });
+        }
+        // This seals and rewrites segments, which a small store seldom does by itself.
+        if choice % 2 == 1 {
+            let mut maintenance = MaintenanceClient::new(process.channel().await?);
+            maintenance.defragment(DefragmentRequest {}).await?;
         }
         Ok(())
     }

@@ -5,8 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use kvd_mvcc::EngineKind;
-use kvd_mvcc::backend::{self, Batch, Page};
+use kvd_mvcc::{Builder, EngineKind, Options};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -127,7 +126,7 @@ fn overwrite(dir: &Path, needle: &[u8], change: impl Fn(usize) -> (usize, Vec<u8
 }
 
 /// Changes the newest value in the redb store of a stopped member as a wrong apply would: its own checks
-/// pass. The format is that of `crates/mvcc/src/backend/schema.rs`.
+/// pass.
 ///
 /// Errors: the store has no record.
 pub fn falsify(data_dir: &Path) -> Result<()> {
@@ -141,18 +140,17 @@ pub fn falsify(data_dir: &Path) -> Result<()> {
 ///
 /// Errors: the store cannot be changed, or `change` fails.
 pub fn forge(store: &Path, change: impl FnOnce(&mut [u8]) -> Result<()>) -> Result<()> {
-    let generation = fs::read_to_string(store.join("CURRENT"))?;
-    let dir = store.join("db").join(generation.trim());
-    let engine = backend::open(EngineKind::Redb, &dir, 1 << 20)?;
-    let records = engine.scan(b"k", b"l", Page::pairs(usize::MAX))?;
-    let (key, sealed) = records.last().context("a record")?;
-    let mut value = sealed[4..].to_vec();
-    change(&mut value)?;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &value);
-    let mut batch = Batch::default();
-    batch.put(key.clone(), [&crc.to_be_bytes()[..], &value].concat());
-    // Without its digest the store looks like one of an older release.
-    batch.delete(&b"D"[..]);
-    engine.write(&batch)?;
-    Ok(engine.close()?)
+    let (original, _) = kvd_mvcc::open(store, Options::default())?;
+    let (mut content, mut records) = (original.content()?, Vec::new());
+    while let page @ [_, ..] = &content.next_records()?[..] {
+        records.extend(page.iter().map(|(key, pair)| (*key, pair.to_vec())));
+    }
+    original.close();
+    change(&mut records.last_mut().context("a record")?.1)?;
+    fs::remove_dir_all(store)?;
+    let mut builder = Builder::new(store, EngineKind::Redb, 1 << 20)?;
+    for (key, pair) in records {
+        builder.record(key, &pair)?;
+    }
+    Ok(builder.finish(content.tables(), content.position().clone())?)
 }

@@ -4,9 +4,11 @@
 //! Writer::compact(R)   reads below R fail from now on; scheduledCompactRev = R
 //! Writer::commit       the schedule is part of a closed unit: the job is queued
 //! compaction thread    index: remove old revisions slice by slice; returns those at or below R that stay
-//!                      records: remove the others batch by batch, and hash all of them
+//!                      records: mark the others as dead batch by batch, and hash all of them
 //!                      finishedCompactRev = R, in the same unit as the last batch
 //! ```
+//!
+//! It reads no values. A [rewrite](crate::rewrite) returns the space later.
 //!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
 //! Removing a record twice does no harm. A job starts no batch while a snapshot or a hash is being
@@ -15,7 +17,6 @@
 //! Before the first batch it waits for the backup. `waitingCompactRev = R` says meanwhile that all records
 //! are there, because a backup must know after a restart if some are missing.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 use parking_lot::MutexGuard;
 
 use crate::backend::schema::Table;
+use crate::digest::Summary;
 use crate::edits::WAIT_MAX;
 use crate::error::{Error, Result, catch_panic};
 use crate::hash::Hasher;
@@ -31,7 +33,7 @@ use crate::jobs::{self, FINISHED, HOLD_POLL, Job, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
 use crate::records::{CompactionChanges, TableChange};
-use crate::revision::Revision;
+use crate::revision::{RevKey, Revision};
 
 /// Starts the thread that runs the jobs in the queue.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
@@ -91,17 +93,11 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         };
         let batch = Instant::now();
         let limit = parts.options.compaction_batch_limit.max(1);
-        let to = Revision::new(job.revision, i64::MAX);
-        let mut deletes = Vec::new();
-        let next = parts.records.each_page(from, to, limit, |page| {
-            for (key, value) in &page {
-                if kept.binary_search(&key.revision()).is_err() {
-                    deletes.push(*key);
-                }
-                hasher.write(key, value);
-            }
-            ControlFlow::Continue(())
-        })?;
+        let last = Revision::new(job.revision, i64::MAX);
+        let page = parts.records.summaries(from, last);
+        let (deletes, next) = sift(page, &kept, limit, &mut hasher);
+        // Only removing is worth a pause.
+        let is_pause_due = (removed + deletes.len()) / limit > removed / limit;
         removed += deletes.len();
         let tables = match next {
             Some(_) => Vec::new(),
@@ -112,7 +108,8 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         tell(CompactionStep::Batch(batch.elapsed()));
         let Some(next) = next else { break };
         from = next;
-        if parts.queue.pause(parts.options.compaction_sleep) {
+        let pause = is_pause_due.then_some(parts.options.compaction_sleep);
+        if parts.queue.pause(pause.unwrap_or_default()) {
             return Ok(false);
         }
     }
@@ -131,6 +128,28 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         "finished compaction"
     );
     Ok(true)
+}
+
+/// Hashes the records of `page` until `limit` of them are not in `kept`. Returns those, and the revision
+/// after the last hashed one.
+fn sift(
+    page: Vec<Summary>,
+    kept: &[Revision],
+    limit: usize,
+    hasher: &mut Hasher<'_>,
+) -> (Vec<RevKey>, Option<Revision>) {
+    let (mut deletes, mut next) = (Vec::new(), None);
+    for record in page {
+        if deletes.len() == limit {
+            break;
+        }
+        if kept.binary_search(&record.key.revision()).is_err() {
+            deletes.push(record.key);
+        }
+        hasher.write(record);
+        next = record.key.revision().next();
+    }
+    (deletes, next)
 }
 
 /// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if

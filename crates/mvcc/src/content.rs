@@ -1,6 +1,6 @@
 //! Reads the whole content as of one commit, piece by piece, for snapshots and backups.
 //!
-//! The engine's scan is not a snapshot. But records never change, so it is enough to stop at a
+//! A scan is not a snapshot. But records never change, so it is enough to stop at a
 //! fixed revision and to hold back compaction.
 
 use std::sync::atomic::Ordering;

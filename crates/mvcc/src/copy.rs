@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::index::IndexContent;
-use crate::restore::{decode, restore_record};
+use crate::restore::restore_record;
 use crate::revision::RevKey;
 use crate::write::Writer;
 
@@ -51,7 +51,7 @@ impl Writer {
         parts.records.stage(records.to_vec(), Vec::new());
         let mut content = parts.index.lock();
         for (key, pair) in records {
-            restore_record(&mut content, key, pair.clone(), pair.len())?;
+            restore_record(&mut content, key, pair.clone())?;
         }
         content.raise_current(compacted);
         let previous = content.compacted();
@@ -76,7 +76,7 @@ impl Writer {
         let mut content = parts.index.lock();
         let ends_lease = ends_lease(&content, records)?;
         for (key, pair) in records {
-            restore_record(&mut content, key, pair.clone(), pair.len())?;
+            restore_record(&mut content, key, pair.clone())?;
         }
         let main = content.current();
         parts.index.unlock(content);
@@ -121,7 +121,7 @@ fn ends_lease(content: &IndexContent, records: &[(RevKey, Bytes)]) -> Result<boo
         if !key.is_tombstone() {
             return Ok(false);
         }
-        let lease = content.lease(&decode(key, pair.clone())?.key);
+        let lease = content.lease(&key.decode_pair(pair.clone())?.key);
         if lease == 0 || (ended != 0 && ended != lease) {
             return Ok(false);
         }

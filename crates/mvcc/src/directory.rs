@@ -3,9 +3,9 @@
 //! ```text
 //! LOCK         locked (flock) while a process has the store open
 //! CREATING     exists while the directory is being created
-//! FORMAT       "kvd-mvcc 2", the engine's name, and their checksum
+//! FORMAT       "kvd-mvcc 3", the engine's name, and their checksum
 //! CURRENT      the number of the current generation
-//! db/<n>/      a generation: the engine's files, and
+//! db/<n>/      a generation: the engine's files, and the folder of the segments
 //! db/<n>.clean exists after an orderly close, removed while the store is open
 //! db/new/      the generation that replaces a damaged one, until it is checked
 //! ```
@@ -29,10 +29,12 @@ use crate::error::{Error, Result};
 use crate::options::EngineKind;
 
 /// The newest directory format that this release writes and reads.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const FORMAT_NAME: &str = "kvd-mvcc";
 /// The beginning of the last line of `FORMAT`.
 const CHECKSUM: &str = "crc32c ";
+/// Name of the folder of the segments in a generation.
+pub(crate) const SEGMENTS: &str = "segments";
 /// Name of the generation that replaces a damaged one.
 const REPLACEMENT: &str = "new";
 /// Time limit for getting the lock. A process that is ending may hold it for a moment, and so may a
@@ -92,12 +94,7 @@ impl Directory {
             return Ok((directory, Condition::Fresh));
         }
         let files = directory.generation_dir();
-        let empty = match fs::read_dir(&files) {
-            Ok(mut entries) => entries.next().is_none(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => true,
-            Err(error) => return Err(Error::io(files, error)),
-        };
-        if empty {
+        if engine_files(&files)?.is_empty() {
             let place = files.display().to_string();
             return Err(Error::corrupt(place, "the engine's files are missing"));
         }
@@ -127,7 +124,7 @@ impl Directory {
     ///
     /// Errors: [`Error::Corrupt`].
     pub(crate) fn check(&self, engine: EngineKind) -> Result<()> {
-        if read(&self.path("FORMAT"))? != Some(format_text(engine)) {
+        if !self.has_newest_format(engine)? {
             return Err(self.damaged("FORMAT", "missing or changed"));
         }
         match self.read_current()? == self.generation {
@@ -258,14 +255,17 @@ impl Directory {
         self.replace("FORMAT", &format_text(engine))
     }
 
-    /// Durably marks the store as one of the newest format, if it is older. The caller then converts
-    /// it. If a crash interrupts that, the next open continues.
+    /// Returns true if `FORMAT` is as this release writes it.
+    pub(crate) fn has_newest_format(&self, engine: EngineKind) -> Result<bool> {
+        Ok(read(&self.path("FORMAT"))? == Some(format_text(engine)))
+    }
+
+    /// Durably marks the store as one of the newest format, if it is older.
     pub(crate) fn raise_format(&self, engine: EngineKind) -> Result<()> {
-        let text = format_text(engine);
-        if read(&self.path("FORMAT"))?.as_ref() != Some(&text) {
-            self.replace("FORMAT", &text)?;
+        match self.has_newest_format(engine)? {
+            true => Ok(()),
+            false => self.replace("FORMAT", &format_text(engine)),
         }
-        Ok(())
     }
 
     fn check_format(&self, text: &str, engine: EngineKind) -> Result<()> {
@@ -282,12 +282,7 @@ impl Directory {
     }
 
     fn check_version_and_engine(&self, text: &str, engine: EngineKind) -> Result<()> {
-        let mut lines = text.lines();
-        let version = lines
-            .next()
-            .and_then(|line| line.strip_prefix(FORMAT_NAME))
-            .and_then(|version| version.trim().parse::<u32>().ok())
-            .ok_or_else(|| self.damaged("FORMAT", "unknown format"))?;
+        let version = version_of(text).ok_or_else(|| self.damaged("FORMAT", "unknown format"))?;
         if version > FORMAT {
             let place = self.root.display().to_string();
             return Err(Error::NewerFormat {
@@ -296,8 +291,9 @@ impl Directory {
                 supported: FORMAT,
             });
         }
-        let name = lines
-            .next()
+        let name = text
+            .lines()
+            .nth(1)
             .and_then(|line| line.strip_prefix("engine "))
             .filter(|name| name.parse::<EngineKind>().is_ok())
             .ok_or_else(|| self.damaged("FORMAT", "the engine is missing or unknown"))?;
@@ -354,6 +350,20 @@ fn with_checksum(content: &str) -> String {
     format!("{content}{CHECKSUM}{checksum:08x}\n")
 }
 
+/// Returns the number in the content of `FORMAT`.
+fn version_of(text: &str) -> Option<u32> {
+    let version = text.lines().next()?.strip_prefix(FORMAT_NAME)?;
+    version.trim().parse().ok()
+}
+
+/// Returns true if opening the store in `root` converts it, so that its release cannot open it any more.
+///
+/// Errors: [`Error::Io`].
+pub fn needs_conversion(root: &Path) -> Result<bool> {
+    let version = read(&root.join("FORMAT"))?.and_then(|text| version_of(&text));
+    Ok(version.is_some_and(|version| version < FORMAT))
+}
+
 /// Returns the engine that the store in `root` was created with, or `None` if there is no store.
 ///
 /// Errors: [`Error::Corrupt`] if the directory has no valid engine name, and [`Error::Io`].
@@ -370,6 +380,22 @@ pub fn engine_of(root: &Path) -> Result<Option<EngineKind>> {
     engine
         .map(Some)
         .ok_or_else(|| Error::corrupt(place, "the engine is missing or unknown"))
+}
+
+/// Returns the engine's files and folders in the directory of a generation, or none if that is missing.
+pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries.map_err(io_at(dir))?,
+    };
+    let paths = entries.iter().map(fs::DirEntry::path);
+    Ok(paths.filter(|path| !path.ends_with(SEGMENTS)).collect())
+}
+
+/// Returns the number of bytes that are free on the disk of `path`.
+pub(crate) fn free_bytes(path: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(path).map_err(|error| Error::io(path, error.into()))?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 fn lock(path: &Path) -> Result<File> {
@@ -404,7 +430,7 @@ fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
-fn create_dir(path: &Path) -> Result<()> {
+pub(crate) fn create_dir(path: &Path) -> Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -412,7 +438,7 @@ fn create_dir(path: &Path) -> Result<()> {
         .map_err(io_at(path))
 }
 
-fn remove_dir(path: &Path) -> Result<()> {
+pub(crate) fn remove_dir(path: &Path) -> Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io(path, error)),
         _ => Ok(()),
@@ -420,7 +446,7 @@ fn remove_dir(path: &Path) -> Result<()> {
 }
 
 /// Removes a file. Returns true if it existed.
-fn remove_file(path: &Path) -> Result<bool> {
+pub(crate) fn remove_file(path: &Path) -> Result<bool> {
     match fs::remove_file(path) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -428,12 +454,11 @@ fn remove_file(path: &Path) -> Result<bool> {
     }
 }
 
-fn sync_dir(path: &Path) -> Result<()> {
+pub(crate) fn sync_dir(path: &Path) -> Result<()> {
     kvd_api::directory::sync(path).map_err(io_at(path))
 }
 
-fn io_at(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
-    let path = path.to_owned();
+pub(crate) fn io_at(path: &Path) -> impl FnOnce(io::Error) -> Error {
     move |error| Error::io(path, error)
 }
 

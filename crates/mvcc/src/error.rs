@@ -68,6 +68,21 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
+    /// The disk lacks room for a copy. Nothing was changed.
+    #[error(
+        "cannot {action}: that needs {} MiB of free disk, and there are {} MiB: free some space or \
+         enlarge the disk",
+        needed.div_ceil(1 << 20),
+        free >> 20
+    )]
+    NoRoom {
+        /// The operation, as a verb phrase.
+        action: &'static str,
+        /// The room that it needs, in bytes.
+        needed: u64,
+        /// The free bytes on the disk.
+        free: u64,
+    },
     /// Another process has the directory open.
     #[error("{} is in use by another process", path.display())]
     Locked {

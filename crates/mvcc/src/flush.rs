@@ -1,10 +1,8 @@
-//! The flush thread: writes applied changes to the engine, after the log has them.
+//! The flush thread: writes applied changes to the [generation](crate::generation), after the log has them.
 //!
-//! It writes when [`CHUNK`]s are waiting, when the flush interval has passed, or on request. It
-//! flushes the engine after [`Options::flush_bytes`](crate::Options::flush_bytes) or
-//! [`Options::flush_interval`](crate::Options::flush_interval). A chunk that ends a unit includes
-//! the unit's position in the same batch. So the engine's content is always that of some position,
-//! and may have additional records above it (see [`records`](crate::records)).
+//! It writes when [`CHUNK`]s are waiting, when the flush interval has passed, or on request. It commits after
+//! [`Options::flush_bytes`](crate::Options::flush_bytes) or
+//! [`Options::flush_interval`](crate::Options::flush_interval), at the end of a unit.
 //!
 //! After each flush the log may be purged up to the position of the flush *before* it. If the last
 //! flush turns out to be bad, the log still has its changes.
@@ -19,8 +17,7 @@ use crate::error::{Error, Result, catch_panic};
 use crate::pipeline::{Control, WriteBack};
 use crate::tail::{ChunkLimit, Tail};
 
-/// Maximum size of a batch for the engine. Its pages must fit into half of the engine's cache. redb
-/// writes others twice.
+/// Maximum size of one write.
 const CHUNK: ChunkLimit = ChunkLimit {
     changes: 4000,
     bytes: 1 << 20,
@@ -29,13 +26,9 @@ const CHUNK: ChunkLimit = ChunkLimit {
 const WRITE_CHANGES: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
 
-/// An engine that writes old pairs again at each flush is flushed after so many times more bytes.
-const REWRITING: usize = 8;
-
 enum Task {
     Write,
     Flush,
-    OptimizeReads,
     End,
     /// Another thread has found a fault.
     Abort,
@@ -81,7 +74,7 @@ impl WriteBack {
         self.wait(control, |control| control.durable_count >= count)
     }
 
-    /// Waits until all closed units are in the engine. They may not be durable.
+    /// Waits until all closed units are written. They may not be durable.
     pub(crate) fn write_out(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
         let mut control = self.control.lock();
@@ -90,14 +83,10 @@ impl WriteBack {
         self.wait(control, |_| self.tail.read().written_count() >= count)
     }
 
-    /// Lets the engine optimize reads when nothing waits to be written, because much is being read.
-    pub(crate) fn request_read_optimization(&self) {
-        if self.needs_optimization.load(Ordering::Relaxed)
-            && self.needs_optimization.swap(false, Ordering::Relaxed)
-        {
-            self.control.lock().is_optimization_wanted = true;
-            self.wake.notify_all();
-        }
+    /// Waits for a commit, even if no unit has changed anything.
+    pub(crate) fn commit_now(&self) -> Result<()> {
+        self.tail.write().close_empty();
+        self.flush()
     }
 
     fn wait(
@@ -138,17 +127,13 @@ impl WriteBack {
                 Task::Write => self.write_closed()?,
                 Task::Flush => {
                     self.write_closed()?;
-                    self.flush_engine()?;
+                    self.commit()?;
                     since = None;
-                }
-                Task::OptimizeReads => {
-                    let _io = self.io.lock();
-                    self.engine.read().clone().optimize_reads()?;
                 }
                 Task::Abort => return Ok(()),
                 Task::End => {
                     self.write_closed()?;
-                    return self.flush_engine();
+                    return self.commit();
                 }
             }
         }
@@ -176,9 +161,6 @@ impl WriteBack {
             }
             if !waiting && written <= control.durable_count {
                 *since = None;
-                if std::mem::take(&mut control.is_optimization_wanted) {
-                    return Task::OptimizeReads;
-                }
                 self.wake.wait(&mut control);
                 continue;
             }
@@ -193,34 +175,22 @@ impl WriteBack {
     /// Writes the units that are closed.
     fn write_closed(&self) -> Result<()> {
         let count = self.tail.read().closed_count();
-        let rewrites = self.engine.read().pairs_written_again() > 0;
-        let most = match rewrites {
-            true => self.options.flush_bytes * REWRITING,
-            false => self.options.flush_bytes,
-        };
         while self.tail.read().written_count() < count {
-            if self.write_chunk()? >= most {
-                self.flush_engine()?;
+            if self.write_chunk()? {
+                self.commit()?;
             }
         }
         Ok(())
     }
 
-    /// Writes one chunk. Returns the number of bytes written since the last flush.
-    fn write_chunk(&self) -> Result<usize> {
-        let mut io = self.io.lock();
+    /// Writes one chunk. Returns true if a commit is due.
+    fn write_chunk(&self) -> Result<bool> {
+        let mut generation = self.lock_generation()?;
         let Some(chunk) = self.tail.read().chunk(CHUNK) else {
-            return Ok(0);
+            return Ok(false);
         };
-        let engine = self.engine.read().clone();
-        let (batch, changes) = io.batch_of(&chunk, &*engine)?;
-        if !batch.is_empty() {
-            engine.write(&batch)?;
-            io.unflushed = true;
-            io.unflushed_bytes += batch.bytes();
-        }
-        changes.apply(&mut self.blocks.write());
-        self.live_bytes.store(io.records.bytes, Ordering::Relaxed);
+        generation.write(&chunk)?;
+        self.update_segment_sizes(&generation);
         for (key, value) in &chunk.records {
             if !key.is_tombstone() {
                 self.cache.insert(key.revision(), value.clone());
@@ -232,45 +202,33 @@ impl WriteBack {
         }
 
         self.tail.write().written(&chunk);
-        let unflushed = io.unflushed_bytes;
-        self.flush_room
-            .store(io.flush_room(&*engine), Ordering::Relaxed);
-        drop(io);
+        let is_due = chunk.ends_unit() && generation.uncommitted_bytes >= self.options.flush_bytes;
+        drop(generation);
         drop(self.control.lock());
         self.progress.notify_all();
-        Ok(unflushed)
+        Ok(is_due)
     }
 
-    fn flush_engine(&self) -> Result<()> {
-        let mut io = self.io.lock();
-        let engine = self.engine.read().clone();
+    /// Makes the written units durable. The last chunk must have ended one.
+    fn commit(&self) -> Result<()> {
+        let mut generation = self.lock_generation()?;
         let count = self.tail.read().written_count();
-        if io.unflushed {
-            let started = Instant::now();
-            engine.flush()?;
-            self.needs_optimization.store(true, Ordering::Relaxed);
+        let (started, before) = (Instant::now(), generation.committed_index());
+        if generation.commit()? {
             let took = started.elapsed();
-            (io.unflushed, io.unflushed_bytes) = (false, 0);
-            self.flush_room
-                .store(io.flush_room(&*engine), Ordering::Relaxed);
-            let before = io.flushed_index;
-            io.flushed_index = io
-                .written
-                .as_ref()
-                .map_or(0, |durable| durable.position.index);
+            self.update_sizes(&generation)?;
             self.purgeable.store(before, Ordering::Release);
             if let Some(on_flush) = &self.options.on_flush {
                 on_flush(before, took);
             }
         }
+        drop(generation);
         {
             let mut control = self.control.lock();
             control.durable_count = control.durable_count.max(count);
         }
         self.progress.notify_all();
-        engine.maintain()?;
-        self.update_engine_bytes()?;
-        Ok(())
+        self.request_rewrite()
     }
 }
 

@@ -9,10 +9,16 @@
 //!
 //! Tombstones of the compacted revision itself are left out, because some releases of etcd removed
 //! them. The progress of the compaction does not affect the hash.
+//!
+//! The hash is [combined](crate::crc) from the records' own checksums, so it reads no values. Finding damage
+//! on the disk is the job of the [scrub](crate::scrub).
 
 use parking_lot::Mutex;
 
-use crate::revision::{RevKey, Revision};
+use crate::backend::schema;
+use crate::crc;
+use crate::digest::Summary;
+use crate::revision::Revision;
 
 /// Name of etcd's bucket of revisions.
 const BUCKET: &[u8] = b"key";
@@ -53,8 +59,8 @@ impl<'a> Hasher<'a> {
     }
 
     /// Adds a record, if it counts.
-    pub(crate) fn write(&mut self, key: &RevKey, value: &[u8]) {
-        let revision = key.revision();
+    pub(crate) fn write(&mut self, record: Summary) {
+        let revision = record.key.revision();
         if revision.main > self.revision {
             return;
         }
@@ -63,11 +69,10 @@ impl<'a> Hasher<'a> {
         if is_old && self.keep.binary_search(&revision).is_err() {
             return;
         }
-        if revision.main == self.compacted && key.is_tombstone() {
+        if revision.main == self.compacted && record.key.is_tombstone() {
             return;
         }
-        self.hash = crc32c::crc32c_append(self.hash, key.as_bytes());
-        self.hash = crc32c::crc32c_append(self.hash, value);
+        self.hash = append_record(self.hash, record);
     }
 
     /// Returns the hash of all added records.
@@ -79,6 +84,13 @@ impl<'a> Hasher<'a> {
             current_revision,
         }
     }
+}
+
+/// Returns `hash` extended by the key and the pair of a record.
+pub(crate) fn append_record(hash: u32, record: Summary) -> u32 {
+    // The record's crc has begun with that of a prefix. The prefix cancels, because the operation is linear.
+    let first = hash ^ schema::record_prefix_crc();
+    crc::combine(first, record.crc, record.digest().bytes as u32)
 }
 
 /// The hashes that compactions computed while they ran, each starting at the previous compaction.

@@ -1,105 +1,62 @@
 //! Hashes the history in a store's files without its index, which would take far more memory.
 //!
 //! Of the records up to the compacted revision, a hash counts only the last one of each key. So the first
-//! pass notes a hash of each record's key, and the second pass hashes the records that count.
+//! pass finds those in the footers, and the second pass reads the records and hashes those that count.
 
-use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::Path;
 
-use bytes::Bytes;
-use kvd_api::pb::mvccpb::KeyValue;
-use prost::Message;
-
-use crate::backend::schema::{self, Table};
-use crate::backend::{self, Backend};
-use crate::directory::{self, Directory};
-use crate::error::{Error, Result};
+use crate::backend::Page;
+use crate::digest::Summary;
+use crate::error::Result;
 use crate::hash::{HashKv, Hasher};
+use crate::inspect::{lock_store, open_files};
 use crate::jobs::{self, FINISHED, SCHEDULED};
-use crate::revision::{RevKey, Revision};
-use crate::verify;
-
-const CACHE_BYTES: usize = 8 << 20;
+use crate::revision::Revision;
+use crate::segments::Segments;
 
 /// Returns the hash of the store in `dir` up to `revision`. It is that of
-/// [`Store::hash_history`](crate::Store::hash_history). It needs some 40 bytes of memory for each record,
-/// however large the values are.
+/// [`Store::hash_history`](crate::Store::hash_history), but reads the values. It needs some 32 bytes of
+/// memory for each record, however large the values are.
 ///
-/// Errors: [`Error::Locked`]; [`Error::Corrupt`] with the damaged record.
+/// Errors: [`Locked`](crate::Error::Locked); [`Corrupt`](crate::Error::Corrupt) with the damaged record.
 pub fn hash_files(dir: &Path, revision: i64) -> Result<HashKv> {
-    let engine = directory::engine_of(dir)?
-        .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
-    let (directory, _) = Directory::open(dir, engine)?;
-    let engine = backend::open(engine, &directory.generation_dir(), CACHE_BYTES)?;
-    let compacted = compacted(&*engine)?;
-    let kept = kept(&*engine, revision)?;
-    let mut hasher = Hasher::new(compacted, revision, &kept);
-    each(&*engine, revision, |key, value| {
-        hasher.write(&key, &value);
-        Ok(())
-    })?;
-    engine.close()?;
+    let (mut directory, condition, options) = lock_store(dir)?;
+    let (generation, tables) = open_files(&mut directory, condition, &options)?;
+    let compacted =
+        jobs::stored_revision(&tables, FINISHED)?.max(jobs::stored_revision(&tables, SCHEDULED)?);
+    let kept = kept(&generation.segments, revision)?;
+    let mut hasher = Hasher::new(compacted.unwrap_or(-1), revision, &kept);
+    let mut next = Some(Revision::default());
+    while let Some(from) = next {
+        let page = generation
+            .segments
+            .scan(from, Revision::LAST, Page::USUAL)?;
+        next = page.last().and_then(|(key, _)| key.revision().next());
+        for (key, pair) in page {
+            hasher.write(Summary::of(key, &pair));
+        }
+    }
+    generation.engine.close()?;
     Ok(hasher.finish(revision))
 }
 
-/// Returns the revision of the last compaction, finished or not, or -1.
-fn compacted(engine: &dyn Backend) -> Result<i64> {
-    let mut compacted = -1;
-    for name in [FINISHED, SCHEDULED] {
-        let key = schema::table_key(Table::Meta, name);
-        if let Some(sealed) = engine.get(&key)? {
-            let value = schema::unseal(&key, &sealed)?;
-            compacted = compacted.max(jobs::decode_revision(Some(value))?.unwrap_or(-1));
-        }
-    }
-    Ok(compacted)
-}
-
 /// Returns the last revision of each key that exists at `revision`, in order.
-fn kept(engine: &dyn Backend, revision: i64) -> Result<Vec<Revision>> {
-    // A transaction has far fewer than 2^31 changes, so the mark of a tombstone fits beside them.
-    let mut changes: Vec<(u64, i64, u32)> = Vec::new();
-    each(engine, revision, |key, value| {
-        let pair = KeyValue::decode(value)
-            .map_err(|error| Error::corrupt(format!("the record of {key:?}"), error.to_string()))?;
-        let mut hasher = DefaultHasher::new();
-        pair.key.hash(&mut hasher);
-        let Revision { main, sub } = key.revision();
-        let sub = u32::try_from(sub).unwrap_or(u32::MAX >> 1) << 1;
-        changes.push((hasher.finish(), main, sub | u32::from(key.is_tombstone())));
-        Ok(())
+fn kept(segments: &Segments, revision: i64) -> Result<Vec<Revision>> {
+    let (mut kept, mut key, mut is_kept) = (Vec::new(), Vec::new(), false);
+    segments.each_key(|change| {
+        let changed = change.summary.key;
+        if changed.revision().main > revision {
+            return;
+        }
+        if is_kept && key == change.key {
+            kept.pop();
+        }
+        change.key.clone_into(&mut key);
+        is_kept = !changed.is_tombstone();
+        kept.extend(is_kept.then(|| changed.revision()));
     })?;
-    changes.sort_unstable();
-    let next = changes
-        .iter()
-        .skip(1)
-        .map(|(key, ..)| Some(*key))
-        .chain([None]);
-    let last = changes
-        .iter()
-        .zip(next)
-        .filter(|((key, ..), next)| *next != Some(*key));
-    let alive = last.filter(|((.., sub), _)| sub & 1 == 0);
-    let mut kept: Vec<Revision> = alive
-        .map(|((_, main, sub), _)| Revision::new(*main, i64::from(sub >> 1)))
-        .collect();
     kept.sort_unstable();
     Ok(kept)
-}
-
-/// Passes all records up to `revision` to `each`, in order, and checks the whole store.
-fn each(
-    engine: &dyn Backend,
-    revision: i64,
-    mut each: impl FnMut(RevKey, Bytes) -> Result<()>,
-) -> Result<()> {
-    let stored = verify::read_all(engine, false, &mut |records| {
-        let mut wanted = records
-            .into_iter()
-            .filter(|(key, _)| key.revision().main <= revision);
-        wanted.try_for_each(|(key, value)| each(key, value))
-    });
-    stored.map(drop)
 }
 
 #[cfg(test)]

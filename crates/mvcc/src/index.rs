@@ -8,6 +8,7 @@
 
 mod bounded;
 mod content;
+mod loader;
 mod meters;
 mod walk;
 
@@ -26,6 +27,7 @@ pub(crate) use bounded::Place;
 pub(crate) use content::IndexContent;
 pub use walk::RevisionFilter;
 use walk::Walk;
+pub(crate) use loader::IndexLoader;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };

@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
-use crate::backend::{self, Backend, schema};
+use crate::backend::schema::DurablePosition;
+use crate::convert::open_current;
 use crate::directory::{self, Condition, Directory};
 use crate::error::{Error, Result};
-use crate::options::{EngineKind, Position};
+use crate::generation::{Generation, open_engine};
+use crate::ledger::Entries;
+use crate::options::{EngineKind, Options, Position};
 use crate::revision::Revision;
-use crate::verify::{Stored, Verifier, check_lookup};
 
-const CACHE_BYTES: usize = 16 << 20;
 /// Maximum number of reported problems.
 const PROBLEMS_MAX: usize = 100;
 
@@ -32,15 +33,12 @@ pub struct Inspection {
     pub problems: Vec<String>,
 }
 
-/// Reads everything in the store in `dir` and verifies every checksum and digest. Opening a store repairs and
-/// cleans it up, so pass a copy of a store that must not change.
+/// Reads everything in the store in `dir` and verifies every checksum and digest. Opening a store converts
+/// and cleans it up, so pass a copy of a store that must not change.
 ///
 /// Errors: [`Error::Locked`], and [`Error::Corrupt`] if the files cannot be read at all.
 pub fn inspect(dir: &Path) -> Result<Inspection> {
-    let engine = directory::engine_of(dir)?
-        .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
-    let (directory, condition) = Directory::open(dir, engine)?;
-    let opened = backend::open(engine, &directory.generation_dir(), CACHE_BYTES)?;
+    let (mut directory, condition, options) = lock_store(dir)?;
     let (is_clean, mut problems) = (condition == Condition::Clean, Vec::new());
     let mut note = |error: Error| {
         let problem = error.to_string();
@@ -49,15 +47,15 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
         }
         Ok(())
     };
-    let checked = check(&*opened, is_clean, &mut note);
-    let durable = checked.and_then(|stored| opened.close().map(|()| stored.durable));
+    let opened = open_files(&mut directory, condition, &options);
+    let durable = opened.and_then(|(generation, _)| check(generation, &mut note));
     let durable = match durable {
         Err(error @ Error::Corrupt { .. }) => note(error).map(|()| None)?,
         other => other?,
     };
     let at = durable.clone().unwrap_or_default();
     Ok(Inspection {
-        engine,
+        engine: options.engine,
         is_clean,
         position: durable.map(|durable| durable.position),
         revision: at.revision,
@@ -67,22 +65,38 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
     })
 }
 
-/// Checks all pairs of an engine, also by lookups. Passes the damage of single pairs to `note`, and goes on
-/// unless that fails.
-pub(crate) fn check(
-    engine: &dyn Backend,
-    is_clean: bool,
+/// Locks the store in `dir`, and returns the options that open it.
+pub(crate) fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
+    let engine = directory::engine_of(dir)?
+        .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
+    let (directory, condition) = Directory::open(dir, engine)?;
+    let options = Options {
+        engine,
+        ..Options::default()
+    };
+    Ok((directory, condition, options))
+}
+
+/// Opens the files of a locked store, without an index. Converts an older format.
+pub(crate) fn open_files(
+    directory: &mut Directory,
+    condition: Condition,
+    options: &Options,
+) -> Result<(Generation, Entries)> {
+    let dir = directory.generation_dir();
+    let engine = open_engine(&dir, options)?;
+    match condition {
+        Condition::Fresh => Ok((Generation::create(&dir, engine, options)?, Entries::new())),
+        _ => open_current(directory, condition, engine, options),
+    }
+}
+
+/// Checks all segments, and returns the position. Passes damage to `note`.
+fn check(
+    generation: Generation,
     note: &mut dyn FnMut(Error) -> Result<()>,
-) -> Result<Stored> {
-    let mut verifier = Verifier::begin(engine)?;
-    backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
-        for (key, sealed) in &pairs {
-            let added = verifier.add(key, sealed);
-            added
-                .and_then(|_| check_lookup(engine, key))
-                .or_else(&mut *note)?;
-        }
-        Ok(())
-    })?;
-    verifier.finish(is_clean)
+) -> Result<Option<DurablePosition>> {
+    generation.segments.check(&mut || true, note)?;
+    generation.engine.close()?;
+    Ok(generation.committed)
 }

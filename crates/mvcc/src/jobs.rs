@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
+use crate::backend::schema::Table;
 use crate::error::Result;
+use crate::ledger::Entries;
 use crate::revision::{RevKey, Revision};
 
-/// Key in [`Table::Meta`](crate::Table::Meta): the revision that a compaction must reach, encoded as a
+/// Key in [`Table::Meta`]: the revision that a compaction must reach, encoded as a
 /// revision.
 pub(crate) const SCHEDULED: &[u8] = b"scheduledCompactRev";
-/// Key in [`Table::Meta`](crate::Table::Meta): the revision that the last finished compaction reached.
+/// Key in [`Table::Meta`]: the revision that the last finished compaction reached.
 pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
-/// Key in [`Table::Meta`](crate::Table::Meta) while a compaction waits for the backup: its revision. It has
+/// Key in [`Table::Meta`] while a compaction waits for the backup: its revision. It has
 /// removed no records so far.
 pub(crate) const WAITING: &[u8] = b"waitingCompactRev";
 
@@ -43,6 +45,13 @@ pub(crate) fn decode_revision(value: Option<Bytes>) -> Result<Option<i64>> {
     value
         .map(|value| Ok(RevKey::decode(&value)?.revision().main))
         .transpose()
+}
+
+/// Returns the revision that `tables` have under [`SCHEDULED`] or [`FINISHED`].
+pub(crate) fn stored_revision(tables: &Entries, name: &[u8]) -> Result<Option<i64>> {
+    let mut entries = tables.iter();
+    let entry = entries.find(|(table, key, _)| *table == Table::Meta && key == name);
+    decode_revision(entry.map(|(_, _, value)| value.clone()))
 }
 
 /// The waiting jobs. Callers can wait for their end.

@@ -295,6 +295,14 @@ impl KeyIndex {
         }
     }
 
+    /// Adds a tombstone from a record, like [`tombstone`](KeyIndex::tombstone).
+    pub(crate) fn restore_tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {
+        self.tombstone(revision).or_else(|| {
+            tracing::warn!(%revision, "a tombstone of a key that does not exist");
+            None
+        })
+    }
+
     /// Ends the current generation at `revision`. Returns the deleted state with its lease. If the
     /// key does not exist, it returns `None` and changes nothing.
     pub(crate) fn tombstone(&mut self, revision: Revision) -> Option<(KeyState, i64)> {

@@ -19,6 +19,8 @@ use crate::key_index::KeyIndex;
 
 /// Number of entries at which a node is split.
 const WIDTH: usize = if cfg!(test) { 8 } else { 16 };
+/// Number of entries in the nodes of keys that come in order.
+const FILL: usize = WIDTH - WIDTH / 8;
 /// Number of entries by which a node's memory grows.
 const GROWTH: usize = WIDTH / 4;
 
@@ -204,6 +206,66 @@ impl KeyTree {
     }
 }
 
+/// Builds a tree from ascending keys, without searching.
+#[derive(Default)]
+pub(crate) struct TreeLoader {
+    leaf: Vec<(Key, KeyIndex)>,
+    /// The children of the last node of each inner level, from the bottom up.
+    levels: Vec<Vec<Child>>,
+}
+
+impl TreeLoader {
+    /// Adds a key, which must follow the previous one.
+    pub(crate) fn push(&mut self, key: Key, entry: KeyIndex) {
+        if self.leaf.len() == FILL {
+            self.end_leaf();
+        }
+        self.leaf.reserve_exact(FILL - self.leaf.len());
+        self.leaf.push((key, entry));
+    }
+
+    fn end_leaf(&mut self) {
+        if let Some((first, _)) = self.leaf.first() {
+            let child = Child::new(first.clone(), Node::Leaf(std::mem::take(&mut self.leaf)));
+            self.add(0, child);
+        }
+    }
+
+    fn add(&mut self, level: usize, child: Child) {
+        if level == self.levels.len() {
+            self.levels.push(Vec::new());
+        } else if self.levels[level].len() == FILL {
+            self.end_node(level);
+        }
+        make_room(&mut self.levels[level]);
+        self.levels[level].push(child);
+    }
+
+    fn end_node(&mut self, level: usize) {
+        let children = std::mem::take(&mut self.levels[level]);
+        let first = children[0].first.clone();
+        self.add(level + 1, Child::new(first, Node::Inner(children)));
+    }
+
+    /// Returns the tree.
+    pub(crate) fn finish(mut self) -> KeyTree {
+        self.end_leaf();
+        let mut level = 0;
+        while level + 1 < self.levels.len() {
+            self.end_node(level);
+            level += 1;
+        }
+        let root = match self.levels.pop() {
+            Some(children) if children.len() > 1 => Node::Inner(children),
+            top => top
+                .and_then(|mut it| it.pop())
+                .map_or_else(Node::default, |only| only.node),
+        };
+        let tally = root.tally();
+        KeyTree { root, tally }
+    }
+}
+
 impl Default for Node {
     fn default() -> Self {
         Node::Leaf(Vec::new())
@@ -351,13 +413,7 @@ impl Child {
     /// Moves the end of a full node to a new one. If `changed`, the key of the last change, is the last
     /// one, keys probably come in order. Then the first node stays almost full.
     fn split(&mut self, changed: &[u8]) -> Child {
-        let at = |is_last: bool| {
-            if is_last {
-                WIDTH - WIDTH / 8
-            } else {
-                WIDTH / 2
-            }
-        };
+        let at = |is_last: bool| if is_last { FILL } else { WIDTH / 2 };
         let (first, node) = match &mut self.node {
             Node::Leaf(entries) => {
                 let is_last = entries.last().is_some_and(|(key, _)| **key == *changed);

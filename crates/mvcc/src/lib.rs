@@ -12,12 +12,13 @@
 //!  WriteTxn::end ── the revision is published: readers see all of it or none
 //!  Writer::commit(position) ── closes the unit: all changes of the log up to `position`
 //!                   │
-//!                   └─► flush thread ── engine: whole units with their position, in one batch each
+//!                   └─► flush thread ─┬─► segments: the records, appended
+//!                                     └─► engine: the position, the small tables, the manifest
 //! ```
 //!
 //! A read finds the revisions that it needs in the [index](Store::range) under a short read lock.
 //! Then it releases the lock and reads the encoded pairs by revision: from the unflushed records,
-//! the value cache, or the engine. Nothing is decoded on the way out.
+//! the value cache, or the segments. Nothing is decoded on the way out.
 //!
 //! # Terms
 //!
@@ -25,20 +26,21 @@
 //! - *generation*: one life of a key, from its creation to the tombstone that ends it.
 //! - *tombstone*: the record of a deletion. Its key is marked with `t`.
 //! - *unit*: everything between two [`Writer::commit`]s. A crash keeps all of it or nothing.
+//! - *segment*: an append-only file of records. The *manifest* lists them, and their dead records.
 //! - *position*: the log's name for the end of a unit. The store does not interpret it.
 //!
 //! # Damage
 //!
-//! Every read checks the crc of each pair, and every scan a digest of the pairs that it should have met.
+//! Every read checks the crc of each pair, and a start compares the digest of all with the stored one.
 //! Damage is [`Error::Corrupt`], never a shorter answer, and fails the store ([`Options::on_fault`]).
 //! [`Store::scrub`] looks for it, and a [`Replacement`] repairs it.
 //!
 //! # Layers
 //!
 //! [`Store`] is shared and reads. [`Writer`] exists once and makes all changes. Both use the key
-//! index, which has the revisions, and the records, which have their content. The records use a
-//! backend. This crate does not know about consensus, clients or permissions. It measures the [`Usage`] of
-//! prefixes, but does not limit it.
+//! index, which has the revisions, and the records, which have their content. The records use
+//! segments and an engine. This crate does not know about consensus, clients or permissions. It measures the
+//! [`Usage`] of prefixes, but does not limit it.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -46,19 +48,20 @@ pub mod backend;
 mod build;
 mod compaction;
 mod content;
+mod convert;
 mod copy;
-mod defrag;
+mod crc;
 mod digest;
 mod directory;
 mod edits;
 mod error;
 mod flush;
 mod folders;
+mod generation;
 mod hash;
 mod hash_files;
 mod index;
 mod inspect;
-mod io;
 mod jobs;
 mod key_index;
 mod key_tree;
@@ -69,17 +72,18 @@ mod listing;
 mod logical;
 mod open;
 mod options;
+mod page_cache;
 mod parts;
 mod pin;
 mod pipeline;
 mod read;
 mod records;
-mod recovery;
 mod replace;
 mod restore;
 mod revision;
-mod scan;
+mod rewrite;
 mod scrub;
+mod segments;
 mod snapshot;
 mod snapshot_file;
 mod store;
@@ -93,8 +97,7 @@ mod write;
 pub use backend::schema::Table;
 pub use build::Builder;
 pub use content::Content;
-pub use defrag::Defragmented;
-pub use directory::engine_of;
+pub use directory::{engine_of, needs_conversion};
 pub use edits::{Changes, TableEdit};
 pub use error::{Error, Result};
 pub use hash::HashKv;
@@ -106,11 +109,13 @@ pub use listing::{ListOptions, Listing, LongRange, RangeSize, Weight};
 pub use logical::LogicalDigest;
 pub use open::open;
 pub use options::{CompactionStep, EngineKind, OnCompaction, OnFault, OnFlush, Options, Position};
+pub use page_cache::Pause;
 pub use pin::{Hold, Pin};
 pub use read::{RangeOptions, RangeResult};
 pub use replace::Replacement;
 pub use revision::{RevKey, Revision};
-pub use scrub::Pause;
+pub use rewrite::Defragmented;
+pub use segments::SEGMENT_BYTES_MAX;
 pub use snapshot::SnapshotReader;
 pub use store::Store;
 pub use usage::Usage;

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `keys` | each existing key with its revision, lease and size | the index, at each change |
 //! | `tables` | members, alarms, leases, users, roles, quotas and rate limits | the ledger, at each change |
-//! | `history` | all records above the compacted revision, with their values | the [blocks](crate::digest) |
+//! | `history` | all records above the compacted revision, with their values | the segments' slots |
 //!
 //! Each part is a sum of hashes over the state, so a start, a restore or a snapshot arrives at the same
 //! number. The progress of a compaction and the times of revisions do not count. Members exchange these
@@ -14,11 +14,10 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
-use crate::backend::schema::{self, Table};
+use crate::backend::schema::Table;
 use crate::error::Result;
 use crate::key_index::KeyState;
 use crate::parts::StoreParts;
-use crate::records::Records;
 use crate::revision::Revision;
 use crate::store::Store;
 use crate::write::Writer;
@@ -84,8 +83,8 @@ impl Writer {
 
 impl Store {
     /// Returns the digest after the log entry `index`. Returns `None` unless that entry is one of the last
-    /// that were applied, and no compaction has followed. Reads a few records, so call it from a thread that
-    /// may block.
+    /// that were applied, and no compaction has followed. Sums the checksums of recent records, so call it
+    /// from a thread that may block.
     ///
     /// Errors: only faults of this member.
     pub fn logical_digest(&self, index: u64) -> Result<Option<LogicalDigest>> {
@@ -96,41 +95,11 @@ impl Store {
         let from = Revision::new(mark.compacted + 1, 0);
         let history = parts
             .records
-            .sum(from, Revision::new(mark.revision, i64::MAX))?;
+            .sum(from, Revision::new(mark.revision, i64::MAX));
         // Without this, a compaction or a snapshot may have changed the records during the sum.
         let is_current = parts.index.compacted_after_install() == mark.compacted
             && parts.marks.get(index).is_some();
         Ok(is_current.then_some(LogicalDigest { history, ..mark }))
-    }
-}
-
-impl Records {
-    /// Returns the sum of the crcs of the records with `from <= revision <= to`.
-    fn sum(&self, from: Revision, to: Revision) -> Result<u64> {
-        let within = self.write_back.blocks.read().within(from, to);
-        let Some(span) = within else {
-            return self.sum_read(Some(from), to, |_| true);
-        };
-        let before = self.sum_read(Some(from), span.first, |it| it < span.first)?;
-        let after = self.sum_read(span.last.next(), to, |_| true)?;
-        Ok(before.wrapping_add(span.digest.sum).wrapping_add(after))
-    }
-
-    fn sum_read(
-        &self,
-        mut next: Option<Revision>,
-        to: Revision,
-        counts: impl Fn(Revision) -> bool,
-    ) -> Result<u64> {
-        let mut sum = 0_u64;
-        while let Some(from) = next {
-            let page = self.scan_page(from, to, usize::MAX)?;
-            for (key, value) in page.iter().filter(|(key, _)| counts(key.revision())) {
-                sum = sum.wrapping_add(schema::record_crc(key, value).into());
-            }
-            next = page.last().and_then(|(key, _)| key.revision().next());
-        }
-        Ok(sum)
     }
 }
 

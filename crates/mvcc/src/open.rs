@@ -21,14 +21,15 @@ use crate::store::Store;
 use crate::watch::{self, Hub};
 use crate::write::Writer;
 
-/// Opens the store in `dir`, checks all its data, and restores the key index and the small tables. Creates
+/// Opens the store in `dir`, and restores the key index and the small tables. Reads and checks the values of
+/// the open segment only; [`Store::scrub`] checks the others. Converts an older format. Creates
 /// the directory with mode 0700 if it does not exist. A compaction that a crash interrupted continues in the
 /// background.
 ///
 /// Errors: [`Locked`](crate::Error::Locked) if another process has it open, and those of its files and its
 /// engine.
 pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
-    let (mut state, (records, recovered)) = build_index(|sink| Records::open(dir, &options, sink))?;
+    let (records, recovered, mut state) = Records::open(dir, &options, build_index)?;
     let unfinished = resume(&mut state, &recovered.tables)?;
     let queue = Queue::default();
     queue.set_finished(state.compacted());

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 
-/// The storage engine under the records.
+/// The storage engine of the small tables and the manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineKind {
     /// sled 1.0.
@@ -45,7 +45,7 @@ impl FromStr for EngineKind {
 }
 
 /// The flush thread calls it with the log index up to which the log may be purged, and the time
-/// that the engine's flush took.
+/// that the flush took.
 pub type OnFlush = Arc<dyn Fn(u64, Duration) + Send + Sync>;
 /// Called with the fault after which nothing more is written, by the thread that has met it. It must not use
 /// the store.
@@ -79,6 +79,8 @@ pub struct Options {
     pub cache_bytes: usize,
     /// Maximum size of the engine's own page cache, in bytes.
     pub engine_cache_bytes: usize,
+    /// Size at which a segment of a small store is full, in bytes. Larger stores have larger segments.
+    pub segment_bytes_min: u64,
     /// Maximum time until a committed unit is flushed.
     pub flush_interval: Duration,
     /// Number of unflushed bytes that start a flush before `flush_interval` has passed.
@@ -88,7 +90,7 @@ pub struct Options {
     pub unflushed_bytes_max: usize,
     /// Maximum size of the events that wait for all watch streams together, in bytes. 0 means no maximum.
     pub watch_bytes: usize,
-    /// Maximum number of records that a compaction checks between two pauses.
+    /// Maximum number of records that a compaction removes between two pauses.
     pub compaction_batch_limit: usize,
     /// The pause between two batches of a compaction.
     pub compaction_sleep: Duration,
@@ -108,6 +110,7 @@ impl Default for Options {
             engine: EngineKind::default(),
             cache_bytes: 16 << 20,
             engine_cache_bytes: 4 << 20,
+            segment_bytes_min: 4 << 20,
             flush_interval: Duration::from_secs(1),
             flush_bytes: 4 << 20,
             unflushed_bytes_max: 64 << 20,

@@ -6,17 +6,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use quick_cache::Weighter;
 
-use crate::backend::Backend;
-use crate::backend::schema::DurablePosition;
-use crate::digest::Blocks;
 use crate::directory::Directory;
 use crate::error::{Error, Result};
-use crate::io::Io;
+use crate::generation::Generation;
 use crate::options::Options;
 use crate::revision::Revision;
+use crate::segments::Segments;
 use crate::tail::Tail;
 
 /// Memory that the cache needs for an entry besides its value.
@@ -26,46 +24,47 @@ const USUAL_VALUE: usize = 400;
 
 type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight>;
 
-/// Writes changes from the tail to the engine. The handles and the flush thread share it.
+/// Writes changes from the tail to the disk. The handles and the threads share it.
 pub(crate) struct WriteBack {
     pub(crate) options: Options,
     /// `None` once closed.
     pub(crate) directory: Mutex<Option<Directory>>,
-    /// An installed snapshot replaces it.
-    pub(crate) engine: RwLock<Arc<dyn Backend>>,
-    /// The digests of the engine's records. They agree with it while `io` is locked.
-    pub(crate) blocks: RwLock<Blocks>,
+    /// The segments of `generation`, for readers.
+    segments: RwLock<Arc<Segments>>,
     pub(crate) tail: RwLock<Tail>,
     pub(crate) cache: Cache,
     pub(crate) replaced: Mutex<Replaced>,
-    /// The state of the engine's content. A thread locks it while it writes a batch or flushes.
-    pub(crate) io: Mutex<Io>,
+    /// A thread locks it while it writes or commits. An installed snapshot replaces it.
+    pub(crate) generation: Mutex<Generation>,
     /// Must not be locked while `tail` is locked.
     pub(crate) control: Mutex<Control>,
     /// Writers signal it, and the flush thread waits.
     pub(crate) wake: Condvar,
     /// The flush thread signals it, and writers wait.
     pub(crate) progress: Condvar,
+    /// The flush thread signals it, and the rewrite thread waits.
+    pub(crate) wake_rewriter: Condvar,
     pub(crate) failed: AtomicBool,
-    /// True after a flush, until a long read wants the engine to optimize reads.
-    pub(crate) needs_optimization: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
-    pub(crate) engine_bytes: AtomicU64,
+    engine_bytes: AtomicU64,
+    segment_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
-    /// Number of bytes that the next flush may need on the disk.
+    /// The size that dead records must not make the store reach.
+    pub(crate) quota: AtomicU64,
+    /// Number of bytes that the next commit may need on the disk.
     pub(crate) flush_room: AtomicU64,
     pub(crate) holds: AtomicUsize,
     /// A compaction locks it during a batch, so that a new hold can wait for its end.
     pub(crate) batch_gate: Mutex<()>,
     /// Number of times that a snapshot has replaced the content.
     pub(crate) installs: AtomicU64,
-    /// True while an installation or a defragmentation builds the next generation.
+    /// True while an installation or a rewrite makes new files.
     pub(crate) rebuilding: Mutex<bool>,
     /// Signalled when `rebuilding` becomes false.
     pub(crate) rebuilt: Condvar,
-    /// Number of installations that wait to begin. A defragmentation is cancelled for them.
+    /// Number of installations that wait to begin. A rewrite is cancelled for them.
     pub(crate) installs_waiting: AtomicUsize,
-    pub(crate) thread: Mutex<Option<JoinHandle<()>>>,
+    pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 /// Marks the store's generations as being rebuilt until it is dropped.
@@ -86,13 +85,20 @@ pub(crate) struct Control {
     pub(crate) flush_wanted: u64,
     /// Number of durable units.
     pub(crate) durable_count: u64,
-    /// True if the engine shall optimize reads when nothing waits to be written.
-    pub(crate) is_optimization_wanted: bool,
+    /// True if the rewrite thread has work.
+    pub(crate) is_rewrite_wanted: bool,
     pub(crate) closing: bool,
     /// True once the thread has ended.
     pub(crate) ended: bool,
     /// The first fault.
     pub(crate) failure: Option<String>,
+}
+
+impl Control {
+    /// Returns true if no more work may begin.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.closing || self.failure.is_some()
+    }
 }
 
 /// Revisions of replaced pairs, which leave the value cache, because they are rarely read again. Watchers
@@ -123,38 +129,32 @@ impl Weighter<Revision, Bytes> for Weight {
     }
 }
 
-/// Returns the bytes on disk without the engine's own overhead. The quota limits the stored data.
-/// Users choose it for etcd, whose overhead is only a few pages.
-pub(crate) fn content_bytes(engine: &dyn Backend) -> Result<u64> {
-    Ok(engine.size()?.saturating_sub(engine.overhead()))
-}
-
 impl WriteBack {
     pub(crate) fn new(
         directory: Directory,
-        engine: Arc<dyn Backend>,
-        durable: Option<DurablePosition>,
-        blocks: Blocks,
+        generation: Generation,
         options: Options,
     ) -> Result<Self> {
         let cache_bytes = options.cache_bytes;
-        let at = durable.clone().unwrap_or_default();
-        Ok(WriteBack {
-            engine_bytes: AtomicU64::new(content_bytes(&*engine)?),
-            live_bytes: AtomicU64::new(at.records.bytes),
+        let write_back = WriteBack {
+            engine_bytes: AtomicU64::new(0),
+            segment_bytes: AtomicU64::new(0),
+            live_bytes: AtomicU64::new(0),
+            quota: AtomicU64::new(u64::MAX),
             flush_room: AtomicU64::new(0),
             directory: Mutex::new(Some(directory)),
-            engine: RwLock::new(engine),
-            blocks: RwLock::new(blocks),
-            tail: RwLock::new(Tail::after(&at)),
+            segments: RwLock::new(generation.segments.clone()),
+            tail: RwLock::new(Tail::after(
+                &generation.committed.clone().unwrap_or_default(),
+            )),
             cache: Cache::with_weighter(cache_bytes / USUAL_VALUE, cache_bytes as u64, Weight),
             replaced: Mutex::default(),
-            io: Mutex::new(Io::new(durable)),
+            generation: Mutex::new(generation),
             control: Mutex::new(Control::default()),
             wake: Condvar::new(),
             progress: Condvar::new(),
+            wake_rewriter: Condvar::new(),
             failed: AtomicBool::new(false),
-            needs_optimization: AtomicBool::new(false),
             purgeable: Arc::new(AtomicU64::new(0)),
             holds: AtomicUsize::new(0),
             batch_gate: Mutex::new(()),
@@ -162,41 +162,45 @@ impl WriteBack {
             rebuilding: Mutex::new(false),
             rebuilt: Condvar::new(),
             installs_waiting: AtomicUsize::new(0),
-            thread: Mutex::new(None),
+            threads: Mutex::default(),
             options,
-        })
+        };
+        write_back.update_sizes(&write_back.generation.lock())?;
+        Ok(write_back)
     }
 
-    /// Calls the engine. If an installation has just closed the old engine, it calls the new one.
-    pub(crate) fn with_engine<T>(
-        &self,
-        mut ask: impl FnMut(&dyn Backend) -> Result<T>,
-    ) -> Result<T> {
-        loop {
-            let engine = self.engine.read().clone();
-            match ask(&*engine) {
-                Err(Error::Closed) if !Arc::ptr_eq(&engine, &self.engine.read()) => {}
-                answer => return answer,
-            }
+    /// Returns the current segments. They stay readable after an installation.
+    pub(crate) fn segments(&self) -> Arc<Segments> {
+        self.segments.read().clone()
+    }
+
+    /// Locks the generation for a change.
+    ///
+    /// Errors: [`Error::Failed`] after a fault, because nothing may be written then.
+    pub(crate) fn lock_generation(&self) -> Result<MutexGuard<'_, Generation>> {
+        let generation = self.generation.lock();
+        match self.control.lock().failure.clone() {
+            Some(message) => Err(Error::Failed { message }),
+            None => Ok(generation),
         }
     }
 
-    /// Resets the state after the content was replaced. The caller must hold `io`.
-    pub(crate) fn replaced(&self, durable: &DurablePosition, blocks: Blocks) {
+    /// Resets the state for `generation`, which has replaced the content. The caller must have it locked.
+    pub(crate) fn replaced(&self, generation: &Generation) -> Result<()> {
+        let durable = generation.committed.clone().unwrap_or_default();
         self.installs.fetch_add(1, Ordering::AcqRel);
-        *self.blocks.write() = blocks;
+        *self.segments.write() = generation.segments.clone();
         let count = {
             let mut tail = self.tail.write();
-            tail.replace(durable);
+            tail.replace(&durable);
             self.cache.clear();
             tail.closed_count()
         };
-        self.live_bytes
-            .store(durable.records.bytes, Ordering::Relaxed);
         self.purgeable
             .store(durable.position.index, Ordering::Release);
         self.control.lock().durable_count = count;
         self.progress.notify_all();
+        self.update_sizes(generation)
     }
 
     /// Stops all writing, because the content of the disk is unknown after a fault. Reports the first
@@ -212,6 +216,7 @@ impl WriteBack {
         }
         self.control.lock().failure = Some(error.to_string());
         self.wake.notify_all();
+        self.wake_rewriter.notify_all();
         self.progress.notify_all();
     }
 
@@ -223,11 +228,45 @@ impl WriteBack {
         result
     }
 
-    /// Updates the size of the engine's files.
-    pub(crate) fn update_engine_bytes(&self) -> Result<()> {
-        let bytes = content_bytes(&**self.engine.read())?;
+    /// Fails the store if a change of its files has failed, unless it was closed before.
+    pub(crate) fn fail_unless_closed(&self, result: Result<()>) -> Result<()> {
+        match &result {
+            Ok(()) | Err(Error::Closed) => {}
+            Err(error) => self.fail(error),
+        }
+        result
+    }
+
+    /// Updates all sizes.
+    pub(crate) fn update_sizes(&self, generation: &Generation) -> Result<()> {
+        self.update_segment_sizes(generation);
+        let bytes = generation.engine_bytes()?;
         self.engine_bytes.store(bytes, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Updates the sizes that need no system call.
+    pub(crate) fn update_segment_sizes(&self, generation: &Generation) {
+        let segments = &generation.segments;
+        self.segment_bytes
+            .store(segments.bytes(), Ordering::Relaxed);
+        self.live_bytes
+            .store(segments.live_bytes(), Ordering::Relaxed);
+        self.flush_room
+            .store(generation.uncommitted_bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Number of bytes in the segments and the engine.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.segment_bytes.load(Ordering::Relaxed) + self.engine_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the [`rebuild_guard`](WriteBack::rebuild_guard), or `None` if another thread has it or an
+    /// installation waits for it.
+    pub(crate) fn try_rebuild_guard(self: &Arc<Self>) -> Option<RebuildGuard> {
+        let is_taken = self.installs_waiting.load(Ordering::Acquire) > 0
+            || std::mem::replace(&mut *self.rebuilding.lock(), true);
+        (!is_taken).then(|| RebuildGuard(Arc::clone(self)))
     }
 
     /// Waits until no other thread rebuilds the store's generations, and blocks others from doing
@@ -245,20 +284,19 @@ impl WriteBack {
     pub(crate) fn close(&self) {
         self.control.lock().closing = true;
         self.wake.notify_all();
-        let thread = self.thread.lock().take();
-        if let Some(thread) = thread
-            && thread.thread().id() != thread::current().id()
-            && thread.join().is_err()
-        {
-            tracing::error!("the flush thread panicked");
+        self.wake_rewriter.notify_all();
+        let threads = std::mem::take(&mut *self.threads.lock());
+        for thread in threads {
+            if thread.thread().id() != thread::current().id() && thread.join().is_err() {
+                tracing::error!("a thread of the records panicked");
+            }
         }
         let Some(directory) = self.directory.lock().take() else {
             return;
         };
-        let engine = self.engine.read().clone();
-        let closed = engine.close();
+        let closed = self.generation.lock().engine.close();
         if self.failed.load(Ordering::Acquire) {
-            return; // Without the mark, the next open checks everything.
+            return;
         }
         if let Err(error) = closed.and_then(|()| directory.mark_clean()) {
             tracing::error!(%error, "cannot close the store");

@@ -183,7 +183,7 @@ pub(crate) fn retry_if_compacted<T>(mut read: impl FnMut() -> Result<Attempt<T>>
     let place = missing.map_or_else(String::new, |revision| format!("the record of {revision}"));
     Err(Error::corrupt(
         place,
-        "the engine does not have it, but the index does",
+        "the segments do not have it, but the index does",
     ))
 }
 

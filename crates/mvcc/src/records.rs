@@ -1,16 +1,17 @@
 //! The records: the content of each revision.
 //!
 //! ```text
-//!  append ─► tail (in memory, readable at once) ─► flush thread ─► engine
-//!  get    ─► tail, else value cache, else engine
+//!  append ─► tail (in memory, readable at once) ─► flush thread ─► segments
+//!  get    ─► tail, else value cache, else segments
 //! ```
 //!
-//! The newest records are in the [tail](crate::tail) until the engine has them, so an append does
+//! The newest records are in the [tail](crate::tail) until they are written, so an append does
 //! not wait for the disk. The exception is the store's back-pressure: if the tail has more than
 //! [`unflushed_bytes_max`](Options::unflushed_bytes_max) bytes, the writer waits for the flush
 //! thread.
 
-use std::ops::{ControlFlow, Deref};
+use std::convert::Infallible;
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,19 +20,21 @@ use std::thread;
 use bytes::{Bytes, BytesMut};
 use parking_lot::MutexGuard;
 
-use crate::backend::{self, Backend, Page, schema};
+use crate::backend::{Backend, Page};
+use crate::convert::open_current;
+use crate::digest::Summary;
 use crate::directory::{Condition, Directory};
 use crate::error::{Error, Result};
+use crate::generation::{Generation, open_engine};
 use crate::ledger::Entries;
 use crate::options::{Options, Position};
 use crate::pipeline::{RebuildGuard, WriteBack};
-use crate::recovery::{remove_above, rename_former_keys};
 use crate::revision::{RevKey, Revision};
-use crate::snapshot_file::{self, Loaded};
+use crate::segments::Segments;
+use crate::snapshot_file;
 pub(crate) use crate::tail::{CompactionChanges, TableChange};
-use crate::verify::{self, RecordSink, Stored};
 
-/// Maximum number of records that are read from the engine at once.
+/// Maximum number of records that are looked up in the segments at once.
 const ASKED_AT_ONCE: usize = 4096;
 /// Size of the memory that short records share, in bytes.
 const COPIES_BYTES: usize = 64 * 1024;
@@ -43,7 +46,7 @@ pub(crate) struct Records {
     _closer: Arc<Closer>,
 }
 
-/// The engine's content when it was opened, without the records.
+/// The content of a generation when it was opened, without the records.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
     /// The log position of the content, or `None` for a new store.
@@ -55,8 +58,8 @@ pub(crate) struct Recovered {
 /// The content of a snapshot, on disk beside the current content.
 pub(crate) struct Prepared {
     _rebuild: RebuildGuard,
-    engine: Arc<dyn Backend>,
-    loaded: Loaded,
+    generation: Generation,
+    tables: Entries,
 }
 
 /// Stops compaction from removing records until this is dropped.
@@ -72,7 +75,7 @@ impl Drop for HoldGuard {
 pub(crate) enum Record<'a> {
     /// A pair in memory, which can be shared.
     Shared(&'a Bytes),
-    /// A pair in a buffer of the engine.
+    /// A pair in a buffer of the reader.
     Lent(&'a [u8]),
 }
 
@@ -123,75 +126,64 @@ impl Drop for Closer {
 }
 
 impl Records {
-    /// Opens the store's directory, checks everything in it, removes the records of an unfinished unit
-    /// and starts the flush thread. Passes all other records to `sink`.
+    /// Opens the store's directory, converts an older format, and passes the segments to `load`. Then it
+    /// starts the threads.
     ///
-    /// Errors: those of [`Directory::open`], and [`Error::Corrupt`] with the damaged part. In that
-    /// case nothing is changed.
-    pub(crate) fn open(
+    /// Errors: those of [`Directory::open`] and `load`; [`Error::Corrupt`] with the damaged part, and
+    /// [`Error::NoRoom`] for a conversion. Nothing is changed then.
+    pub(crate) fn open<T>(
         dir: &Path,
         options: &Options,
-        sink: RecordSink<'_>,
-    ) -> Result<(Records, Recovered)> {
+        load: impl FnOnce(&Segments) -> Result<T>,
+    ) -> Result<(Records, Recovered, T)> {
         let (directory, condition) = Directory::open(dir, options.engine)?;
-        let files = directory.generation_dir();
-        let engine = backend::open(options.engine, &files, options.engine_cache_bytes)?;
-        Self::start(directory, condition, Arc::from(engine), options, sink)
+        let engine = open_engine(&directory.generation_dir(), options)?;
+        Self::start(directory, condition, engine, options, load)
     }
 
     /// The same as [`open`](Records::open), with an engine that is already open.
-    pub(crate) fn start(
-        directory: Directory,
+    pub(crate) fn start<T>(
+        mut directory: Directory,
         condition: Condition,
         engine: Arc<dyn Backend>,
         options: &Options,
-        sink: RecordSink<'_>,
-    ) -> Result<(Records, Recovered)> {
-        let Stored {
-            durable,
-            tables,
-            blocks,
-        } = match condition {
+        load: impl FnOnce(&Segments) -> Result<T>,
+    ) -> Result<(Records, Recovered, T)> {
+        let (generation, tables) = match condition {
             Condition::Fresh => {
-                engine.flush()?;
+                let generation = Generation::create(&directory.generation_dir(), engine, options)?;
                 directory.finish_creation()?;
-                Stored::default()
+                (generation, Entries::new())
             }
-            Condition::Clean | Condition::Unclean => {
-                let stored = verify::read_all(&*engine, condition == Condition::Clean, sink)?;
-                directory.clear_clean()?;
-                // An older release must not open the store from here on: it would not find the keys.
-                directory.raise_format(options.engine)?;
-                rename_former_keys(&*engine)?;
-                remove_above(&*engine, stored.durable.as_ref())?;
-                stored
-            }
+            _ => open_current(&mut directory, condition, engine, options)?,
         };
-        let position = durable.as_ref().map(|durable| durable.position.clone());
-        let write_back = Arc::new(WriteBack::new(
-            directory,
-            engine,
-            durable,
-            blocks,
-            options.clone(),
-        )?);
-        let flusher = write_back.clone();
-        let thread = thread::Builder::new()
-            .name("mvcc-flush".into())
-            .spawn(move || flusher.run_flush_thread())
-            .map_err(|error| Error::io("thread mvcc-flush", error))?;
-        *write_back.thread.lock() = Some(thread);
+        let loaded = load(&generation.segments)?;
+        directory.clear_clean()?;
+        directory.raise_format(options.engine)?;
+        let position = generation.committed.clone().map(|it| it.position);
+        let write_back = Arc::new(WriteBack::new(directory, generation, options.clone())?);
         let records = Records {
             _closer: Arc::new(Closer(write_back.clone())),
             write_back,
         };
-        Ok((records, Recovered { position, tables }))
+        records.spawn("mvcc-flush", |it| it.run_flush_thread())?;
+        records.spawn("mvcc-rewrite", WriteBack::run_rewrite_thread)?;
+        Ok((records, Recovered { position, tables }, loaded))
+    }
+
+    fn spawn(&self, name: &str, run: fn(&Arc<WriteBack>)) -> Result<()> {
+        let write_back = self.write_back.clone();
+        let builder = thread::Builder::new().name(name.to_owned());
+        let spawned = builder.spawn(move || run(&write_back));
+        let thread = spawned.map_err(|error| Error::io(format!("thread {name}"), error))?;
+        self.write_back.threads.lock().push(thread);
+        Ok(())
     }
 
     /// Adds changes to the open unit. They can be read on return and are written to disk later.
     ///
-    /// Waits while more than [`Options::unflushed_bytes_max`] bytes of closed units are not in the
-    /// engine. After a fault it does not wait, but the changes are never written to disk.
+    /// Waits while more than [`Options::unflushed_bytes_max`] bytes of closed units are not
+    /// written. After a fault it does not wait, but the changes are never written to disk.
     pub(crate) fn stage(&self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
         self.write_back.wait_for_room();
         self.write_back.tail.write().stage(records, tables);
@@ -215,8 +207,7 @@ impl Records {
 
     /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
     ///
-    /// Errors: [`Error::Corrupt`] if the engine returns damaged bytes, or has lost the record. The store has
-    /// then failed.
+    /// Errors: [`Error::Corrupt`] if the record is damaged. The store has then failed.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
         let key = revision.key();
         if let Some(value) = self.write_back.tail.read().get(&key) {
@@ -225,19 +216,14 @@ impl Records {
         if let Some(value) = self.write_back.cache.get(&revision) {
             return Ok(Some(value));
         }
-        let engine_key = schema::record_key(&key);
-        let read = self.write_back.with_engine(|engine| {
-            let sealed = engine.get(&engine_key)?;
-            sealed
-                .map(|sealed| schema::unseal(&engine_key, &sealed))
-                .transpose()
-        });
-        let Some(value) = self.write_back.report_damage(read)? else {
-            self.write_back.check_page(revision, revision)?;
-            return Ok(None);
-        };
-        self.write_back.cache.insert(revision, value.clone());
-        Ok(Some(value))
+        let mut stored = None;
+        self.get_stored(&[revision], |_, pair| {
+            stored = Some(Bytes::copy_from_slice(pair))
+        })?;
+        if let Some(value) = &stored {
+            self.write_back.cache.insert(revision, value.clone());
+        }
+        Ok(stored)
     }
 
     /// Records that another pair has replaced the one put at `revision`.
@@ -275,7 +261,7 @@ impl Records {
         for places in places.chunks(ASKED_AT_ONCE) {
             let mut recent = Vec::new();
             let stored = {
-                // All records before the first one of the tail are in the engine and stay there.
+                // All records before the first one of the tail are in the segments and stay there.
                 let tail = self.write_back.tail.read();
                 let first = tail.first().map(|key| key.revision());
                 let is_stored = |place: &usize| first.is_none_or(|first| revisions[*place] < first);
@@ -302,62 +288,13 @@ impl Records {
         Ok(())
     }
 
-    /// Passes the encoded pairs that the engine has of the ascending `revisions` to `each`.
-    fn get_stored(&self, revisions: &[Revision], mut each: impl FnMut(usize, &[u8])) -> Result<()> {
+    /// Passes the encoded pairs that the segments have of the ascending `revisions` to `each`.
+    fn get_stored(&self, revisions: &[Revision], each: impl FnMut(usize, &[u8])) -> Result<()> {
         if revisions.is_empty() {
             return Ok(());
         }
-        let write_back = &self.write_back;
-        write_back.request_read_optimization();
-        let key = |revision: &Revision| schema::record_key(&revision.key());
-        let keys: Vec<Bytes> = revisions.iter().map(key).collect();
-        let (mut outcome, mut is_found) = (Ok(()), vec![false; keys.len()]);
-        let read = write_back.with_engine(|engine| {
-            engine.get_each(&keys, &mut |index, sealed| {
-                is_found[index] = true;
-                match schema::check(&keys[index], sealed) {
-                    Ok(record) => each(index, record),
-                    Err(error) => outcome = Err(error),
-                }
-            })
-        });
-        write_back.report_damage(read.and(outcome))?;
-        // A compaction has removed the others, or the engine has lost them.
-        for (revision, _) in revisions
-            .iter()
-            .zip(is_found)
-            .filter(|(_, is_found)| !is_found)
-        {
-            write_back.check_page(*revision, *revision)?;
-        }
-        Ok(())
-    }
-
-    /// Passes the records with `from <= revision <= to` to `each` in order, page by page, until it
-    /// breaks or has had `limit` of them. Returns the revision after the last one, or `None` if there
-    /// are no more. Only one page is in memory.
-    pub(crate) fn each_page(
-        &self,
-        from: Revision,
-        to: Revision,
-        limit: usize,
-        mut each: impl FnMut(Vec<(RevKey, Bytes)>) -> ControlFlow<()>,
-    ) -> Result<Option<Revision>> {
-        let (mut next, mut left) = (Some(from), limit);
-        while let Some(from) = next
-            && left > 0
-        {
-            let page = self.scan_page(from, to, left)?;
-            let Some((last, _)) = page.last() else {
-                return Ok(None);
-            };
-            next = last.revision().next();
-            left -= page.len();
-            if each(page).is_break() {
-                break;
-            }
-        }
-        Ok(next)
+        let read = self.write_back.segments().get_each(revisions, each);
+        self.write_back.report_damage(read)
     }
 
     /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many
@@ -369,30 +306,72 @@ impl Records {
         to: Revision,
         limit: usize,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        if from > to || limit == 0 {
-            return Ok(Vec::new());
-        }
         let page = Page {
             pairs: limit.min(Page::USUAL.pairs),
             ..Page::USUAL
         };
-        let mut from = from;
-        loop {
-            // All records before the tail's first are in the engine, and stay there.
-            let first = {
-                let tail = self.write_back.tail.read();
-                let first = tail.first().map(|key| key.revision());
-                if first.is_some_and(|first| first <= from) {
-                    return Ok(tail.scan(from, to, page.pairs));
-                }
-                first.filter(|first| *first <= to)
-            };
-            let stored = self.write_back.scan(from, to, page)?;
+        let stored = |segments: &Segments, from| segments.scan(from, to, page);
+        let records = self.page((from, to), page.pairs, stored, |record| record);
+        self.write_back.report_damage(records)
+    }
+
+    /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty
+    /// page means that there are no more. Reads no file.
+    pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
+        let stored =
+            |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, ASKED_AT_ONCE));
+        let recent = |(key, pair): (RevKey, Bytes)| Summary::of(key, &pair);
+        let Ok(summaries) = self.page((from, to), ASKED_AT_ONCE, stored, recent);
+        summaries
+    }
+
+    /// Passes the summaries of all records up to the revision `to` to `each`, in order.
+    pub(crate) fn each_summary(&self, to: Revision, mut each: impl FnMut(Summary)) {
+        let mut next = Some(Revision::default());
+        while let Some(from) = next {
+            let page = self.summaries(from, to);
+            next = page.last().and_then(|last| last.key.revision().next());
+            page.into_iter().for_each(&mut each);
+        }
+    }
+
+    /// Returns the first records with `from <= revision <= to`: those that `stored` finds in the segments, or
+    /// else up to `limit` from the tail, each converted by `recent`.
+    fn page<T, E>(
+        &self,
+        (mut from, to): (Revision, Revision),
+        limit: usize,
+        stored: impl Fn(&Segments, Revision) -> std::result::Result<Vec<T>, E>,
+        recent: impl Fn((RevKey, Bytes)) -> T,
+    ) -> std::result::Result<Vec<T>, E> {
+        while from <= to && limit > 0 {
+            // All records before the tail's first are in the segments, and stay there.
+            let tail = self.write_back.tail.read();
+            let first = tail.first().map(|key| key.revision());
+            if first.is_some_and(|first| first <= from) {
+                let records = tail.scan(from, to, limit);
+                drop(tail);
+                return Ok(records.into_iter().map(recent).collect());
+            }
+            drop(tail);
+            let page = stored(&self.write_back.segments(), from)?;
             match first {
-                Some(first) if stored.is_empty() => from = first,
-                _ => return Ok(stored.into_iter().map(|it| (it.key, it.value)).collect()),
+                Some(first) if page.is_empty() => from = first,
+                _ => return Ok(page),
             }
         }
+        Ok(Vec::new())
+    }
+
+    /// Returns the sum of the crcs of the records with `from <= revision <= to`. Reads no file.
+    pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
+        let recent = self.write_back.tail.read().scan(from, to, usize::MAX);
+        let crcs = recent.iter().map(|(key, pair)| Summary::of(*key, pair).crc);
+        // The segments may have got the recent ones since.
+        let first = recent.first().map(|(key, _)| key.revision());
+        let to = first.map_or(to, |first| Revision::new(first.main, first.sub - 1));
+        let stored = self.write_back.segments().sum(from, to);
+        crcs.map(u64::from).fold(stored, u64::wrapping_add)
     }
 
     /// Blocks until everything appended before, up to the last position, would survive a power cut.
@@ -402,12 +381,12 @@ impl Records {
         self.write_back.flush()
     }
 
-    /// Returns true if an append or a read would have to wait at the moment.
+    /// Returns true if an append would have to wait at the moment.
     pub(crate) fn is_behind(&self) -> bool {
-        self.write_back.is_full() || self.write_back.engine.read().is_busy()
+        self.write_back.is_full()
     }
 
-    /// Number of bytes that are not in the engine.
+    /// Number of bytes that are not written.
     pub(crate) fn waiting_bytes(&self) -> u64 {
         self.write_back.tail.read().bytes() as u64
     }
@@ -419,14 +398,10 @@ impl Records {
 
     /// Number of bytes on disk and waiting to be written.
     pub(crate) fn size(&self) -> u64 {
-        let waiting = self.waiting_bytes();
-        let on_disk = self.write_back.engine_bytes.load(Ordering::Relaxed);
-        // A compressing engine may hold more data than it uses on disk. The quota limits the data,
-        // so that it does not depend on the compression ratio.
-        on_disk.max(self.write_back.live_bytes.load(Ordering::Relaxed)) + waiting
+        self.write_back.disk_bytes() + self.waiting_bytes()
     }
 
-    /// Total size of the current records, in the engine and waiting.
+    /// Number of those bytes that are not dead.
     pub(crate) fn size_in_use(&self) -> u64 {
         let waiting = self.waiting_bytes();
         self.write_back.live_bytes.load(Ordering::Relaxed) + waiting
@@ -468,7 +443,7 @@ impl Records {
     }
 
     /// Reads a snapshot file into the next generation, as the content of `position`. The content is
-    /// checked and on disk on return, but not in use. Cancels a defragmentation in progress.
+    /// checked and on disk on return, but not in use. Cancels a rewrite in progress.
     ///
     /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot.
     pub(crate) fn prepare_install(&self, file: &Path, position: Position) -> Result<Prepared> {
@@ -482,13 +457,13 @@ impl Records {
             .as_ref()
             .ok_or(Error::Closed)?
             .next_generation()?;
-        let kind = write_back.options.engine;
-        let engine = backend::open(kind, &files, write_back.options.engine_cache_bytes)?;
-        let loaded = snapshot_file::load_file(file, &*engine, position)?;
+        let options = &write_back.options;
+        let mut generation = Generation::create(&files, open_engine(&files, options)?, options)?;
+        let tables = snapshot_file::load_file(file, &mut generation, position)?;
         Ok(Prepared {
             _rebuild: rebuild,
-            engine: Arc::from(engine),
-            loaded,
+            generation,
+            tables,
         })
     }
 
@@ -500,37 +475,22 @@ impl Records {
         let write_back = &self.write_back;
         let mut guard = write_back.directory.lock();
         let directory = guard.as_mut().ok_or(Error::Closed)?;
-        let Prepared {
-            _rebuild,
-            engine,
-            loaded:
-                Loaded {
-                    durable,
-                    tables,
-                    blocks,
-                },
-        } = prepared;
+        let position = prepared.generation.committed.clone().map(|it| it.position);
         let old = {
-            let mut io = write_back.io.lock();
-            if let Some(message) = self.failure() {
-                return Err(Error::Failed { message });
-            }
+            let mut generation = write_back.lock_generation()?;
             directory.switch()?;
-            let old = std::mem::replace(&mut *write_back.engine.write(), engine);
-            write_back.replaced(&durable, blocks);
-            io.replace(durable.clone());
+            let old = std::mem::replace(&mut *generation, prepared.generation);
+            write_back.replaced(&generation)?;
             old
         };
         // The old content is never read again, so this error does no harm.
-        if let Err(error) = old.close() {
+        if let Err(error) = old.engine.close() {
             tracing::warn!(%error, "cannot close the replaced engine");
         }
         drop(old);
         directory.remove_others()?;
-        Ok(Recovered {
-            position: Some(durable.position),
-            tables,
-        })
+        let tables = prepared.tables;
+        Ok(Recovered { position, tables })
     }
 }
 

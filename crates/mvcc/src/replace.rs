@@ -7,8 +7,9 @@ use std::path::Path;
 
 use crate::directory::Directory;
 use crate::error::Result;
+use crate::generation::{Generation, open_engine, reload_engine};
 use crate::options::{Options, Position};
-use crate::{backend, inspect, scrub, snapshot_file};
+use crate::{snapshot_file, verify};
 
 /// A new store beside a damaged one. Dropping this before [`install`](Replacement::install) removes it.
 pub struct Replacement {
@@ -34,10 +35,11 @@ impl Replacement {
     /// machine.
     pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
         self.directory.begin_replacement()?;
-        let engine = self.open_engine()?;
-        let loaded = snapshot_file::load(Path::new("of a peer"), snapshot, &*engine, None)?;
-        engine.close()?;
-        Ok(loaded.durable.position)
+        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
+        snapshot_file::load(Path::new("of a peer"), snapshot, &mut generation, None)?;
+        generation.engine.close()?;
+        Ok(generation.committed.unwrap_or_default().position)
     }
 
     /// Reads the new files back from the disk, and checks that they hold the content of `position`.
@@ -45,13 +47,17 @@ impl Replacement {
     /// Errors: [`Corrupt`](crate::Error::Corrupt) if the disk has not kept them; other faults of this
     /// machine.
     pub fn check(&self, position: &Position) -> Result<()> {
-        scrub::read_files(&self.directory.replacement_dir(), &mut || true)?;
-        let engine = self.open_engine()?;
-        let stored = inspect::check(&*engine, true, &mut Err)?;
-        engine.close()?;
-        match stored.durable.is_some_and(|it| it.position == *position) {
+        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        reload_engine(&dir, &mut || true)?;
+        let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
+        generation.segments.check(&mut || true, &mut Err)?;
+        generation.engine.close()?;
+        match generation
+            .committed
+            .is_some_and(|it| it.position == *position)
+        {
             true => Ok(()),
-            false => Err(crate::verify::wrong_position()),
+            false => Err(verify::wrong_position()),
         }
     }
 
@@ -60,11 +66,6 @@ impl Replacement {
     /// Errors: those of the file system. The store must then be replaced again.
     pub fn install(mut self) -> Result<()> {
         self.directory.finish_replacement(self.options.engine)
-    }
-
-    fn open_engine(&self) -> Result<Box<dyn backend::Backend>> {
-        let (options, dir) = (&self.options, self.directory.replacement_dir());
-        backend::open(options.engine, &dir, options.engine_cache_bytes)
     }
 }
 

@@ -10,6 +10,10 @@
 
 use std::fmt;
 
+use bytes::Bytes;
+use kvd_api::pb::mvccpb::KeyValue;
+use prost::Message;
+
 use crate::error::{Error, Result};
 
 const LEN: usize = 17;
@@ -106,6 +110,14 @@ impl RevKey {
     /// The revision, without the mark.
     pub fn revision(&self) -> Revision {
         Revision::new(integer(&self.0[..8]), integer(&self.0[9..LEN]))
+    }
+
+    /// Decodes the pair of the record with this key.
+    ///
+    /// Errors: [`Error::Corrupt`].
+    pub(crate) fn decode_pair(&self, pair: Bytes) -> Result<KeyValue> {
+        let place = || format!("the record of {}", self.revision());
+        KeyValue::decode(pair).map_err(|error| Error::corrupt(place(), error.to_string()))
     }
 
     /// Returns true if the record is a deletion.

@@ -22,11 +22,10 @@ use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::backend::Backend;
-use crate::backend::schema::{DurablePosition, Table};
-use crate::build::BulkLoader;
-use crate::digest::Blocks;
+use crate::backend::schema::Table;
+use crate::digest::Digest;
 use crate::error::{Error, Result};
+use crate::generation::Generation;
 use crate::ledger::Entries;
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
@@ -70,27 +69,18 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// The content of a loaded snapshot, without the records.
-#[derive(Debug)]
-pub(crate) struct Loaded {
-    pub(crate) durable: DurablePosition,
-    pub(crate) tables: Entries,
-    pub(crate) blocks: Blocks,
-}
-
-/// Writes the snapshot in `file` to an empty `engine`, as the content of `position`, and flushes
-/// it.
+/// Writes the snapshot in `file` to an empty `generation`, and commits it as the content of `position`.
+/// Returns its tables.
 ///
-/// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] with the file. The engine's content is
-/// then useless.
-pub(crate) fn load_file(path: &Path, engine: &dyn Backend, position: Position) -> Result<Loaded> {
+/// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] with the file. The generation is then useless.
+pub(crate) fn load_file(
+    path: &Path,
+    generation: &mut Generation,
+    position: Position,
+) -> Result<Entries> {
     let file = File::open(path).map_err(|error| Error::io(path, error))?;
-    load(
-        path,
-        &mut BufReader::with_capacity(1 << 18, file),
-        engine,
-        Some(position),
-    )
+    let mut stream = BufReader::with_capacity(1 << 18, file);
+    load(path, &mut stream, generation, Some(position))
 }
 
 /// The same as [`load_file`] for any stream, which errors call `name`. Without `position`, the content gets
@@ -98,36 +88,30 @@ pub(crate) fn load_file(path: &Path, engine: &dyn Backend, position: Position) -
 pub(crate) fn load(
     name: &Path,
     stream: &mut dyn Read,
-    engine: &dyn Backend,
+    generation: &mut Generation,
     position: Option<Position>,
-) -> Result<Loaded> {
+) -> Result<Entries> {
     let mut source = Source::open(name, stream)?;
     let (own_position, revision) = source.head()?;
-    let (mut loader, mut tables) = (BulkLoader::default(), Entries::new());
-    loader.raise_revision(revision);
-    let mut last_logged = Instant::now();
+    let (mut tables, mut last_logged) = (Entries::new(), Instant::now());
     loop {
         let (kind, body) = source.frame()?;
-        let (records, bytes) = loader.progress();
+        let Digest { count, bytes, .. } = generation.segments.digest();
         if last_logged.elapsed() >= PROGRESS {
             last_logged = Instant::now();
-            tracing::info!(records, bytes, "reading a snapshot into the store");
+            tracing::info!(records = count, bytes, "reading a snapshot into the store");
         }
         match kind {
             TABLES => source.tables(body, &mut tables)?,
-            RECORDS => source.records(body, revision, |key, value| {
-                loader.record(engine, key, value)
-            })?,
-            END => break source.check_end(body, records, &tables)?,
+            RECORDS => generation
+                .segments
+                .append(&source.records(body, revision)?)?,
+            END => break source.check_end(body, count, &tables)?,
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
     }
-    let (durable, blocks) = loader.finish(engine, &tables, position.unwrap_or(own_position))?;
-    Ok(Loaded {
-        durable,
-        tables,
-        blocks,
-    })
+    generation.finish(&tables, position.unwrap_or(own_position), revision)?;
+    Ok(tables)
 }
 
 /// A snapshot that is being read.
@@ -207,22 +191,18 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Passes the records of a frame to `each`. None may be above `newest`.
-    fn records(
-        &self,
-        mut body: Bytes,
-        newest: Revision,
-        mut each: impl FnMut(RevKey, &[u8]) -> Result<()>,
-    ) -> Result<()> {
+    /// Returns the records of a frame. None may be above `newest`.
+    fn records(&self, mut body: Bytes, newest: Revision) -> Result<Vec<(RevKey, Bytes)>> {
+        let mut records = Vec::new();
         while body.has_remaining() {
             let length = usize::from(body.get_u8());
             let key = RevKey::decode(&self.take(&mut body, length)?)?;
             if key.revision() > newest {
                 return Err(self.corrupt(format!("revision {key:?} is out of order")));
             }
-            each(key, &self.bytes(&mut body)?)?;
+            records.push((key, self.bytes(&mut body)?));
         }
-        Ok(())
+        Ok(records)
     }
 
     fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Entries) -> Result<()> {

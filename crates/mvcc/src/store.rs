@@ -1,24 +1,23 @@
 //! The read access to a store.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use crate::backend::schema::Table;
 use crate::content::Content;
-use crate::defrag::Defragmented;
 use crate::edits::Changes;
 use crate::error::{Error, Result};
-use crate::hash::{HashKv, Hasher};
+use crate::hash::{HashKv, Hasher, append_record};
 use crate::index::KeyRange;
 use crate::listing::{self, ListOptions, Listing, LongRange, RangeSize, Weight};
 use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, RangeOptions, RangeResult, View};
-use crate::revision::{RevKey, Revision};
+use crate::revision::Revision;
+use crate::rewrite::Defragmented;
 use crate::snapshot::SnapshotReader;
 use crate::watch::{self, Event, WatchLag, WatchStats, WatchStream};
 
@@ -167,7 +166,7 @@ impl Store {
 
     /// Returns the hash of all pairs up to `revision`, or up to the current revision if it is 0.
     /// For the same history it equals etcd's. If there was a compaction at `revision`, it returns
-    /// the hash of that compaction. It reads all records up to `revision`, so call it from a thread
+    /// the hash of that compaction. It visits all keys but reads no values. Call it from a thread
     /// that may block.
     ///
     /// Errors: [`Error::Compacted`], [`Error::FutureRevision`], and faults of this member. Source:
@@ -209,9 +208,10 @@ impl Store {
         let keep = parts.index.keep(revision);
         drop(gate);
         let mut hasher = Hasher::new(compacted, revision, &keep);
-        self.scan_all(Revision::new(revision, i64::MAX), |key, value| {
-            hasher.write(key, value)
-        })?;
+        let last = Revision::new(revision, i64::MAX);
+        parts
+            .records
+            .each_summary(last, |record| hasher.write(record));
         Ok(hasher.finish(current))
     }
 
@@ -220,8 +220,7 @@ impl Store {
         self.parts().hashes.all()
     }
 
-    /// Returns the CRC-32C of everything stored: all records, then all small tables. Reads all of
-    /// it.
+    /// Returns the CRC-32C of everything stored: all records, then all small tables. Reads no values.
     ///
     /// Errors: only faults of this member.
     pub fn hash(&self) -> Result<u32> {
@@ -229,10 +228,10 @@ impl Store {
         let _hold = parts.records.compaction_hold();
         let (tables, _, revision) = parts.ledger.committed(|| parts.index.current());
         let mut hash = 0;
-        self.scan_all(Revision::new(revision, i64::MAX), |key, value| {
-            hash = crc32c::crc32c_append(hash, key.as_bytes());
-            hash = crc32c::crc32c_append(hash, value);
-        })?;
+        let last = Revision::new(revision, i64::MAX);
+        parts
+            .records
+            .each_summary(last, |record| hash = append_record(hash, record));
         for (table, key, value) in tables {
             hash = crc32c::crc32c_append(hash, format!("{table:?}").as_bytes());
             hash = crc32c::crc32c_append(hash, &key);
@@ -241,13 +240,11 @@ impl Store {
         Ok(hash)
     }
 
-    fn scan_all(&self, to: Revision, mut each: impl FnMut(&RevKey, &[u8])) -> Result<()> {
-        let records = &self.parts().records;
-        records.each_page(Revision::default(), to, usize::MAX, |page| {
-            page.iter().for_each(|(key, value)| each(key, value));
-            ControlFlow::Continue(())
-        })?;
-        Ok(())
+    /// Sets the size that the store should stay below. Near it, the space of compacted records is returned
+    /// sooner.
+    pub fn set_quota(&self, bytes: u64) {
+        let quota = &self.parts().records.write_back.quota;
+        quota.store(bytes, Ordering::Relaxed);
     }
 
     /// Number of bytes on disk, including unflushed changes.
@@ -272,7 +269,7 @@ impl Store {
         self.parts().records.purgeable_index()
     }
 
-    /// Blocks until everything that was committed before is durable in the engine.
+    /// Blocks until everything that was committed before is durable.
     ///
     /// Errors: [`Error::Failed`] if the flush thread had a fault.
     pub fn flush(&self) -> Result<()> {
@@ -280,7 +277,7 @@ impl Store {
     }
 
     /// Returns true if the writer would have to wait for the disk at the moment: the unflushed
-    /// changes have reached their limit, or the engine is being reopened.
+    /// changes have reached their limit.
     pub fn is_behind(&self) -> bool {
         self.parts().records.is_behind()
     }
@@ -373,13 +370,11 @@ impl Store {
         parts.edits.needs(parts.index.compacted()) && !parts.queue.is_idle()
     }
 
-    /// Frees disk space: copies everything to new files and switches to them. Reads and writes
-    /// continue. It first waits for a requested compaction, so that removed records are not copied,
-    /// unless a snapshot or the backup holds the compaction back. It needs disk space for the
-    /// copy. It reads all records, so call it from a thread that may block.
+    /// Returns the space of all compacted records now; most of it also returns by itself. Reads and writes
+    /// continue. It first waits for a requested compaction, unless a snapshot or the backup holds that back.
+    /// It needs disk space for one segment. Call it from a thread that may block.
     ///
-    /// Errors: faults of this member, such as a full disk. The store then continues to work with
-    /// the old files.
+    /// Errors: faults of this member, such as a full disk. The store then continues to work.
     pub fn defragment(&self) -> Result<Defragmented> {
         let parts = self.parts();
         let compacted = parts.index.compacted();

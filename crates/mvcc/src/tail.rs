@@ -1,4 +1,4 @@
-//! The tail: the newest records, which are applied but not in the engine, and their units.
+//! The tail: the newest records, which are applied but not written, and their units.
 //!
 //! ```text
 //!  records   2.0  3.0  3.1  4.0 │ 5.0  5.1 │ 6.0            ordered, because revisions only grow
@@ -6,10 +6,9 @@
 //!            ▲ chunks are taken here        ▲ appended here
 //! ```
 //!
-//! A chunk goes to the engine as one batch. It has some whole units and the last one's position. If
-//! a unit is longer than a chunk, the chunk has some of its records without a position. Their
-//! revisions are above that of the durable position, so the next open recognises and removes them.
-//! Tables and deletions have no revision, so they are in the chunk that ends their unit.
+//! A chunk is written at once. It has some whole units and the last one's position. If a unit is longer than
+//! a chunk, the chunk has some of its records without a position, and no commit follows it. Tables and
+//! deletions are in the chunk that ends their unit.
 
 use std::collections::VecDeque;
 
@@ -22,7 +21,7 @@ use crate::revision::{RevKey, Revision};
 /// Changes made by a compaction and not by the writer.
 #[derive(Debug, Default)]
 pub(crate) struct CompactionChanges {
-    /// Records to remove from the engine.
+    /// Records to remove.
     pub(crate) deletes: Vec<RevKey>,
     /// Changes of the small tables.
     pub(crate) tables: Vec<TableChange>,
@@ -71,7 +70,7 @@ pub(crate) struct Tail {
     revision: Revision,
 }
 
-/// The changes for one batch of the engine.
+/// The changes that are written at once.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     pub(crate) records: Vec<(RevKey, Bytes)>,
@@ -80,8 +79,8 @@ pub(crate) struct Chunk {
     pub(crate) position: Option<Position>,
     /// The newest revision at its end. Only valid with a position.
     pub(crate) revision: Revision,
+    pub(crate) bytes: usize,
     units: usize,
-    bytes: usize,
     changes: usize,
 }
 
@@ -93,14 +92,14 @@ pub(crate) struct ChunkLimit {
 }
 
 impl Chunk {
-    /// Returns true if the chunk ends a unit. The engine then reaches that unit's position.
+    /// Returns true if the chunk ends a unit.
     pub(crate) fn ends_unit(&self) -> bool {
         self.units > 0
     }
 }
 
 impl Tail {
-    /// Creates an empty tail that follows the engine's content.
+    /// Creates an empty tail that follows the stored content.
     pub(crate) fn after(durable: &DurablePosition) -> Self {
         Tail {
             revision: durable.revision,
@@ -144,6 +143,12 @@ impl Tail {
         alone
     }
 
+    /// Closes an empty unit before the open one, so that a commit follows.
+    pub(crate) fn close_empty(&mut self) {
+        self.closed_count += 1;
+        self.closed.push_back(Pending::default());
+    }
+
     fn stage_tables(&mut self, tables: Vec<TableChange>) {
         let bytes = tables
             .iter()
@@ -170,7 +175,7 @@ impl Tail {
         Some(self.records[at].1.clone())
     }
 
-    /// Returns the first revision in the tail. All earlier ones are in the engine.
+    /// Returns the first revision in the tail. All earlier ones are in the segments.
     pub(crate) fn first(&self) -> Option<RevKey> {
         self.records.front().map(|(key, _)| *key)
     }
@@ -205,8 +210,8 @@ impl Tail {
             chunk.bytes += unit.bytes;
             chunk.deletes.extend_from_slice(&unit.deletes);
             chunk.tables.extend_from_slice(&unit.tables);
-            chunk.revision = unit.revision;
             if unit.position.is_some() {
+                chunk.revision = unit.revision;
                 chunk.position.clone_from(&unit.position);
             }
             let records = self.records.range(chunk.records.len()..).take(unit.records);
@@ -232,7 +237,7 @@ impl Tail {
         false
     }
 
-    /// Drops the content of `chunk`, because the engine has it.
+    /// Drops the content of `chunk`, because it is written.
     pub(crate) fn written(&mut self, chunk: &Chunk) {
         self.records.drain(..chunk.records.len());
         self.closed.drain(..chunk.units);
@@ -270,7 +275,7 @@ impl Tail {
         self.closed_count
     }
 
-    /// Number of closed units that the engine has.
+    /// Number of closed units that are written.
     pub(crate) fn written_count(&self) -> u64 {
         self.written_count
     }

@@ -1,4 +1,4 @@
-//! Compares everything in an engine with its checksums and its [digests](crate::digest).
+//! Reads everything in an engine, and compares it with its checksums and its [digests](crate::digest).
 //!
 //! The scan has no bounds, because a damaged key may lie anywhere, and would end a scan with bounds early.
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::backend::schema::{self, DurablePosition};
 use crate::backend::{self, Backend};
-use crate::digest::{Blocks, Digest};
+use crate::digest::Digest;
 use crate::error::{Error, Result};
 use crate::ledger::Entries;
 use crate::revision::RevKey;
@@ -14,156 +14,168 @@ use crate::revision::RevKey;
 /// Receives the records of an engine in order, page by page.
 pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Result<()>;
 
-/// The content of an engine without the records.
+/// The content of an engine.
 #[derive(Debug, Default)]
 pub(crate) struct Stored {
     /// `None` for a new store.
     pub(crate) durable: Option<DurablePosition>,
     pub(crate) tables: Entries,
-    pub(crate) blocks: Blocks,
+    /// The entries of the segments, by their IDs.
+    pub(crate) manifest: Vec<(u64, Bytes)>,
 }
 
-/// Reads and checks all pairs of an engine that does not change. Passes the records up to the durable
-/// position to `sink`.
+/// Reads and checks all pairs of an engine that does not change, by a scan and by lookups.
+///
+/// Errors: [`Error::Corrupt`] with the first damage.
+pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
+    let mut verifier = Verifier::begin(engine)?;
+    backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
+        for (key, sealed) in &pairs {
+            verifier.add_entry(key, sealed)?;
+        }
+        check_lookups(engine, &pairs)
+    })?;
+    verifier.finish()
+}
+
+/// Reads and checks all pairs of an engine of format 1 or 2. Passes the records up to the durable position to
+/// `sink`. `is_clean` says that the store was closed in order.
 ///
 /// Errors: [`Error::Corrupt`] with the first damage, and those of `sink`.
-pub(crate) fn read_all(
+pub(crate) fn read_former(
     engine: &dyn Backend,
     is_clean: bool,
     sink: RecordSink<'_>,
 ) -> Result<Stored> {
     let mut verifier = Verifier::begin(engine)?;
+    let newest = verifier.stored.durable.as_ref().map(|it| it.revision);
+    let (mut digest, mut has_unfinished) = (Digest::default(), false);
     backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
-        let records = pairs.iter().map(|(key, sealed)| verifier.add(key, sealed));
-        sink(
-            records
-                .filter_map(Result::transpose)
-                .collect::<Result<_>>()?,
-        )
-    })?;
-    verifier.finish(is_clean)
-}
-
-/// Reads and checks the small tables and the position of an engine that holds `written`. Passes their pairs
-/// to `each`.
-pub(crate) fn read_tables(
-    engine: &dyn Backend,
-    written: Option<&DurablePosition>,
-    mut each: impl FnMut(Vec<(Bytes, Bytes)>) -> Result<()>,
-) -> Result<()> {
-    let mut verifier = Verifier::begin(engine)?;
-    backend::each_page(engine, schema::table_bounds(), |pairs| {
+        let mut records = Vec::new();
         for (key, sealed) in &pairs {
-            verifier.add_entry(key, sealed)?;
+            if !schema::is_record(key) {
+                verifier.add_former_entry(key, sealed)?;
+                continue;
+            }
+            let (revision_key, pair) = schema::open_record(key, sealed)?;
+            if Some(revision_key.revision()) > newest {
+                has_unfinished = true;
+                continue;
+            }
+            digest += schema::digest(key, sealed);
+            records.push((revision_key, pair));
         }
-        each(pairs)
+        sink(records)
     })?;
-    let position = |durable: &DurablePosition| durable.position.clone();
-    if verifier.stored.durable.as_ref().map(position) != written.map(position) {
-        return Err(wrong_position());
+    match &mut verifier.stored.durable {
+        // Only a crash during the first unit leaves records without a position.
+        None if is_clean && has_unfinished => return Err(wrong_position()),
+        None => {}
+        Some(durable) => {
+            if !verifier.has_digests {
+                (durable.records.sum, durable.entries) = (digest.sum, verifier.entries);
+            }
+            digest.expect(durable.records, || "the records".to_owned())?;
+        }
     }
-    let written = written.map(|written| written.tables).unwrap_or_default();
-    verifier.tables.expect(written, || "the tables".to_owned())
+    verifier.finish()
 }
 
-/// Checks that a lookup finds a pair that a scan has found. A damaged inner page misleads only lookups.
-pub(crate) fn check_lookup(engine: &dyn Backend, key: &[u8]) -> Result<()> {
-    match engine.get(key)? {
-        Some(sealed) => schema::check(key, &sealed).map(drop),
-        None => Err(Error::corrupt(
-            schema::describe(key),
+/// Returns the durable position, and false if an older release wrote it, with only the number and the size of
+/// the records.
+pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosition, bool)>> {
+    let read = |key| {
+        let sealed = engine.get(key)?;
+        sealed
+            .map(|sealed| schema::unseal(key, &sealed))
+            .transpose()
+    };
+    let Some(value) = read(schema::POSITION)?.or(read(schema::FORMER_POSITION)?) else {
+        return Ok(None);
+    };
+    let mut durable = schema::decode_position(&value)?;
+    let digests = read(schema::DIGEST)?.unwrap_or_default();
+    let has_digests = schema::decode_digests(&digests, &mut durable);
+    Ok(Some((durable, has_digests)))
+}
+
+/// Checks that lookups find the pairs that a scan has found. A damaged inner page misleads only lookups.
+fn check_lookups(engine: &dyn Backend, pairs: &[(Bytes, Bytes)]) -> Result<()> {
+    let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
+    let mut is_found = vec![false; keys.len()];
+    engine.get_each(&keys, &mut |place, sealed| {
+        is_found[place] = pairs[place].1 == sealed;
+    })?;
+    match is_found.iter().position(|is_found| !is_found) {
+        None => Ok(()),
+        Some(place) => Err(Error::corrupt(
+            schema::describe(&keys[place]),
             "a scan finds it, but a lookup does not",
         )),
     }
 }
 
-/// A check in progress. It must get every pair of the engine, in order.
-#[derive(Default)]
-pub(crate) struct Verifier {
+/// A check in progress. It must get every pair of the engine that is not a record.
+struct Verifier {
     stored: Stored,
-    /// False if an older release wrote the position, which has only the number and size of the records.
     has_digests: bool,
-    records: Digest,
-    tables: Digest,
-    /// True if there are records above the durable position.
-    has_unfinished: bool,
+    /// The digest of the entries so far.
+    entries: Digest,
 }
 
 impl Verifier {
-    /// Reads the durable position.
-    pub(crate) fn begin(engine: &dyn Backend) -> Result<Verifier> {
-        let read = |key| {
-            let sealed = engine.get(key)?;
-            sealed
-                .map(|sealed| schema::unseal(key, &sealed))
-                .transpose()
-        };
-        let mut verifier = Verifier::default();
-        if let Some(value) = read(schema::POSITION)?.or(read(schema::FORMER_POSITION)?) {
-            let mut durable = schema::decode_position(&value)?;
-            let digests = read(schema::DIGEST)?.unwrap_or_default();
-            verifier.has_digests = schema::decode_digests(&digests, &mut durable);
-            verifier.stored.durable = Some(durable);
-        }
-        Ok(verifier)
+    fn begin(engine: &dyn Backend) -> Result<Verifier> {
+        let (durable, has_digests) = read_position(engine)?.unzip();
+        Ok(Verifier {
+            stored: Stored {
+                durable,
+                ..Stored::default()
+            },
+            has_digests: has_digests.unwrap_or(false),
+            entries: Digest::default(),
+        })
     }
 
-    /// Checks a pair. Returns it if it is a record up to the durable position.
-    pub(crate) fn add(&mut self, key: &Bytes, sealed: &Bytes) -> Result<Option<(RevKey, Bytes)>> {
-        if schema::is_record(key) {
-            return self.add_record(key, sealed);
-        }
+    fn add_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<()> {
         let value = schema::unseal(key, sealed)?;
-        if [schema::POSITION, schema::FORMER_POSITION, schema::DIGEST].contains(&&key[..]) {
-            return match self.stored.durable {
-                Some(_) => Ok(None),
-                None => Err(wrong_position()),
-            };
+        match &key[..] {
+            schema::LAYOUT => return Ok(()),
+            schema::POSITION | schema::FORMER_POSITION | schema::DIGEST => {
+                let durable = self.stored.durable.as_ref();
+                return durable.map(drop).ok_or_else(wrong_position);
+            }
+            _ => self.entries += schema::digest(key, sealed),
         }
-        let entry = match schema::current_name(key) {
-            Some(name) => self.add_entry(&name, &schema::seal(&name, &value))?,
-            None => self.add_entry(key, sealed)?,
-        };
-        self.stored.tables.push(entry);
-        Ok(None)
-    }
-
-    fn add_record(&mut self, key: &Bytes, sealed: &Bytes) -> Result<Option<(RevKey, Bytes)>> {
-        let (record, value) = schema::open_record(key, sealed)?;
-        let durable = self.stored.durable.as_ref();
-        if durable.is_none_or(|durable| record.revision() > durable.revision) {
-            self.has_unfinished = true;
-            return Ok(None);
+        if let Some(id) = schema::decode_segment_key(key) {
+            self.stored.manifest.push((id, value));
+            return Ok(());
         }
-        let digest = schema::digest(key, sealed);
-        self.records += digest;
-        self.stored.blocks.push(record.revision(), digest);
-        Ok(Some((record, value)))
-    }
-
-    fn add_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<(schema::Table, Bytes, Bytes)> {
-        let value = schema::unseal(key, sealed)?;
         let (table, name) = schema::decode_table_key(key)?;
-        self.tables += schema::digest(key, sealed);
-        Ok((table, name, value))
+        self.stored.tables.push((table, name, value));
+        Ok(())
     }
 
-    /// Compares the digests. `is_clean` says that the store was closed in order.
-    pub(crate) fn finish(mut self, is_clean: bool) -> Result<Stored> {
-        let Some(durable) = &mut self.stored.durable else {
-            // Only a crash during the first unit leaves records without a position.
-            return match self.tables.count > 0 || (is_clean && self.has_unfinished) {
-                true => Err(wrong_position()),
-                false => Ok(self.stored),
-            };
-        };
-        if !self.has_digests {
-            (durable.records.sum, durable.tables) = (self.records.sum, self.tables);
+    /// Adds an entry that may have its key of format 1.
+    fn add_former_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<()> {
+        match schema::current_name(key) {
+            Some(name) => {
+                let sealed = schema::seal(&name, &schema::unseal(key, sealed)?);
+                self.add_entry(&name, &sealed)
+            }
+            None => self.add_entry(key, sealed),
         }
-        self.records
-            .expect(durable.records, || "the records".to_owned())?;
-        self.tables
-            .expect(durable.tables, || "the tables".to_owned())?;
+    }
+
+    /// Compares the digest of the entries.
+    fn finish(self) -> Result<Stored> {
+        match &self.stored.durable {
+            None if self.entries.count > 0 => return Err(wrong_position()),
+            None => {}
+            Some(durable) => {
+                let place = || "the tables".to_owned();
+                self.entries.expect(durable.entries, place)?;
+            }
+        }
         Ok(self.stored)
     }
 }

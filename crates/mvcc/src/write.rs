@@ -18,7 +18,7 @@ use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
 use crate::records::TableChange;
-use crate::restore::restore;
+use crate::restore::{build_index, resume};
 use crate::revision::{RevKey, Revision};
 use crate::store::Store;
 
@@ -177,7 +177,9 @@ impl Writer {
         let recovered = parts.records.finish_install(prepared)?;
         // Freed first, because there may be no memory for two indexes.
         *guard = IndexContent::default();
-        let (state, unfinished) = restore(&parts.records, &recovered.tables)?;
+        let write_back = &parts.records.write_back;
+        let mut state = write_back.report_damage(build_index(&write_back.segments()))?;
+        let unfinished = resume(&mut state, &recovered.tables)?;
         let index = recovered.position.as_ref().map_or(0, |at| at.index);
         parts.edits.reset(index, state.compacted(), state.current());
         parts.ledger.replace(recovered.tables, recovered.position);
@@ -265,7 +267,7 @@ impl WriteTxn<'_> {
             let place = format!("the record of {revision}");
             return Err(Error::corrupt(
                 place,
-                "the engine does not have it, but the index does",
+                "the segments do not have it, but the index does",
             ));
         };
         KeyValue::decode(record)
@@ -354,7 +356,7 @@ impl WriteTxn<'_> {
         for revision in revisions {
             prev.push(self.fetch(revision)?.ok_or_else(|| {
                 let place = format!("the record of {revision}");
-                Error::corrupt(place, "the engine does not have it, but the index does")
+                Error::corrupt(place, "the segments do not have it, but the index does")
             })?);
         }
         Ok((keys.len() as u64, prev))

@@ -107,7 +107,7 @@ fn no_work_takes_memory_for_all_values() {
     store.close();
 
     // As after a kill.
-    fs::remove_file(store_dir.join("db/2.clean")).expect("closed in order");
+    fs::remove_file(store_dir.join("db/1.clean")).expect("closed in order");
     let (store, mut writer) = within_room("opening after a kill", open);
     within_room("compacting", || {
         let revision = store.current_revision();

@@ -156,6 +156,7 @@ async fn open_store(
         opened.map_err(|error| Error::Internal(format!("opening the store failed: {error}")));
     let (store, writer) = opened??;
     apply::check_supported(&store)?;
+    store.set_quota(u64::try_from(config.quota()).unwrap_or(u64::MAX));
     if let Ok(state) = apply::backup(&store) {
         // A compaction that waits for the backup goes on at once if the backup has everything.
         store.note_backup(state.index, state.revision);

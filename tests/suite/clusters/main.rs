@@ -4,6 +4,7 @@
 mod autopilot;
 mod cluster;
 mod conditions;
+mod conversion;
 mod discovery;
 mod docker;
 mod follow;

@@ -347,10 +347,12 @@ async fn a_start_gives_space_back_when_enough_would_be_free() -> Result<()> {
     let mut cluster = Cluster::start(1, &[]).await?;
     let mut random = StdRng::seed_from_u64(9);
     let mut revision = 0;
-    for _ in 0..12 {
-        let mut value = vec![0; 1_000_000];
+    // One value in six is replaced, too few for the space to return by itself.
+    for number in 0..120 {
+        let mut value = vec![0; 100_000];
         random.fill_bytes(&mut value);
-        revision = put(&cluster.members[0], "k", value, 0).await?;
+        let key = if number % 6 == 0 { 0 } else { number };
+        revision = put(&cluster.members[0], &format!("k{key}"), value, 0).await?;
     }
     compact(&cluster.members[0], revision).await?;
     cluster.members[0].terminate(DEADLINE).await?;
@@ -362,11 +364,11 @@ async fn a_start_gives_space_back_when_enough_would_be_free() -> Result<()> {
     ensure!(log.contains("Skipping defragmentation"), "{log}");
     let before = cluster.members[0].status().await?.db_size;
     cluster.members[0].terminate(DEADLINE).await?;
-    cluster.members[0].add_arguments(&["--bootstrap-defrag-threshold-megabytes", "5"]);
+    cluster.members[0].add_arguments(&["--bootstrap-defrag-threshold-megabytes", "1"]);
     cluster.restart(0).await?;
     let log = cluster.members[0].log();
     ensure!(log.contains("defragmented the store"), "{log}");
     let after = cluster.members[0].status().await?.db_size;
-    ensure!(after < before / 2, "{after} bytes of {before}");
+    ensure!(after < before - 1_800_000, "{after} bytes of {before}");
     Ok(())
 }

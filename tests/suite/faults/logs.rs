@@ -152,7 +152,7 @@ async fn a_single_member_that_has_lost_a_write_starts_only_by_force() -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn released_members_catch_up_a_damaged_one_which_can_then_roll_back() -> Result<()> {
+async fn released_members_catch_up_a_damaged_one() -> Result<()> {
     let released = programs::released()?.join("kvd");
     let mut cluster = Cluster::start_program(Some(&released), 3, &[]).await?;
     let follower = (cluster.leader().await? + 1) % 3;
@@ -163,13 +163,10 @@ async fn released_members_catch_up_a_damaged_one_which_can_then_roll_back() -> R
     damage(&cluster.members[follower], |bytes, at| bytes[at] ^= 1)?;
     cluster.restart(follower).await?;
     assert_has_value(&cluster.members[follower]).await?;
-    for program in [Some(released.as_path()), None] {
-        cluster.members[follower].kill()?;
-        assert_check(&cluster.members[follower], None)?;
-        cluster.members[follower].set_program(program);
-        cluster.restart(follower).await?;
-        put(&cluster.members[follower], "after", "1").await?;
-    }
+    cluster.members[follower].kill()?;
+    assert_check(&cluster.members[follower], None)?;
+    cluster.restart(follower).await?;
+    put(&cluster.members[follower], "after", "1").await?;
     assert_eq!(
         cluster.members[follower].metric("kvd_disk_wal_findings")?,
         0.0

@@ -191,6 +191,8 @@ async fn a_released_member_keeps_the_level_down_and_is_refused_once_it_has_risen
     .await?;
 
     cluster.members[2].terminate(SOON).await?;
+    // The release cannot open format 3, so it makes its own store from the log.
+    std::fs::remove_dir_all(cluster.members[2].data_dir().join("member/store"))?;
     cluster.members[2].set_program(Some(&released));
     let initial_cluster = cluster.initial_cluster().to_owned();
     cluster.members[2].start(&initial_cluster)?;

@@ -18,8 +18,10 @@ pub const PEERS_PENDING: usize = PEERS / 2;
 const METRICS: usize = 32;
 /// Maximum number of connections of the metrics port that have sent no request. The rest is for probes.
 pub const METRICS_PENDING: usize = 24;
-/// Descriptors for logs, the store and [`METRICS`] (etcd: `reservedInternalFDNum`, 150), and for peers.
+/// Descriptors for logs, a small store and [`METRICS`] (etcd: `reservedInternalFDNum`, 150), and for peers.
 const RESERVED: u64 = 150 + PEERS as u64;
+/// The segments of the store get an eighth of the other descriptors, up to this number.
+const SEGMENTS: u64 = 16_384;
 
 /// There are too few descriptors to serve clients.
 #[derive(Debug, Error)]
@@ -50,7 +52,7 @@ pub fn connections() -> Result<Connections, TooLow> {
         .checked_sub(RESERVED)
         .filter(|left| *left > 0)
         .ok_or(TooLow { limit })?;
-    let permits = usize::try_from(left)
+    let permits = usize::try_from(left - (left / 8).min(SEGMENTS))
         .unwrap_or(usize::MAX)
         .min(Semaphore::MAX_PERMITS);
     Ok(Arc::new(Semaphore::new(permits)))

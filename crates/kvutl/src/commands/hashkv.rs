@@ -26,7 +26,7 @@ pub(crate) struct HashKv {
 
 pub(crate) fn hash(path: &Path, revision: i64, timeout: Duration) -> Outcome<HashKv> {
     if path.is_dir() {
-        return hash_of(store::open(&store::store_dir(path), timeout)?, revision);
+        return hash_of(&*store::ReadStore::open(path, timeout)?, revision);
     }
     let file = SnapshotFile::open(path)?;
     let scratch = tempfile::tempdir()?;
@@ -36,12 +36,14 @@ pub(crate) fn hash(path: &Path, revision: i64, timeout: Duration) -> Outcome<Has
         engine: EngineKind::default(),
     };
     import.run(&mut file.database()?, &dir, Vec::new(), Position::default())?;
-    hash_of(store::open(&dir, timeout)?, revision)
+    hash_of(&store::open(&dir, timeout)?, revision)
 }
 
-fn hash_of(store: Store, revision: i64) -> Outcome<HashKv> {
-    let hashed = store.hash_kv(revision);
-    store.close();
+fn hash_of(store: &Store, revision: i64) -> Outcome<HashKv> {
+    // The hash is combined from stored checksums, so the scrub compares those with the bytes.
+    let hashed = store
+        .scrub(&mut || true)
+        .and_then(|()| store.hash_kv(revision));
     match hashed {
         Ok(hash) => Ok(HashKv {
             hash: hash.hash,

@@ -84,25 +84,16 @@ impl Backend for Guarded {
         self.engine.as_ref().map_or(0, |engine| engine.overhead())
     }
 
-    fn pairs_written_again(&self) -> u64 {
-        let engine = self.engine.as_ref();
-        engine.map_or(0, |engine| engine.pairs_written_again())
-    }
-
     fn maintain(&self) -> Result<()> {
         self.call(|engine| engine.maintain())
     }
 
-    fn optimize_reads(&self) -> Result<()> {
-        self.call(|engine| engine.optimize_reads())
+    fn shrink(&self) -> Result<()> {
+        self.call(|engine| engine.shrink())
     }
 
     fn reopen(&self) -> Result<()> {
         self.call(|engine| engine.reopen())
-    }
-
-    fn is_busy(&self) -> bool {
-        self.engine.as_ref().is_some_and(|engine| engine.is_busy())
     }
 
     fn close(&self) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Storage engines: ordered maps of bytes on disk that apply atomic batches.
 //!
-//! No request waits for the engine. One thread writes to it after the log has the changes, and the
+//! An engine holds the small tables, the position and the manifest of the segments.
+//! No request waits for it. One thread writes to it after the log has the changes, and the
 //! log replays changes that a crash has lost. So an engine needs atomic batches and a reliable
 //! [`flush`](Backend::flush), but not fast small commits.
 //!
@@ -67,20 +68,15 @@ pub trait Backend: Send + Sync {
         0
     }
 
-    /// Returns how many pairs a flush may write again, in a new place, because one of them changed.
-    fn pairs_written_again(&self) -> u64 {
-        0
-    }
-
     /// Does regular maintenance, such as freeing memory. The writing thread calls it after a flush.
     /// Readers may have to wait.
     fn maintain(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Does what makes long reads faster. The writing thread calls it at most once after a flush, when
-    /// nothing waits to be written.
-    fn optimize_reads(&self) -> Result<()> {
+    /// Returns unused space in the files to the file system, if the engine can. No other thread may use the
+    /// engine meanwhile.
+    fn shrink(&self) -> Result<()> {
         Ok(())
     }
 
@@ -88,11 +84,6 @@ pub trait Backend: Send + Sync {
     /// cache. Readers wait. No other thread may write meanwhile.
     fn reopen(&self) -> Result<()> {
         Ok(())
-    }
-
-    /// Returns true if reads must wait for [`maintain`](Backend::maintain) at the moment.
-    fn is_busy(&self) -> bool {
-        false
     }
 
     /// Flushes and closes the files. Later calls fail with [`Error::Closed`].

@@ -13,26 +13,20 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ::redb::{
-    AccessGuard, Database, Durability, ReadTransaction, ReadableDatabase, ReadableTable,
-    StorageBackend, TableDefinition,
+    CompactionMode, Database, Durability, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition,
 };
 use bytes::Bytes;
 use parking_lot::RwLock;
 
 use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
 use crate::error::{Error, Result};
-use pieces::{REST, Tables, may_continue, read_rest};
-
-type Guard<'a> = AccessGuard<'a, &'static [u8]>;
+use pieces::{REST, join_pieces};
 
 const FILE: &str = "data.redb";
 /// Size of a nearly empty file after some commits: page tables, the saved state of the allocator,
 /// and the pages of the previous commit, twice. Measured sizes were 53 to 114 KB.
 const OVERHEAD: u64 = 128 << 10;
-/// Number of unwanted pairs to step over before the next wanted one is looked up.
-const STEPS_MAX: usize = 2;
-/// Maximum number of pairs in a row that are looked up without trying to step to them first.
-const LOOKUPS_MAX: usize = 63;
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("kvd");
 
 /// A [`Backend`] that uses one redb file.
@@ -111,12 +105,13 @@ impl Redb {
             txn.set_durability(durability)?;
             txn.set_quick_repair(matches!(durability, Durability::Immediate));
             {
-                let mut tables = Tables {
-                    first: txn.open_table(PAIRS)?,
-                    rest: txn.open_table(REST)?,
-                };
+                txn.open_table(REST)?;
+                let mut pairs = txn.open_table(PAIRS)?;
                 for change in batch.changes() {
-                    tables.set(&change.key, change.value.as_deref())?;
+                    match &change.value {
+                        Some(value) => pairs.insert(&change.key[..], &value[..])?,
+                        None => pairs.remove(&change.key[..])?,
+                    };
                 }
             }
             Ok(txn.commit()?)
@@ -133,13 +128,6 @@ impl Backend for Redb {
         self.commit("flush", Durability::Immediate, &Batch::default())
     }
 
-    /// A flush ends with a small commit that is not durable: redb notes there which pages are free. As
-    /// long as such a commit is pending, each page that is read from the file costs a search in the
-    /// write buffer, which was a quarter of a long list's time. A second flush has nothing to note.
-    fn optimize_reads(&self) -> Result<()> {
-        self.flush()
-    }
-
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         self.with("read", |database| {
             let read = database.begin_read()?;
@@ -148,57 +136,6 @@ impl Backend for Redb {
             value
                 .map(|value| join_pieces(&read, key, value.value()))
                 .transpose()
-        })
-    }
-
-    fn get_each(&self, keys: &[Bytes], each: &mut dyn FnMut(usize, &[u8])) -> Result<()> {
-        self.with("read", |database| {
-            let read = database.begin_read()?;
-            let (pairs, rest) = (read.open_table(PAIRS)?, read.open_table(REST)?);
-            let Some(first) = keys.first() else {
-                return Ok(());
-            };
-            let mut range = pairs.range(&first[..]..)?;
-            let mut next = range.next().transpose()?;
-            let mut whole = Vec::new();
-            // Stepping to a pair is faster than looking it up if it is near, and slower if the steps
-            // lead through other pages. After a vain try, the next ones are looked up.
-            let (mut lookups, mut vain) = (0, 0);
-            for (place, key) in keys.iter().enumerate() {
-                let steps = if lookups > 0 { 0 } else { STEPS_MAX };
-                for _ in 0..steps {
-                    if !is_before(&next, key) {
-                        break;
-                    }
-                    next = range.next().transpose()?;
-                }
-                if is_before(&next, key) {
-                    range = pairs.range(&key[..]..)?;
-                    next = range.next().transpose()?;
-                    if lookups > 0 {
-                        lookups -= 1;
-                    } else {
-                        vain = (2 * vain + 1).min(LOOKUPS_MAX);
-                        lookups = vain;
-                    }
-                } else if steps > 0 {
-                    vain = 0;
-                }
-                if let Some((stored_key, value)) = &next
-                    && stored_key.value() == &key[..]
-                {
-                    let value = value.value();
-                    if may_continue(key, value) {
-                        whole.clear();
-                        whole.extend_from_slice(value);
-                        read_rest(&rest, key, &mut whole)?;
-                        each(place, &whole);
-                    } else {
-                        each(place, value);
-                    }
-                }
-            }
-            Ok(())
         })
     }
 
@@ -249,8 +186,16 @@ impl Backend for Redb {
         Ok(())
     }
 
-    fn is_busy(&self) -> bool {
-        self.database.is_locked_exclusive()
+    fn shrink(&self) -> Result<()> {
+        self.flush()?;
+        let mut database = self.database.write();
+        let compacted = database
+            .as_mut()
+            .ok_or(Error::Closed)?
+            .compact(CompactionMode::Balanced);
+        compacted.map_err(|error| failed("shrink", error.into()))?;
+        drop(database);
+        self.flush()
     }
 
     fn close(&self) -> Result<()> {
@@ -261,26 +206,6 @@ impl Backend for Redb {
         drop(self.database.write().take());
         flushed
     }
-}
-
-/// Returns true if the pair's key is before `key`.
-fn is_before(pair: &Option<(Guard<'_>, Guard<'_>)>, key: &[u8]) -> bool {
-    pair.as_ref()
-        .is_some_and(|(stored, _)| stored.value() < key)
-}
-
-/// Returns the value that begins with `first`.
-fn join_pieces(
-    read: &ReadTransaction,
-    key: &[u8],
-    first: &[u8],
-) -> std::result::Result<Bytes, ::redb::Error> {
-    if !may_continue(key, first) {
-        return Ok(Bytes::copy_from_slice(first));
-    }
-    let mut value = first.to_vec();
-    read_rest(&read.open_table(REST)?, key, &mut value)?;
-    Ok(value.into())
 }
 
 fn failed(action: &'static str, error: ::redb::Error) -> Error {

@@ -3,9 +3,10 @@
 //! ```text
 //! key                         value
 //! 'D'                         crc  tag sum tables bytes sum            the rest of the digest
+//! 'L'                         crc                                     exists from format 3 on
 //! 'P'                         crc  index main sub records live bytes…  the durable position
+//! 'S' segment(8)              crc  bytes                              the manifest of the segments
 //! 'T' table(1) name           crc  bytes                              small tables
-//! 'k' revision key (17, 18)   crc  encoded mvccpb.KeyValue            the records
 //!
 //! crc: CRC-32C of the engine's key and the bytes after the crc, 4 bytes
 //! index, main, sub, records, live: 8 bytes each; all integers are big-endian
@@ -13,11 +14,11 @@
 //!
 //! The crc covers the key, so that a value under a wrong key is detected.
 //!
-//! `D` has the sum of the records' crcs, and the number, size and sum of the tables' entries, 8 bytes each.
-//! Older releases ignore it and leave it as it is. So it counts only if `tag`, 4 bytes, is the crc of `P`.
+//! `D` has the sum of the records' crcs, and the number, size and sum of the entries under `S` and `T`, 8
+//! bytes each. It counts only if `tag`, 4 bytes, is the crc of `P`, because 0.1.0 leaves it as it is.
 //!
-//! The records are last, so that new ones are added at the end of the engine's tree. A B-tree fills
-//! its pages there, and leaves them half empty elsewhere. Format 1 had `p` and `t` instead of `P` and
+//! Formats 1 and 2 have the records in the engine, under `k` and their revision key. A record's crc still
+//! covers that name, because members compare sums of these crcs. Format 1 has `p` and `t` instead of `P` and
 //! `T`; see [`current_name`].
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -33,6 +34,8 @@ const RECORD: u8 = b'k';
 pub(crate) const POSITION: &[u8] = b"P";
 pub(crate) const FORMER_POSITION: &[u8] = b"p";
 pub(crate) const DIGEST: &[u8] = b"D";
+pub(crate) const LAYOUT: &[u8] = b"L";
+const SEGMENT: u8 = b'S';
 const TABLE: u8 = b'T';
 /// Length of the fixed part of the durable position.
 const POSITION_LEN: usize = 40;
@@ -88,16 +91,15 @@ impl Table {
     }
 }
 
-/// Returns the engine's key of a record.
-pub(crate) fn record_key(key: &RevKey) -> Bytes {
-    prefixed(&[RECORD], key.as_bytes())
+/// Returns the engine's key of a segment's entry in the manifest.
+pub(crate) fn segment_key(id: u64) -> Bytes {
+    prefixed(&[SEGMENT], &id.to_be_bytes())
 }
 
-/// Returns the bounds `from <= key < to` of all records with revisions in `from ..= to`.
-pub(crate) fn record_bounds(from: Revision, to: Revision) -> (Bytes, Bytes) {
-    let mut end = BytesMut::from(&prefixed(&[RECORD], RevKey::new(to, true).as_bytes())[..]);
-    end.put_u8(0); // just after the tombstone of `to`
-    (record_key(&RevKey::new(from, false)), end.freeze())
+/// Returns the ID in a [`segment_key`], or `None` for another key.
+pub(crate) fn decode_segment_key(key: &[u8]) -> Option<u64> {
+    let id = key.strip_prefix(&[SEGMENT])?;
+    id.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Returns true if `key` lies among the records.
@@ -106,7 +108,7 @@ pub(crate) fn is_record(key: &[u8]) -> bool {
 }
 
 /// Decodes a record's key.
-pub(crate) fn decode_record_key(key: &[u8]) -> Result<RevKey> {
+fn decode_record_key(key: &[u8]) -> Result<RevKey> {
     match key.split_first() {
         Some((&RECORD, rest)) => RevKey::decode(rest),
         _ => Err(Error::corrupt(
@@ -121,16 +123,8 @@ pub(crate) fn table_key(table: Table, key: &[u8]) -> Bytes {
     prefixed(&[TABLE, table as u8], key)
 }
 
-/// Returns the bounds of all tables' entries.
-pub(crate) fn table_bounds() -> (&'static [u8], &'static [u8]) {
-    (b"T", b"U")
-}
-
 /// The bounds of all keys.
 pub(crate) const ALL_BOUNDS: (&[u8], &[u8]) = (b"", &[0xff; 32]);
-
-/// The bounds of everything but the records in format 1.
-pub(crate) const FORMER_BOUNDS: (&[u8], &[u8]) = (b"p", b"u");
 
 /// Returns the name of a key in the current format, if it has changed since format 1.
 pub(crate) fn current_name(key: &[u8]) -> Option<Bytes> {
@@ -159,19 +153,19 @@ pub(crate) fn decode_table_key(key: &Bytes) -> Result<(Table, Bytes)> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurablePosition {
     pub(crate) position: Position,
-    /// The newest revision with a record. Newer records belong to an unfinished unit.
+    /// The newest revision with a record.
     pub(crate) revision: Revision,
     /// The digest of the records up to that revision.
     pub(crate) records: Digest,
-    /// The digest of the tables' entries.
-    pub(crate) tables: Digest,
+    /// The digest of the entries of the tables and the manifest.
+    pub(crate) entries: Digest,
 }
 
 /// Adds the durable position and its digests to `batch`.
 pub(crate) fn put_position(batch: &mut Batch, durable: &DurablePosition) {
     let position = seal(POSITION, &encode_position(durable));
     let mut digests = position[..CRC].to_vec();
-    let Digest { count, bytes, sum } = durable.tables;
+    let Digest { count, bytes, sum } = durable.entries;
     for number in [durable.records.sum, count, bytes, sum] {
         digests.put_u64(number);
     }
@@ -188,7 +182,7 @@ pub(crate) fn decode_digests(value: &[u8], durable: &mut DurablePosition) -> boo
         return false;
     };
     durable.records.sum = numbers.get_u64();
-    durable.tables = Digest {
+    durable.entries = Digest {
         count: numbers.get_u64(),
         bytes: numbers.get_u64(),
         sum: numbers.get_u64(),
@@ -209,7 +203,15 @@ pub(crate) fn digest(key: &[u8], sealed: &[u8]) -> Digest {
 
 /// Returns the crc that is stored with a record.
 pub(crate) fn record_crc(key: &RevKey, value: &[u8]) -> u32 {
-    checksum(&record_key(key), value)
+    let key = key.as_bytes();
+    let mut name = [RECORD; 1 + size_of::<RevKey>()];
+    name[1..=key.len()].copy_from_slice(key);
+    checksum(&name[..=key.len()], value)
+}
+
+/// Returns the CRC-32C of the bytes that a [`record_crc`] covers before the revision key.
+pub(crate) fn record_prefix_crc() -> u32 {
+    crc32c::crc32c(&[RECORD])
 }
 
 /// Encodes the durable position, without the crc.
@@ -238,7 +240,7 @@ pub(crate) fn decode_position(value: &Bytes) -> Result<DurablePosition> {
             bytes: number(32)?,
             sum: 0,
         },
-        tables: Digest::default(),
+        entries: Digest::default(),
         position: Position {
             index: number(0)?,
             bytes: value.slice(POSITION_LEN..),
@@ -262,7 +264,7 @@ pub(crate) fn unseal(key: &[u8], sealed: &Bytes) -> Result<Bytes> {
 }
 
 /// Does the same as [`unseal`] for borrowed bytes.
-pub(crate) fn check<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8]> {
+fn check<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8]> {
     let stored = sealed
         .first_chunk::<CRC>()
         .map(|bytes| u32::from_be_bytes(*bytes));
@@ -286,7 +288,7 @@ fn checksum(key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), value)
 }
 
-/// Decodes and checks a record.
+/// Decodes and checks a record of format 1 or 2.
 pub(crate) fn open_record(key: &Bytes, sealed: &Bytes) -> Result<(RevKey, Bytes)> {
     Ok((decode_record_key(key)?, unseal(key, sealed)?))
 }
@@ -300,6 +302,7 @@ pub(crate) fn describe(key: &[u8]) -> String {
         },
         POSITION => "the durable position".into(),
         DIGEST => "the digest".into(),
+        [SEGMENT, ..] => "the manifest".into(),
         [TABLE, number, rest @ ..] => match Table::from_number(*number) {
             Some(table) => format!("table {table:?}, key {:?}", String::from_utf8_lossy(rest)),
             None => format!("unknown table {number}"),
@@ -337,17 +340,6 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_both_records_of_a_revision() {
-        let (from, to) = record_bounds(Revision::new(2, 0), Revision::new(3, 1));
-        let within = |main, sub, mark| {
-            let key = record_key(&RevKey::new(Revision::new(main, sub), mark));
-            from <= key && key < to
-        };
-        assert!(within(2, 0, false) && within(3, 1, false) && within(3, 1, true));
-        assert!(!within(1, 9, true) && !within(3, 2, false));
-    }
-
-    #[test]
     fn position_round_trip() {
         let durable = DurablePosition {
             position: Position {
@@ -360,7 +352,7 @@ mod tests {
                 bytes: 1000,
                 sum: 0,
             },
-            tables: Digest::default(),
+            entries: Digest::default(),
         };
         assert_eq!(
             decode_position(&encode_position(&durable)).expect("valid"),

@@ -4,8 +4,7 @@
 //! - sled never frees pages that this process wrote, whatever the cache limit. The same applies to
 //!   pages that an iterator read, because sled counts them in a copy of the cache's state that ends
 //!   with the iterator. So the handle is *recycled* (flushed, dropped, opened again) after a
-//!   certain number of bytes. Readers wait during that time. The newest records are in memory above
-//!   the engine, so reading them does not wait.
+//!   certain number of bytes. Readers wait during that time.
 //! - A handle can be sent to another thread but not shared, and each has its own cache. So there
 //!   are several handles for readers, each behind a lock, and they share the cache limit.
 //! - sled's own flush thread would abort the process on an I/O error. Its interval is set so high
@@ -30,6 +29,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::guarded::{panic_text, panicked};
 use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
+use crate::directory::SEGMENTS;
 use crate::error::{Error, Result};
 
 /// Number of pairs in a leaf. Files with another fan-out cannot be read.
@@ -298,14 +298,6 @@ impl Backend for Sled {
         self.recycle()
     }
 
-    fn is_busy(&self) -> bool {
-        self.state.is_locked_exclusive()
-    }
-
-    fn pairs_written_again(&self) -> u64 {
-        LEAF_FANOUT as u64
-    }
-
     fn close(&self) -> Result<()> {
         let flushed = match self.flush() {
             Err(Error::Closed) => return Ok(()),
@@ -360,6 +352,7 @@ pub(super) fn size_of_dir(dir: &Path) -> io::Result<u64> {
         let entry = entry?;
         // sled replaces files while it runs. A file that has just disappeared does not count.
         match entry.metadata() {
+            Ok(_) if entry.file_name() == SEGMENTS => {}
             Ok(metadata) if metadata.is_dir() => size += size_of_dir(&entry.path())?,
             Ok(metadata) => size += metadata.blocks() * BLOCK,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -188,24 +188,16 @@ impl Backend for Watched {
         self.engine.overhead()
     }
 
-    fn pairs_written_again(&self) -> u64 {
-        self.engine.pairs_written_again()
-    }
-
     fn maintain(&self) -> Result<()> {
         self.call(|engine| engine.maintain())
     }
 
-    fn optimize_reads(&self) -> Result<()> {
-        self.call(|engine| engine.optimize_reads())
+    fn shrink(&self) -> Result<()> {
+        self.call(|engine| engine.shrink())
     }
 
     fn reopen(&self) -> Result<()> {
         self.call(|engine| engine.reopen())
-    }
-
-    fn is_busy(&self) -> bool {
-        self.engine.is_busy()
     }
 
     fn close(&self) -> Result<()> {

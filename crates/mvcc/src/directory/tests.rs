@@ -97,11 +97,11 @@ fn a_refused_directory_has_a_reason() {
         newer,
         Err(Error::NewerFormat {
             found: 9,
-            supported: 2,
+            supported: 3,
             ..
         })
     ));
-    let flipped = String::from_utf8_lossy(&old).replacen('2', "3", 1);
+    let flipped = String::from_utf8_lossy(&old).replacen('3', "4", 1);
     fs::write(root.path().join("FORMAT"), old).expect("write");
     for (name, content) in [
         ("FORMAT", "nonsense"),

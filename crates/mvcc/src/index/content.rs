@@ -52,10 +52,7 @@ impl IndexContent {
     /// Adds a tombstone from a record. Records must come in order of revision.
     pub(crate) fn restore_tombstone(&mut self, key: &[u8], revision: Revision) {
         let previous = self.keys.change(key, revision.main, |place| match place {
-            KeySlot::Taken(entry) => entry.tombstone(revision).or_else(|| {
-                tracing::warn!(%revision, "a tombstone of a key that does not exist");
-                None
-            }),
+            KeySlot::Taken(entry) => entry.restore_tombstone(revision),
             KeySlot::Free(vacancy) => {
                 vacancy.insert(KeyIndex::from_tombstone(revision));
                 None

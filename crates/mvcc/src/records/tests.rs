@@ -2,13 +2,16 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 
+use kvd_api::pb::mvccpb::KeyValue;
 use parking_lot::Mutex;
+use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::backend::Batch;
 use crate::backend::memory::Memory;
+use crate::backend::schema::Table;
 use crate::options::EngineKind;
 
 const LAST: Revision = Revision::LAST;
@@ -31,11 +34,12 @@ impl Records {
         to: Revision,
         limit: usize,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        let mut records = Vec::new();
-        self.each_page(from, to, limit, |page| {
+        let (mut records, mut next) = (Vec::new(), Some(from));
+        while let Some(from) = next {
+            let page = self.scan_page(from, to, limit - records.len())?;
+            next = page.last().and_then(|(key, _)| key.revision().next());
             records.extend(page);
-            ControlFlow::Continue(())
-        })?;
+        }
         Ok(records)
     }
 }
@@ -49,9 +53,6 @@ struct Disk {
     fail_flush: AtomicBool,
     writes: AtomicU64,
     flushes: AtomicU64,
-    optimizations: AtomicU64,
-    /// Tests lock it to delay writes.
-    gate: Mutex<()>,
 }
 
 impl Disk {
@@ -65,7 +66,6 @@ impl Disk {
 
 impl Backend for Disk {
     fn write(&self, batch: &Batch) -> Result<()> {
-        let _gate = self.gate.lock();
         self.writes.fetch_add(1, Ordering::SeqCst);
         if self.writes_left.load(Ordering::SeqCst) == 0 {
             let message = "no space left on device".to_owned();
@@ -87,11 +87,6 @@ impl Backend for Disk {
                 message,
             });
         }
-        Ok(())
-    }
-
-    fn optimize_reads(&self) -> Result<()> {
-        self.optimizations.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 
@@ -118,6 +113,7 @@ fn options() -> Options {
     Options {
         engine: EngineKind::Redb,
         flush_interval,
+        segment_bytes_min: 16 << 10,
         ..Options::default()
     }
 }
@@ -142,14 +138,26 @@ impl Fixture {
     fn try_open(&self, options: &Options) -> Result<(Records, Recovered)> {
         let (directory, condition) = Directory::open(self.root.path(), options.engine)?;
         std::fs::write(directory.generation_dir().join("engine"), "x").expect("the engine's file");
-        Records::start(
-            directory,
-            condition,
-            self.disk.clone(),
-            options,
-            &mut |_| Ok(()),
-        )
+        let opened = Records::start(directory, condition, self.disk.clone(), options, |_| Ok(()));
+        opened.map(|(records, recovered, ())| (records, recovered))
     }
+
+    fn segment_files(&self) -> Vec<std::path::PathBuf> {
+        let entries = std::fs::read_dir(self.root.path().join("db/1/segments")).expect("a folder");
+        let mut paths: Vec<_> = entries.map(|entry| entry.expect("read").path()).collect();
+        paths.sort();
+        paths
+    }
+}
+
+/// Returns an encoded pair with this value.
+pub(crate) fn pair(value: impl Into<Bytes>) -> Bytes {
+    let pair = KeyValue {
+        key: "key".into(),
+        value: value.into(),
+        ..KeyValue::default()
+    };
+    pair.encode_to_vec().into()
 }
 
 fn position(index: u64) -> Position {
@@ -162,7 +170,7 @@ fn position(index: u64) -> Position {
 fn record(main: i64, sub: i64) -> (RevKey, Bytes) {
     (
         RevKey::new(Revision::new(main, sub), false),
-        format!("value {main}.{sub}").into(),
+        pair(format!("value {main}.{sub}.")),
     )
 }
 
@@ -180,33 +188,6 @@ fn table(value: &'static str) -> Vec<TableChange> {
         key,
         value: Some(Bytes::from_static(value.as_bytes())),
     }]
-}
-
-use crate::backend::schema::Table;
-
-#[test]
-fn the_engine_is_optimized_once_after_a_flush_when_much_is_read() {
-    let fixture = Fixture::new();
-    let (records, _) = fixture.open(&Options {
-        cache_bytes: 0,
-        ..options()
-    });
-    let revisions = [Revision::new(2, 0), Revision::new(2, 1)];
-    let read = || {
-        let values = records.get_all(&revisions).expect("read");
-        assert!(values.iter().all(Option::is_some));
-        std::thread::sleep(Duration::from_millis(1));
-        fixture.disk.optimizations.load(Ordering::SeqCst)
-    };
-    records.stage(vec![record(2, 0), record(2, 1)], Vec::new());
-    records.commit(position(1));
-    assert_eq!(read(), 0, "nothing was flushed yet");
-    records.flush().expect("flush");
-    let optimized = (0..10_000)
-        .map(|_| read())
-        .find(|optimizations| *optimizations > 0);
-    assert_eq!(optimized, Some(1));
-    assert_eq!(read(), 1);
 }
 
 #[test]
@@ -232,6 +213,7 @@ fn reads_agree_with_a_plain_map() {
                 index += 1;
                 records.commit(position(index));
             }
+            7 if rng.random() => drop(records.defragment().expect("rewrite")),
             7 => records.write_back.write_out().expect("write"),
             8 => records.flush().expect("flush"),
             _ => {
@@ -268,6 +250,11 @@ fn reads_agree_with_a_plain_map() {
             expected,
             "{from} ..= {to}"
         );
+        let within = model
+            .iter()
+            .filter(|(key, _)| (from..=to).contains(&key.revision()));
+        let crcs = within.map(|(key, pair)| u64::from(Summary::of(*key, pair).crc));
+        assert_eq!(records.sum(from, to), crcs.sum::<u64>());
         let stored = records.get(from).expect("get");
         if let Some(value) = model.get(&from.key()) {
             assert_eq!(stored.as_ref(), Some(value));
@@ -279,7 +266,7 @@ fn reads_agree_with_a_plain_map() {
         .iter()
         .map(|(key, value)| key.as_bytes().len() + value.len())
         .sum();
-    assert_eq!(records.size_in_use(), live as u64);
+    assert_eq!(records.write_back.segments().digest().bytes, live as u64);
     drop(records);
     // This fails if the number of records in the durable position is wrong.
     std::fs::remove_file(fixture.root.path().join("db/1.clean")).expect("an orderly close");
@@ -290,47 +277,14 @@ fn reads_agree_with_a_plain_map() {
 }
 
 #[test]
-fn keys_of_format_1_get_their_current_names() {
-    let fixture = Fixture::new();
-    let (records, _) = fixture.open(&options());
-    records.stage(vec![record(2, 0)], table("value"));
-    records.commit(position(1));
-    records.flush().expect("flush");
-    drop(records);
-    let disk = &fixture.disk.memory;
-    let (position_key, table_key) = (
-        Bytes::from_static(schema::POSITION),
-        schema::table_key(Table::Meta, b"key"),
-    );
-    let mut former = Batch::default();
-    for (key, name) in [(position_key, &b"p"[..]), (table_key, b"t\x01key")] {
-        let sealed = disk.get(&key).expect("get").expect("written");
-        let value = schema::unseal(&key, &sealed).expect("whole");
-        former.put(name, schema::seal(name, &value));
-        former.delete(key);
-    }
-    former.delete(schema::DIGEST);
-    disk.write(&former).expect("write");
-    // The second open finds what the first has written.
-    for _ in 0..2 {
-        let (records, recovered) = fixture.open(&options());
-        assert_eq!(recovered.position, Some(position(1)));
-        assert_eq!(&recovered.tables[0].2[..], b"value");
-        assert_eq!(all(&records), ["2.0"]);
-        drop(records);
-        assert_eq!(disk.get(b"p").expect("get"), None);
-    }
-}
-
-#[test]
 fn a_unit_that_was_not_finished_is_removed_at_open() {
     let fixture = Fixture::new();
     let (records, _) = fixture.open(&options());
     records.stage(vec![record(2, 0)], table("old"));
     records.commit(position(1));
     records.flush().expect("flush");
-    // Writes three chunks of records. The fourth batch, with the tables and the position, fails.
-    fixture.disk.writes_left.store(3, Ordering::SeqCst);
+    // The records fill several segments. The batch with the tables and the position fails.
+    fixture.disk.writes_left.store(0, Ordering::SeqCst);
     records.stage(
         (0..12_500).map(|sub| record(3, sub)).collect(),
         table("new"),
@@ -338,19 +292,16 @@ fn a_unit_that_was_not_finished_is_removed_at_open() {
     records.commit(position(2));
     assert!(matches!(records.flush(), Err(Error::Failed { .. })));
     drop(records);
-    let (from, to) = schema::record_bounds(Revision::default(), LAST);
-    let stored = fixture
-        .disk
-        .memory
-        .scan(&from, &to, Page::pairs(usize::MAX))
-        .expect("scan");
-    assert_eq!(stored.len(), 12_001, "three chunks are there");
+    assert!(fixture.segment_files().len() > 3);
 
     fixture.disk.writes_left.store(-1, Ordering::SeqCst);
     let (records, recovered) = fixture.open(&options());
     assert_eq!(recovered.position, Some(position(1)));
     assert_eq!(recovered.tables[0].2, "old");
     assert_eq!(all(&records), ["2.0"]);
+    assert!(fixture.segment_files().len() > 3, "a start removes nothing");
+    records.write_back.commit_now().expect("a commit");
+    assert_eq!(fixture.segment_files().len(), 1);
     // The log replays the same revisions.
     records.stage(
         (0..12_500).map(|sub| record(3, sub)).collect(),
@@ -494,8 +445,8 @@ fn the_writer_waits_when_too_much_is_unwritten() {
         unflushed_bytes_max: 1000,
         ..options()
     });
-    let gate = fixture.disk.gate.lock();
-    let value = Bytes::from(vec![7; 2 << 20]); // enough for the thread to start writing
+    let gate = records.write_back.generation.lock();
+    let value = pair(vec![7; 2 << 20]); // enough for the thread to start writing
     records.stage(vec![(record(2, 0).0, value)], Vec::new());
     records.commit(position(1));
     let writer = records.clone();
@@ -525,19 +476,11 @@ fn damage_is_found_and_named_and_nothing_is_changed() {
     records.stage((0..50).map(|sub| record(2, sub)).collect(), table("fine"));
     records.commit(position(1));
     records.flush().expect("flush");
-    let key = schema::record_key(&record(2, 7).0);
-    let good = fixture.disk.memory.get(&key).expect("get").expect("there");
-    let mut bad = good.to_vec();
-    *bad.last_mut().expect("not empty") ^= 1;
-    let put = |value: Option<Bytes>| {
-        let mut batch = Batch::default();
-        match value {
-            Some(value) => batch.put(key.clone(), value),
-            None => batch.delete(key.clone()),
-        }
-        fixture.disk.memory.write(&batch).expect("write");
-    };
-    put(Some(bad.into()));
+    let path = &fixture.segment_files()[0];
+    let good = std::fs::read(path).expect("read");
+    let mut bad = good.clone();
+    bad[good.windows(4).position(|it| it == b"2.7.").expect("there")] ^= 1;
+    std::fs::write(path, bad).expect("write");
     let error = records.get(Revision::new(2, 7)).expect_err("damaged");
     assert!(
         error.to_string().contains("the record of revision 2.7"),
@@ -552,14 +495,14 @@ fn damage_is_found_and_named_and_nothing_is_changed() {
         .map(|_| ())
         .expect_err("damaged");
     assert!(error.to_string().contains("2.7"), "{error}");
-    put(None);
+    std::fs::write(path, &good[..good.len() - 1]).expect("write");
     let error = fixture
         .try_open(&options())
         .map(|_| ())
-        .expect_err("one is missing");
-    assert!(error.to_string().contains("49 pairs"), "{error}");
+        .expect_err("the end is missing");
+    assert!(error.to_string().contains("cut short"), "{error}");
     assert_eq!(fixture.disk.writes.load(Ordering::SeqCst), writes);
-    put(Some(good));
+    std::fs::write(path, good).expect("write");
     fixture.try_open(&options()).expect("whole again");
 }
 

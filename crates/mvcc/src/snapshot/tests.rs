@@ -12,8 +12,8 @@ use crate::backend::schema::Table;
 use crate::error::Error;
 use crate::ledger::Entries;
 use crate::options::{EngineKind, Options};
-use crate::records::tests::seed;
-use crate::records::{Records, TableChange};
+use crate::records::tests::{pair, seed};
+use crate::records::{CompactionChanges, Records, TableChange};
 use crate::revision::{RevKey, Revision};
 
 fn open(dir: &Path, engine: EngineKind) -> Records {
@@ -23,7 +23,7 @@ fn open(dir: &Path, engine: EngineKind) -> Records {
             engine,
             ..Options::default()
         },
-        &mut |_| Ok(()),
+        |_| Ok(()),
     )
     .expect("open")
     .0
@@ -38,7 +38,7 @@ fn position(index: u64) -> Position {
 
 fn put(records: &Records, main: i64, value: Bytes) {
     let key = RevKey::new(Revision::new(main, 0), main % 7 == 0);
-    records.stage(vec![(key, value)], Vec::new());
+    records.stage(vec![(key, pair(value))], Vec::new());
     records.commit(position(main as u64));
 }
 
@@ -111,6 +111,14 @@ fn a_defragmentation_gives_way_to_a_snapshot() {
     let file = save(&mut reader(&from, 3001), dir.path());
     let to = open(&dir.path().join("to"), EngineKind::Redb);
     fill(&to, 2000);
+    let remove = |main| {
+        let deletes = vec![Revision::new(main, 0).key()];
+        to.append(CompactionChanges {
+            deletes,
+            tables: Vec::new(),
+        });
+    };
+    remove(2);
     // Simulates an installation that waits for the defragmentation to end.
     to.write_back
         .installs_waiting
@@ -121,16 +129,15 @@ fn a_defragmentation_gives_way_to_a_snapshot() {
         .installs_waiting
         .fetch_sub(1, Ordering::AcqRel);
     to.defragment().expect("no installation waits");
+    remove(3);
     std::thread::scope(|scope| {
-        let defragmenting = scope.spawn(|| {
-            while !matches!(to.defragment(), Err(Error::Superseded)) {
-                if to.write_back.installs.load(Ordering::Acquire) > 0 {
-                    return;
-                }
-            }
-        });
+        let defragmenting = scope.spawn(|| to.defragment());
         install(&to, &file, position(90)).expect("installed");
-        defragmenting.join().expect("no panic");
+        let outcome = defragmenting.join().expect("no panic");
+        assert!(
+            matches!(outcome, Ok(_) | Err(Error::Superseded)),
+            "{outcome:?}"
+        );
     });
     let last = Revision::new(3001, 0);
     assert_eq!(content(&to, last), content(&from, last));

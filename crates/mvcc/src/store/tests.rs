@@ -16,7 +16,7 @@ use super::*;
 use crate::jobs::{FINISHED, Job, SCHEDULED, encode_revision};
 use crate::open;
 use crate::options::{CompactionStep, EngineKind, Options};
-use crate::restore::restore;
+use crate::restore::{build_index, resume};
 use crate::write::{WriteTxn, Writer};
 
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -204,14 +204,14 @@ impl goldenscript::Runner for Runner {
                 let hash = self.store().hash_kv(revision)?;
                 writeln!(output, "{hash:?}")?;
             }
-            // records: every record in the engine.
+            // records: every stored record.
             "records" => {
                 let store = self.store();
                 store.flush()?; // carries out the deletions
-                store.scan_all(Revision::new(i64::MAX, 0), |key, value| {
-                    let pair = show(&Bytes::copy_from_slice(value)).expect("a pair");
-                    writeln!(output, "{key:?} {pair}").expect("into a string");
-                })?;
+                let records = &store.parts().records;
+                for (key, pair) in records.scan(Revision::default(), Revision::LAST, usize::MAX)? {
+                    writeln!(output, "{key:?} {}", show(&pair)?)?;
+                }
             }
             "status" => {
                 let store = self.store();
@@ -299,9 +299,8 @@ fn compact(writer: &mut Writer, revision: i64) {
 fn records(store: &Store) -> usize {
     store.flush().expect("flushes");
     let mut count = 0;
-    store
-        .scan_all(Revision::new(i64::MAX, 0), |_, _| count += 1)
-        .expect("reads");
+    let records = &store.parts().records;
+    records.each_summary(Revision::LAST, |_| count += 1);
     count
 }
 
@@ -580,7 +579,8 @@ fn no_revision_is_given_twice_when_the_newest_records_are_gone() {
     for name in [FINISHED, SCHEDULED] {
         let compacted = encode_revision(9);
         let tables = vec![(Table::Meta, Bytes::from_static(name), compacted)];
-        let (state, _) = restore(&store.parts().records, &tables).expect("reads");
+        let mut state = build_index(&store.parts().records.write_back.segments()).expect("reads");
+        resume(&mut state, &tables).expect("valid");
         assert_eq!(state.current(), 9);
     }
 }

@@ -87,7 +87,7 @@ fn engines_agree_with_a_plain_map() {
                 engine.maintain().expect("maintain");
             }
             if round % 14 == 0 {
-                engine.optimize_reads().expect("optimize");
+                engine.shrink().expect("shrink");
             }
             if round % 20 == 19 && kind != EngineKind::Memory {
                 engine.close().expect("close");

@@ -27,6 +27,7 @@ fn options(engine: EngineKind) -> Options {
     Options {
         engine,
         flush_interval: Duration::from_millis(20),
+        segment_bytes_min: 64 << 10,
         ..Options::default()
     }
 }
@@ -138,6 +139,8 @@ fn child() {
     let engine = engine.parse().expect("an engine");
     let (store, mut writer) = kvd_mvcc::open(Path::new(&dir), options(engine)).expect("open");
     let mut index = store.applied().map_or(0, |position| position.index);
+    // Segments are then rewritten after each compaction.
+    store.set_quota(0);
     println!("\nopened {index} 0");
     loop {
         index += 1;
@@ -165,6 +168,7 @@ fn kill_rounds(engine: EngineKind) {
         let flushed = run_and_kill(&mut rng, dir.path(), engine);
         let (store, _writer) = kvd_mvcc::open(dir.path(), options(engine)).expect("open");
         let index = check(&store, flushed.max(before));
+        store.scrub(&mut || true).expect("whole files");
         println!("{engine} round {round}: flushed {flushed}, found {index}");
         before = index;
         store.close();

@@ -340,7 +340,7 @@ fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
             engine.flush().expect("flush");
             flushed.push((recorder.count(), number));
             if rng.random_range(0..3) == 0 {
-                engine.optimize_reads().expect("optimize");
+                engine.flush().expect("a second flush");
             }
         }
     }

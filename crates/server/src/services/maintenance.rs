@@ -131,7 +131,9 @@ pub(super) async fn defragment_store(member: &MemberContext) -> Result<()> {
         metrics.backend_defrag.clone(),
     );
     let turn = member.scans.defragmentations.turn().await;
-    let copying = member.space.copying(member.store.size());
+    let copying = member
+        .space
+        .copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));
     // All of this runs in the closure, because it must go on if the caller gives up.
     off_thread(&member.store, move |store| {
         let _until_done = (copying, turn);

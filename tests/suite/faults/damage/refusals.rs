@@ -66,12 +66,12 @@ async fn kvutl_check_names_a_truncated_file_of_sled_and_a_damaged_spare_file() -
     Ok(())
 }
 
-/// The engine panics on a page of zeros. No further write follows, which would have shown openraft the fault.
+/// No further write follows, which would have shown openraft the fault.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_panic_of_the_engine_while_an_entry_is_applied_stops_the_member() -> Result<()> {
+async fn damage_that_is_met_while_an_entry_is_applied_stops_the_member() -> Result<()> {
     let mut cluster = filled(1, &[]).await?;
     let client = Client::builder(cluster.client_urls()).build()?;
-    // These push the page out of the engine's cache.
+    // These fill the segment, so that the next start does not read it.
     for batch in 0..120 {
         let put = |number| {
             Op::put(
@@ -92,7 +92,7 @@ async fn a_panic_of_the_engine_while_an_entry_is_applied_stops_the_member() -> R
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(
-        !status.success() && log.contains("the engine panicked"),
+        !status.success() && log.contains("the record of revision"),
         "{log}"
     );
     Ok(())

@@ -20,6 +20,7 @@ fn options(engine: EngineKind) -> Options {
     Options {
         engine,
         cache_bytes: 0,
+        segment_bytes_min: 128 << 10,
         ..Options::default()
     }
 }
@@ -35,7 +36,9 @@ fn write_history(dir: &Path, engine: EngineKind) -> Result<Option<LogicalDigest>
         }
         txn.delete_range(key(first / 2).as_bytes(), b"", false)?;
         txn.end();
-        writer.table_put(Table::AuthRoles, key(first % 7).into(), value(first).into());
+        for number in first..first + 10 {
+            writer.table_put(Table::AuthRoles, key(number).into(), value(number).into());
+        }
         if index == 30 {
             writer.compact(28)?;
         }

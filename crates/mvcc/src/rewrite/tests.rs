@@ -2,6 +2,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
@@ -17,6 +18,7 @@ const ENGINES: [EngineKind; 2] = [EngineKind::Redb, EngineKind::Sled];
 fn options(engine: EngineKind) -> Options {
     Options {
         engine,
+        segment_bytes_min: 64 << 10,
         ..Options::default()
     }
 }
@@ -36,11 +38,16 @@ fn put(writer: &mut Writer, index: u64, key: &str, bytes: usize) {
     writer.commit(position(index));
 }
 
-/// A store with most of its records compacted.
+/// A store with a tenth of its records compacted, too few for a rewrite in the background.
 fn full_of_holes(dir: &Path, engine: EngineKind) -> (Store, Writer) {
     let (store, mut writer) = open(dir, options(engine)).unwrap();
     for index in 1..=1_000 {
-        put(&mut writer, index, &format!("key {}", index % 40), 4_000);
+        put(
+            &mut writer,
+            index,
+            &format!("key {}", if index % 10 == 1 { 0 } else { index }),
+            4_000,
+        );
     }
     writer.table_put(Table::Lease, "lease".into(), "record".into());
     writer.commit(position(1_001));
@@ -52,6 +59,21 @@ fn full_of_holes(dir: &Path, engine: EngineKind) -> (Store, Writer) {
     store.wait_compacted(current);
     store.flush().unwrap();
     (store, writer)
+}
+
+fn segment_files(dir: &Path) -> Vec<fs::DirEntry> {
+    let entries = fs::read_dir(dir.join("db/1/segments")).unwrap();
+    entries.map(Result::unwrap).collect()
+}
+
+/// Waits until the files of the segments have at most `bytes`.
+fn until_files_fit(dir: &Path, bytes: u64) {
+    let deadline = Instant::now() + Duration::from_secs(120);
+    let length = |entry: &fs::DirEntry| entry.metadata().map_or(0, |it| it.len());
+    while segment_files(dir).iter().map(length).sum::<u64>() > bytes {
+        assert!(Instant::now() < deadline, "the space does not return");
+        thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn value_of(store: &Store, key: &str) -> Bytes {
@@ -87,7 +109,10 @@ fn space_is_given_back_and_nothing_is_lost() {
         let (hash, all) = (store.hash_kv(0).unwrap(), store.hash().unwrap());
         let done = store.defragment().unwrap();
         assert!(done.after < done.before, "{engine}: {done:?}");
-        assert!(done.after < 1_500_000, "{engine}: {done:?}");
+        assert!(
+            done.after < store.size_in_use() + 200_000,
+            "{engine}: {done:?}"
+        );
         assert_eq!(store.hash_kv(0).unwrap(), hash);
         assert_eq!(store.hash().unwrap(), all);
         put(&mut writer, 1_003, "after", 10);
@@ -110,7 +135,10 @@ fn reads_and_writes_continue_during_a_defragmentation() {
     thread::scope(|scope| {
         let writing = scope.spawn(|| {
             for index in 1_003..=last {
-                put(&mut writer, index, &format!("new {}", index % 10), 100);
+                if index % 100 == 0 {
+                    writer.compact(store.current_revision()).unwrap();
+                }
+                put(&mut writer, index, &format!("key {}", index * 7 % 500), 100);
             }
             done.store(true, Ordering::Release);
         });
@@ -128,31 +156,71 @@ fn reads_and_writes_continue_during_a_defragmentation() {
     store.defragment().unwrap();
     let hash = store.hash_kv(0).unwrap();
     store.close();
-    // Opened as after a crash: every record is checked and counted.
-    let clean: Vec<_> = fs::read_dir(dir.path().join("db"))
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some())
-        .collect();
-    for marker in clean {
-        fs::remove_file(marker).unwrap();
-    }
     let (store, _writer) = open(dir.path(), options(EngineKind::Redb)).unwrap();
     assert_eq!(store.applied().unwrap(), position(last));
     assert_eq!(store.hash_kv(0).unwrap(), hash);
+    store.scrub(&mut || true).unwrap();
 }
 
 #[test]
 fn a_copy_that_fails_leaves_the_store_as_it_was() {
     let dir = tempfile::tempdir().unwrap();
     let (store, mut writer) = full_of_holes(dir.path(), EngineKind::Redb);
-    // A file where the next generation's directory should be.
-    let next = dir.path().join("db").join("2");
-    fs::write(&next, b"in the way").unwrap();
+    // A folder where the next segment should be.
+    let count = segment_files(dir.path()).len();
+    let next = dir
+        .path()
+        .join(format!("db/1/segments/{:08}.seg", count + 1));
+    fs::create_dir(&next).unwrap();
     assert!(store.defragment().is_err());
     put(&mut writer, 1_003, "after", 10);
     store.flush().unwrap();
-    fs::remove_file(&next).unwrap();
+    fs::remove_dir(&next).unwrap();
     store.defragment().unwrap();
     assert_eq!(store.applied().unwrap(), position(1_003));
+}
+
+#[test]
+fn space_returns_by_itself_and_deleted_keys_stay_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options {
+        segment_bytes_min: 1 << 20,
+        flush_interval: Duration::from_millis(10),
+        ..Options::default()
+    };
+    let (store, mut writer) = open(dir.path(), options.clone()).unwrap();
+    for index in 1..=1_000 {
+        put(
+            &mut writer,
+            index,
+            &format!("{} {index}", index % 2),
+            12_000,
+        );
+    }
+    let mut txn = writer.txn();
+    txn.delete_range(b"0", b"1", false).unwrap();
+    txn.end();
+    put(&mut writer, 1_001, "last", 1);
+    writer.compact(store.current_revision()).unwrap();
+    writer.commit(position(1_002));
+    store.wait_compacted(store.current_revision());
+    store.flush().unwrap();
+    until_files_fit(dir.path(), store.size_in_use() * 13 / 10);
+    let hash = store.hash_history(0).unwrap();
+    store.close();
+    // The segment with the tombstones is rewritten, but some with the deleted pairs are not.
+    let (store, _writer) = open(dir.path(), options).unwrap();
+    store.defragment().unwrap();
+    assert_eq!((store.keys_count(), store.hash_kv(0).unwrap()), (501, hash));
+}
+
+#[test]
+fn near_the_quota_few_dead_records_stay() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, mut writer) = full_of_holes(dir.path(), EngineKind::Redb);
+    let live = store.size_in_use();
+    assert!(store.size() > live * 11 / 10);
+    store.set_quota(store.size());
+    writer.commit(position(1_003));
+    until_files_fit(dir.path(), live * 104 / 100);
 }

@@ -1,0 +1,60 @@
+//! Replaces what the page cache has of files by the bytes on the disk, so that a check sees the disk.
+//!
+//! It drops only one piece from the page cache at a time, so that clients' reads stay fast.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::num::NonZeroU64;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use rustix::fs::{Advice, fadvise};
+
+use crate::backend::read_error;
+use crate::error::{Error, Result};
+
+/// Size of a piece of a file. The page cache has no larger unit, and drops only whole ones.
+const PIECE_BYTES: u64 = 2 << 20;
+
+/// Called between two steps of a scrub. It may sleep. It returns false to end the scrub.
+pub type Pause<'a> = &'a mut dyn FnMut() -> bool;
+
+/// Reads all files below `path` from the disk into the page cache. Skips files that disappear, because
+/// engines and rewrites replace them.
+pub(crate) fn reload(path: &Path, pause: Pause<'_>) -> Result<()> {
+    let failed = |error: io::Error| match error.kind() {
+        ErrorKind::NotFound => Ok(()),
+        _ => Err(read_error(path, error)),
+    };
+    if !path.is_dir() {
+        return match read_file(path, pause) {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Error::Closed),
+            Err(error) => failed(error),
+        };
+    }
+    match fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Ok(entries) => entries.iter().try_for_each(|it| reload(&it.path(), pause)),
+        Err(error) => failed(error),
+    }
+}
+
+/// Returns false if `pause` has ended the read.
+fn read_file(path: &Path, pause: Pause<'_>) -> io::Result<bool> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut piece = vec![0; length.min(PIECE_BYTES) as usize];
+    for offset in (0..length).step_by(PIECE_BYTES as usize) {
+        fadvise(
+            &file,
+            offset,
+            NonZeroU64::new(PIECE_BYTES),
+            Advice::DontNeed,
+        )?;
+        file.read_at(&mut piece, offset)?;
+        if !pause() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
