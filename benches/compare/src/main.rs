@@ -15,6 +15,7 @@ mod load;
 mod neighbours;
 mod noop;
 mod report;
+mod scale;
 mod secure;
 mod servers;
 mod usage;
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use rustix::process::Signal;
 
 use crate::load::Workload;
 use crate::report::{Measurement, Report};
@@ -36,7 +38,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 18] = [
+const WORKLOADS: [&str; 19] = [
     "put",
     "range",
     "range1000",
@@ -55,6 +57,7 @@ const WORKLOADS: [&str; 18] = [
     "take-over",
     "failover",
     "neighbours",
+    "scale",
 ];
 
 /// Compares kvd with etcd on this machine.
@@ -74,9 +77,8 @@ struct Arguments {
     /// Repetitions of each measurement; the two sides take turns.
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// Keys of the workloads `store` and `take-over`.
-    #[arg(long, default_value_t = 1_000_000)]
-    keys: usize,
+    #[command(flatten)]
+    size: scale::Size,
     /// Members of the clusters, comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 3])]
     members: Vec<usize>,
@@ -168,10 +170,11 @@ async fn one_workload(
 ) -> Result<()> {
     let plain = !start.security.tls() && start.security.auth == Auth::None;
     match workload {
-        "store" | "growth" | "disk" if start.members != 1 => {}
+        "store" | "growth" | "disk" | "scale" if start.members != 1 => {}
         "failover" if start.members < 3 => {}
         // The tables of these workloads have no column for security, and a restart logs users out.
         "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
+        | "scale"
             if !plain =>
         {
             eprintln!("{workload} is not measured with TLS or users");
@@ -198,6 +201,13 @@ async fn one_workload(
                 report.neighbours.extend(measured);
             }
         }
+        "scale" => {
+            for kind in kinds(arguments, false) {
+                report
+                    .scale
+                    .extend(scale::measure(&kind, start, arguments.size).await?);
+            }
+        }
         "passed-on" => passed_on(arguments, start, report).await?,
         "take-over" => {
             let old = Cluster::start(&followed(arguments), start).await?;
@@ -205,7 +215,7 @@ async fn one_workload(
             let length = Duration::from_secs(arguments.seconds);
             report
                 .take_overs
-                .push(follow::measure(&old, &kvd, start, arguments.keys, length).await?);
+                .push(follow::measure(&old, &kvd, start, arguments.size.keys, length).await?);
         }
         "failover" => failovers(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
@@ -431,19 +441,19 @@ async fn store(
     report: &mut Report,
 ) -> Result<()> {
     let mut cluster = Cluster::start(&kind, start).await?;
-    load::fill(&cluster, arguments.keys, 256).await?;
+    load::fill(&cluster, arguments.size.keys, 256).await?;
     let filled = cluster.memory()?;
-    let restart = cluster.restart().await?;
+    let restart = cluster.restart(Signal::TERM).await?;
     load::touch(&cluster, 1000).await?;
     let restarted = cluster.memory()?;
     eprintln!(
         "store keys={} {}: {} MiB filled, restart {:?}, then {} MiB",
-        arguments.keys,
+        arguments.size.keys,
         kind.name(),
         filled / 1024 / 1024,
         restart,
         restarted / 1024 / 1024
     );
-    report.add_store(kind.name(), arguments.keys, filled, restart, restarted);
+    report.add_store(kind.name(), arguments.size.keys, filled, restart, restarted);
     Ok(())
 }

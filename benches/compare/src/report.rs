@@ -13,6 +13,7 @@ use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::neighbours::{self, Neighbour};
+use crate::scale::Step;
 use crate::usage::Measured;
 
 /// One measurement.
@@ -58,6 +59,8 @@ pub struct Report {
     pub failovers: Vec<Failover>,
     /// The effects of neighbours on a quiet client.
     pub neighbours: Vec<Neighbour>,
+    /// The costs of maintaining large stores.
+    pub scale: Vec<Step>,
 }
 
 fn version(program: &Path) -> Result<String> {
@@ -98,6 +101,7 @@ impl Report {
             take_overs: Vec::new(),
             failovers: Vec::new(),
             neighbours: Vec::new(),
+            scale: Vec::new(),
         })
     }
 
@@ -189,6 +193,7 @@ impl Report {
                 .iter()
                 .map(|take_over| format!("\n{take_over}\n")),
         );
+        text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text
     }

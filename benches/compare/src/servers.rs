@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -16,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
 
-use crate::secure::{Connection, Security, Setup};
+use crate::secure::{Auth, Connection, Security, Setup};
 
 /// Clock ticks in a second, as Linux reports CPU times to programs.
 const TICKS: f64 = 100.0;
@@ -97,7 +98,7 @@ pub fn pin_this_process(core: usize) -> Result<()> {
 impl Cluster {
     /// Starts `members` processes and waits until they serve.
     ///
-    /// Errors: when a process does not serve within two minutes.
+    /// Errors: when a process does not serve within ten minutes.
     pub async fn start(kind: &Kind, start: Start<'_>) -> Result<Cluster> {
         let mut builder = tempfile::Builder::new();
         builder.prefix("kvd-compare-");
@@ -167,7 +168,7 @@ impl Cluster {
     }
 
     async fn wait_ready(&self) -> Result<()> {
-        let end = Instant::now() + Duration::from_secs(120);
+        let end = Instant::now() + Duration::from_secs(600);
         for number in 0..self.ports.len() {
             loop {
                 let ask = async {
@@ -291,14 +292,51 @@ impl Cluster {
         Ok(kilobytes * 1024)
     }
 
-    /// Stops the servers with SIGTERM and starts them again on the same data. Returns the time from
+    /// Returns the bytes that the data directories and the logs take on the disk.
+    pub fn disk_bytes(&self) -> u64 {
+        disk_bytes(self.folder.path())
+    }
+
+    /// Returns the ports and the peer URL for one more member.
+    ///
+    /// Errors: no port is free.
+    pub fn next_member(&self) -> Result<((u16, u16), String)> {
+        let (client, peer) = (free_port()?, free_port()?);
+        let scheme = self.setup.scheme();
+        Ok(((client, peer), format!("{scheme}://127.0.0.1:{peer}")))
+    }
+
+    /// Starts the member with the ports of [`Cluster::next_member`] after it was added, without TLS and
+    /// users. Returns it as a cluster of its own.
+    ///
+    /// Errors: the process cannot be started.
+    pub fn join(&self, kind: &Kind, ports: (u16, u16)) -> Result<Cluster> {
+        let folder = tempfile::tempdir_in(self.folder.path().join(".."))?;
+        let (auth, all) = (Auth::None, [&self.ports[..], &[ports]].concat());
+        let setup = Setup::new(Security { auth, tls: false }, folder.path())?;
+        let mut arguments = command(kind, self.ports.len(), &all, folder.path(), &setup);
+        arguments.push("--initial-cluster-state=existing".to_owned());
+        let mut member = Cluster {
+            processes: Vec::new(),
+            commands: vec![arguments],
+            program: self.program.clone(),
+            ports: vec![ports],
+            folder,
+            pin: self.pin,
+            setup,
+        };
+        member.spawn()?;
+        Ok(member)
+    }
+
+    /// Stops the servers with `signal` and starts them again on the same data. Returns the time from
     /// the start to the first linearizable answer.
     ///
     /// Errors: when the servers do not come back.
-    pub async fn restart(&mut self) -> Result<Duration> {
+    pub async fn restart(&mut self, signal: Signal) -> Result<Duration> {
         for process in &mut self.processes {
             let pid = Pid::from_raw(i32::try_from(process.id())?).context("a process ID")?;
-            kill_process(pid, Signal::TERM)?;
+            kill_process(pid, signal)?;
             process.wait()?;
         }
         self.processes.clear();
@@ -315,6 +353,14 @@ impl Drop for Cluster {
             drop(process.kill());
             drop(process.wait());
         }
+    }
+}
+
+/// Returns the bytes of the files below `path`. Files that disappear meanwhile count as empty.
+fn disk_bytes(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|it| disk_bytes(&it.path())).sum(),
+        Err(_) => path.metadata().map_or(0, |it| it.blocks() * 512),
     }
 }
 
@@ -345,7 +391,7 @@ fn command(
         ("--initial-advertise-peer-urls", url(peer)),
         ("--initial-cluster", initial.join(",")),
         ("--log-level", "error".to_owned()),
-        ("--quota-backend-bytes", "8589934592".to_owned()),
+        ("--quota-backend-bytes", (128_u64 << 30).to_string()),
     ]
     .into_iter()
     .flat_map(|(flag, value)| [flag.to_owned(), value])
