@@ -435,6 +435,13 @@ impl Run<'_> {
                     (wanted..=last).contains(&range.last)
                         && self.has_wrong_clock(range.last, range.last)
                 });
+                // An earlier upload that was in flight at the moment bounds its times only by its arrival.
+                let catalog = self.catalog();
+                let in_flight = catalog
+                    .segments()
+                    .iter()
+                    .filter(|stored| stored.segment.kind == Kind::Delta && stored.written > moment);
+                let first = in_flight.fold(first, |first, it| first.min(it.segment.since + 1));
                 let is_disagreement = error.to_string().contains("clocks disagree");
                 assert!(
                     is_before_gap || is_disagreement && self.has_wrong_clock(first, last),
@@ -568,6 +575,9 @@ fn every_moment_that_an_audit_calls_restorable_equals_the_model() {
     };
     match number("KVD_SEED") {
         Some(seed) => run(&runtime, seed),
-        None => (0..number("KVD_SEEDS").unwrap_or(12)).for_each(|seed| run(&runtime, seed)),
+        // With seed 69, a write overtakes the upload of a wrong time.
+        None => (0..number("KVD_SEEDS").unwrap_or(11))
+            .chain([69])
+            .for_each(|seed| run(&runtime, seed)),
     }
 }
