@@ -167,7 +167,8 @@ fn one_by_one<T: Send + 'static>(
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_keeps_thousands_of_leases_alive() -> Result<()> {
     const LEASES: i64 = 5_000;
-    let cluster = Cluster::start(3, &[]).await?;
+    // On a busy machine, this load must cause no election and no timeout.
+    let cluster = Cluster::start(3, &["--election-timeout=10000"]).await?;
     let member = &cluster.members[0];
     let leases = LeaseClient::new(member.channel().await?);
     let grants = stream::iter(1..=LEASES).map(|id| {

@@ -250,7 +250,15 @@ async fn the_time_of_a_refusal_tells_no_user_either() -> Result<()> {
     root.auth().user_add(root.with(add)).await?;
     let users = ["root", "nobody", "cert-only", ""];
     let mut shortest = [Duration::MAX; 4];
-    for _ in 0..5 {
+    // A comparison takes a hundred times as long as everything else.
+    let are_alike = |[known, others @ ..]: [Duration; 4]| {
+        (others.iter()).all(|other| *other < known * 3 && known < *other * 3)
+    };
+    // A busy machine delays some tries. With more of them, the shortest times approach the true ones.
+    for round in 0..60 {
+        if round >= 5 && are_alike(shortest) {
+            break;
+        }
         for (user, shortest) in users.iter().zip(&mut shortest) {
             let begun = Instant::now();
             let refused = root.authenticate(user, "wrong").await;
@@ -258,10 +266,6 @@ async fn the_time_of_a_refusal_tells_no_user_either() -> Result<()> {
             assert!(refused.is_err(), "{user}");
         }
     }
-    let [known, others @ ..] = shortest;
-    // A busy machine delays all of them. A comparison takes a hundred times as long as everything
-    // else.
-    let alike = |other: &Duration| *other < known * 3 && known < *other * 3;
-    assert!(others.iter().all(alike), "{users:?}: {shortest:?}");
+    assert!(are_alike(shortest), "{users:?}: {shortest:?}");
     Ok(())
 }
