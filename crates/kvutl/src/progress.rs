@@ -2,16 +2,21 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressState, ProgressStyle};
+use console::Term;
+use indicatif::{
+    HumanBytes, ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressState, ProgressStyle,
+};
 
 use crate::args::{Command, SnapshotCommand};
 use crate::commands::restore::data_dir;
 
 const TICK: Duration = Duration::from_millis(100);
+const DRAWS_A_SECOND: u8 = 20;
 
 /// Shows what `command` does, for how long, and how much it has written. Dropping the bar ends it.
 pub(crate) fn of(command: &Command) -> ProgressBar {
@@ -33,9 +38,19 @@ pub(crate) fn of(command: &Command) -> ProgressBar {
         }
     };
     let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
+    // Otherwise the bar stays on standard error itself.
+    if let Ok(terminal) = own_terminal() {
+        bar.set_draw_target(ProgressDrawTarget::term(terminal, DRAWS_A_SECOND));
+    }
     bar.set_style(style(target));
     bar.enable_steady_tick(TICK);
     bar.with_message(what)
+}
+
+/// Returns a copy of standard error, which stays open while `check` silences an engine.
+fn own_terminal() -> io::Result<Term> {
+    let copy = io::stderr().as_fd().try_clone_to_owned()?;
+    Ok(Term::read_write_pair(io::stdin(), fs::File::from(copy)))
 }
 
 fn style(target: Option<PathBuf>) -> ProgressStyle {

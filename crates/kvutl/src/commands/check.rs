@@ -5,12 +5,15 @@
 //! and the digests of the store; whether log and store belong together; the hash of the history.
 //! It works on a copy of the store, because opening a store repairs it.
 
-use std::io::Write;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use kvd_raft::wal::{self, Inspection};
 use kvd_server::datadir::identity::{self, Identity};
 use kvd_server::datadir::{damage, log_location, spare};
+use rustix::stdio::{dup2_stderr, dup2_stdout};
 
 use super::scratch::Scratch;
 use super::store::store_dir;
@@ -147,13 +150,19 @@ fn check_log(
     Ok(Some(log))
 }
 
-/// Inspects a store without printing the panics of its engine. The result has them as problems.
-fn inspect_quietly(dir: &Path) -> kvd_mvcc::Result<kvd_mvcc::Inspection> {
-    let hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|_| {}));
-    let inspection = kvd_mvcc::inspect(dir);
-    std::panic::set_hook(hook);
-    inspection
+/// Runs `work`, and discards what it prints. A damaged engine panics, and sled prints a backtrace for each
+/// short read. The result of an inspection has the same faults as problems.
+fn quietly<T>(work: impl FnOnce() -> T) -> io::Result<T> {
+    let null = File::options().write(true).open("/dev/null")?;
+    let out = io::stdout().as_fd().try_clone_to_owned()?;
+    let err = io::stderr().as_fd().try_clone_to_owned()?;
+    io::stdout().flush()?;
+    dup2_stdout(&null)?;
+    dup2_stderr(&null)?;
+    let result = work();
+    dup2_stderr(err)?;
+    dup2_stdout(out)?;
+    Ok(result)
 }
 
 fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_>) -> Outcome {
@@ -161,7 +170,7 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
         return report.wrong("store", &"its directory is missing");
     }
     let scratch = Scratch::of(data_dir)?;
-    let inspection = match inspect_quietly(scratch.store()) {
+    let inspection = match quietly(|| kvd_mvcc::inspect(scratch.store()))? {
         Ok(inspection) => inspection,
         Err(error) => return report.wrong("store", &error),
     };
