@@ -4,6 +4,7 @@
 //! - [`ports`]: ports that no other test uses.
 //! - [`member`]: one `kvd` process: start, kill, pause, logs.
 //! - [`process`]: any other program with its log: `kvd` with unusual arguments, scripts.
+//! - [`printed`]: the commands that errors and the manual print.
 //! - [`relay`]: a slow or partly broken network between members.
 //! - [`shim`]: C libraries that are preloaded into a program.
 //! - [`tmpfs`]: a small disk to fill.
@@ -30,6 +31,7 @@ pub mod linearizable;
 pub mod member;
 pub mod pki;
 pub mod ports;
+pub mod printed;
 pub mod process;
 pub mod programs;
 pub mod relay;

@@ -5,6 +5,7 @@
 //! condition unknown, never good.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use crate::amounts::{counted, size};
 use crate::escape::{self, shell_word};
@@ -16,6 +17,8 @@ pub use crate::pb::kvdpb::condition::State;
 pub const WATCH_LAG: i64 = 10_000;
 /// The answer of a member to all calls while it replaces its store.
 pub const REPAIRING: &str = "this member repairs its damaged store from another member";
+/// The reason why a process that looks for its cluster does not answer the members.
+pub const NOT_JOINED: &str = "it runs, but has not joined the cluster";
 /// The steps that end a difference between members without a majority.
 pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Otherwise replace the members that \
                               are wrong. Then run `kvctl alarm disarm`.";
@@ -312,6 +315,14 @@ pub fn member_name(member: &Member) -> String {
 /// Returns the steps that end the alarm NOSPACE.
 pub fn no_space_remedy() -> String {
     format!("{FREE_SPACE}. Then run `kvctl alarm disarm`.")
+}
+
+/// Returns the step that finds the faults in the directories of a member.
+pub fn check_remedy(data_dir: &Path, wal_dir: Option<&Path>) -> String {
+    let word = |path: &Path| shell_word(path.as_os_str().as_encoded_bytes());
+    let wal = wal_dir.map_or_else(String::new, |dir| format!(" --wal-dir={}", word(dir)));
+    let data = word(data_dir);
+    format!("Stop the member, and check its data directory with `kvutl check{wal} -- {data}`.")
 }
 
 /// Returns the last resort after a quorum loss.

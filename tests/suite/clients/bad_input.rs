@@ -391,7 +391,7 @@ fn the_data_of_an_etcd_is_refused_and_left_alone() -> Result<()> {
     for part in [
         "d/member/snap/db",
         "the data of an etcd",
-        "kvutl migrate --from d --data-dir OTHER",
+        "kvutl migrate --from=d --data-dir=OTHER --name=default ",
     ] {
         ensure!(
             output_text(&output).contains(part),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::binary;
+use kvd_tests::member::{Member, binary};
 use kvd_tests::pki::Authority;
 use kvd_tests::ports::Port;
+use kvd_tests::printed;
 use kvd_tests::process::Process;
 use kvd_tests::wait;
 use rustix::process::Signal;
@@ -235,6 +236,46 @@ Error: the file is empty: nothing was written
 exit Some(1)
 "#;
     assert_eq!(without_times(&transcript)?, expected);
+    let member = &cluster.members[0];
+    printed::at(member, printed::command(&transcript, "kvctl put")?)?;
+    assert_eq!(printed::at(member, "kvctl get old/color")?, "old/color\n\n");
+    assert_eq!(
+        printed::at(member, printed::command(&transcript, "kvctl del")?)?,
+        "1\n"
+    );
+    follow_hints_about_leases(member)
+}
+
+/// Follows the hints of `txn` and `import`.
+fn follow_hints_about_leases(member: &Member) -> Result<()> {
+    let run = |line: &str| printed::at(member, line);
+    let txn = |flag: &str| format!("printf '\\nput held 1 {flag}\\n\\n\\n' | kvctl txn");
+    let hint = run(&format!("! {} 2>&1", txn("--ttl=10m")))?;
+    let granted = run(&printed::command(&hint, "kvctl lease grant")?.replace("TTL", "10m"))?;
+    let lease = granted.split(' ').nth(1).context("an ID")?;
+    run(&txn(&format!("--lease={lease}")))?;
+    ensure!(run(&format!("kvctl lease timetolive {lease} --keys"))?.contains("[held]"));
+
+    // The revocation stands for another cluster, which lacks the lease.
+    let of_etcdctl = run("kvctl get held -w json")?;
+    let import = |text: &str| format!("echo '{text}' | kvctl import");
+    let exported = run("kvctl export held")?;
+    run(&format!("kvctl lease revoke {lease}"))?;
+    let hint = run(&format!("! {} 2>&1", import(&of_etcdctl)))?;
+    assert_eq!(printed::command(&hint, "kvctl")?, "kvctl export");
+    let mut without_lease: serde_json::Value = serde_json::from_str(&of_etcdctl)?;
+    without_lease["kvs"][0]
+        .as_object_mut()
+        .context("a pair")?
+        .remove("lease");
+    for (input, has_lease) in [(exported, true), (without_lease.to_string(), false)] {
+        run(&import(&input))?;
+        assert_eq!(
+            run("kvctl get held -w json")?.contains("\"lease\""),
+            has_lease
+        );
+        assert_eq!(run("kvctl del held")?, "1\n");
+    }
     Ok(())
 }
 

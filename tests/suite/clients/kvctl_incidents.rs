@@ -88,18 +88,9 @@ fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
 
 /// Starts a member without its data, and with the flags or variables that a command has printed.
 async fn rejoin(cluster: &mut Cluster, index: usize, printed: &str) -> Result<()> {
-    let flag = |word: &str| match word.strip_prefix("ETCD_").and_then(|it| it.split_once('=')) {
-        Some((name, value)) => Some(format!(
-            "--{}={value}",
-            name.to_lowercase().replace('_', "-")
-        )),
-        None => (word.starts_with("--") && word.contains('=')).then(|| word.to_owned()),
-    };
-    let printed = printed.replace(['\'', '"'], "");
-    let flags: Vec<String> = printed.split_whitespace().filter_map(flag).collect();
     let member = &mut cluster.members[index];
     std::fs::remove_dir_all(member.data_dir())?;
-    member.add_arguments(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+    kvd_tests::printed::add_settings(member, printed);
     cluster.restart(index).await
 }
 

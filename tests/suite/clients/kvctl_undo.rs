@@ -171,6 +171,7 @@ async fn a_prefix_that_was_compacted_away_comes_back_from_the_backup() -> Result
         "diff app/ --from=6",
         "revert app/ --to=6",
         "diff --from=1h",
+        "history app/gone",
     ] {
         let (is_ok, text) = run(member, line)?;
         ensure!(!is_ok && text.contains("--from-backup"), "{line}: {text}");

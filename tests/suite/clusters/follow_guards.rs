@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, WireError};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::copy_dir;
-use kvd_tests::{http, wait};
+use kvd_tests::{http, printed, wait};
 
 use super::follow::{SOON, TAKE_OVER, client, follow, kvctl, said, wait_phase};
 
@@ -77,7 +77,7 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
         Ok(old.set("lost", "1").await?)
     })
     .await?;
-    wait::until("the fence and a finding", SOON, || async {
+    let findings = wait::until("the fence and a finding", SOON, || async {
         let refusal = old
             .set("lost", "2")
             .await
@@ -86,11 +86,20 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
         ensure!(refusal == Some(WireError::CorruptCluster));
         let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
         ensure!(findings.contains("the two differ"), "{findings}");
-        Ok(())
+        Ok(findings)
     })
     .await?;
 
-    said(kvctl(&cluster, &["follow", "finish"])?)?;
+    let member = &cluster.members[0];
+    let status = printed::command(&findings, "kvctl follow status")?;
+    wait::until("the reason", SOON, || async {
+        let reason = printed::at(member, status)?;
+        ensure!(reason.contains("stop its members"), "{reason}");
+        Ok(())
+    })
+    .await?;
+    let logs: String = cluster.members.iter().map(|it| it.log()).collect();
+    printed::at(member, printed::command(&logs, "kvctl follow finish")?)?;
     wait::until("the end of the guard", SOON, || async {
         let findings = String::from_utf8(kvctl(&cluster, &["doctor"])?.stdout)?;
         ensure!(!findings.contains("the two differ"), "{findings}");

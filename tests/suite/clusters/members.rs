@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::http;
 use kvd_tests::member::Member;
+use kvd_tests::printed;
 use kvd_tests::relay::Network;
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, SHORT_PATIENCE, Workload, read_back, verify};
@@ -371,7 +372,15 @@ async fn a_member_that_was_down_when_it_was_removed_learns_of_it_and_does_not_co
         "{}",
         member.log()
     );
+    let log = member.log();
     ensure!(list(&cluster.members[leader]).await?.len() == 2);
+
+    let line = printed::command(&log, "kvctl member add")?;
+    let variables = printed::at(&cluster.members[leader], line)?;
+    std::fs::remove_dir_all(cluster.members[gone].data_dir())?;
+    printed::add_settings(&mut cluster.members[gone], &variables);
+    cluster.restart(gone).await?;
+    ensure!(id_of(&cluster.members[gone]).await? != id);
     Ok(())
 }
 
@@ -424,11 +433,18 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
         "has already been bootstrapped",
     )
     .await?;
+    let log = cluster.members[lost].log();
+    let by_id = printed::command(&log, "kvctl member replace")?;
+    assert_eq!(by_id, format!("kvctl member replace {id:x}"));
     cluster.members[lost].add_arguments(&["--initial-cluster-state", "existing"]);
     refused(&mut cluster.members[lost], &all, "has been started before").await?;
-    remove(&cluster.members[0], id).await?;
-    let url = cluster.members[lost].peer_url();
-    add(&cluster.members[0], &url, false).await?;
+    let log = cluster.members[lost].log();
+    let by_name = printed::command(&log, "kvctl member replace")?;
+    let flags = wait::until("the replacement", AGREE, || async {
+        printed::at(&cluster.members[0], by_name)
+    })
+    .await?;
+    printed::add_settings(&mut cluster.members[lost], &flags);
     cluster.members[lost].start(&all)?;
     cluster.members[lost].wait_ready(READY_DEADLINE).await?;
     cluster.equal_hashes(AGREE).await?;

@@ -18,6 +18,7 @@ use kvd_client::{
 use kvd_tests::http;
 use kvd_tests::member::{binary, copy_dir};
 use kvd_tests::ports::Port;
+use kvd_tests::printed;
 use kvd_tests::process::{Process, kvd};
 use kvd_tests::programs::{self, etcd};
 use kvd_tests::wait;
@@ -379,10 +380,26 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
 
     let source = folder.path().join("killed");
     copy_dir(&source, &folder.path().join("theirs"))?;
-    let mut command = Command::new(binary("kvutl")?);
-    command.arg("migrate").arg("--from").arg(&source);
-    command.arg("--data-dir").arg(folder.path().join("ours"));
-    let said = succeed(command.args(ONE).output())?;
+    // kvd refuses etcd's directory, and prints the command that converts it.
+    let ports = [Port::reserve()?, Port::reserve()?];
+    let listen = |port: &Port| format!("http://127.0.0.1:{}", port.number());
+    let mut command = kvd(&ONE)?;
+    command.args([
+        "--data-dir",
+        "killed",
+        "--listen-peer-urls",
+        &listen(&ports[0]),
+    ]);
+    for flag in ["--listen-client-urls", "--advertise-client-urls"] {
+        command.args([flag, &listen(&ports[1])]);
+    }
+    let refusal = String::from_utf8(command.current_dir(folder.path()).output()?.stderr)?;
+    let line = printed::command(&refusal, "kvutl migrate")?.replace("OTHER", "ours");
+    ensure!(
+        line.contains(" --initial-cluster='one=http://127.0.0.1:2' "),
+        "{line}"
+    );
+    let said = printed::succeed(printed::shell(&line)?.current_dir(folder.path()))?;
     println!("{said}");
     let taken = said.split_once("entries taken from it: ");
     let taken = taken.and_then(|(_, rest)| rest.lines().next());

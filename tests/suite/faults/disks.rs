@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, copy_dir};
-use kvd_tests::{shim, wait};
+use kvd_tests::{printed, shim, wait};
 use rand::RngCore;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -132,12 +132,12 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     })
     .await?;
 
-    // Apply the remedy from the message.
-    let replaced = cluster.members[leader].kvctl(&["member", "replace", &name])?;
-    ensure!(replaced.status.success(), "{replaced:?}");
+    // The leader's remedy has the ID instead of the name.
+    let log = cluster.members[leader].log();
+    let line = printed::command(&log, "kvctl member replace")?;
+    let flags = printed::at(&cluster.members[leader], line)?;
     fs::remove_dir_all(&data)?;
-    let flags = String::from_utf8(replaced.stdout)?.replace('\'', "");
-    cluster.members[away].add_arguments(&flags.split_whitespace().collect::<Vec<_>>());
+    printed::add_settings(&mut cluster.members[away], &flags);
     cluster.restart(away).await?;
     assert_eq!(get(&cluster, away, "since").await?.context("since")?, "1");
     Ok(())

@@ -3,25 +3,16 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::member::binary;
-use kvd_tests::{process, wait};
+use kvd_tests::{printed, process, wait};
 
 /// Runs a line of a shell in `folder`, with kvctl on the search path. Returns true if it succeeds, its
 /// output and its errors.
 fn shell(folder: &Path, line: &str) -> Result<(bool, String, String)> {
-    let programs = binary("kvctl")?.with_file_name("");
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
-    let mut command = Command::new("sh");
-    command
-        .current_dir(folder)
-        .env("PATH", path)
-        .args(["-ec", line]);
-    let output = process::run_with(&mut command, "")?;
+    let output = process::run_with(printed::shell(line)?.current_dir(folder), "")?;
     let (out, err) = (
         String::from_utf8(output.stdout)?,
         String::from_utf8(output.stderr)?,
@@ -144,7 +135,7 @@ fn the_script_for_kubernetes_keeps_a_ca_that_openssl_has_made() -> Result<()> {
     );
     let lines = format!(
         "openssl ecparam -name prime256v1 -genkey -noout -out ca.key
-         openssl req -x509 -new -key ca.key -days 3650 -subj /CN=kvd-ca -out ca.crt
+         openssl req -x509 -new -key ca.key -days 3000 -subj /CN=kvd-ca -out ca.crt
          cp ca.crt first-ca
          '{script}' . prod; '{script}' . prod; '{script}' new
          cmp ca.crt first-ca
@@ -155,5 +146,13 @@ fn the_script_for_kubernetes_keeps_a_ca_that_openssl_has_made() -> Result<()> {
     succeed(folder.path(), &lines)?;
     let secrets = fs::read_to_string(folder.path().join("secrets.yaml"))?;
     assert_eq!(secrets.matches("\n  tls.crt: LS0t").count(), 3, "{secrets}");
+
+    // The warning about a CA that expires first ends with its remedy.
+    succeed(folder.path(), "mkdir certs; cp ca.crt ca.key certs")?;
+    let issue = "kvctl certs user ann --days=3100 2>&1";
+    let warning = succeed(folder.path(), issue)?;
+    succeed(folder.path(), printed::command(&warning, "kvctl certs")?)?;
+    let output = succeed(folder.path(), issue)?;
+    ensure!(!output.contains("The CA expires"), "{output}");
     Ok(())
 }

@@ -95,7 +95,7 @@ async fn parse_op(line: &[u8], to: &mut Streams<'_>) -> Result<Op, Failure> {
     Ok(match op {
         LineOp::Put(args) if args.ttl.is_some() => {
             return Err(Failure::invalid_input(
-                "a transaction cannot grant a lease: use `kvctl lease grant` before it, and --lease",
+                "a transaction cannot grant a lease: run `kvctl lease grant TTL` before it, and use --lease",
             ));
         }
         LineOp::Put(args) => {

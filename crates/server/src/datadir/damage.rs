@@ -11,13 +11,9 @@ use std::time::SystemTime;
 use kvd_mvcc::EngineKind;
 use serde::{Deserialize, Serialize};
 
-use super::{identity, sealed, spare};
+use super::{identity, remedies, sealed, spare};
 use crate::config::Config;
 use crate::error::{Error, Result};
-
-/// The way back if no member has a healthy store.
-pub(crate) const WAY_BACK: &str = "move the data directory away and restore the cluster from a backup, with \
-                                   `kvutl restore` or `kvutl snapshot restore` (docs/damage.md)";
 
 const MARKER: &str = "damaged";
 
@@ -168,7 +164,8 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
     }
     if !can_be_repaired(config) {
         return Err(Error::Unrepairable(format!(
-            "{damage}; no other member has a copy, and nothing was removed: {WAY_BACK}"
+            "{damage}; no other member has a copy, and nothing was removed: {}",
+            remedies::way_back(config, true)
         )));
     }
     let marker = Marker {

@@ -12,7 +12,7 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 
 use crate::config::Config;
-use crate::datadir::identity;
+use crate::datadir::{identity, remedies};
 use crate::error::{Error, Result};
 
 /// Mode of the directories. Other users must not read keys and values.
@@ -121,14 +121,9 @@ fn refuse_etcds(config: &Config) -> Result<()> {
     if !database.exists() {
         return Ok(());
     }
-    let mut from = config.data_dir.display().to_string();
-    if let Some(wal_dir) = &config.wal_dir {
-        from = format!("{from} --from-wal-dir {}", wal_dir.display());
-    }
     let what = format!(
-        "this is the data of an etcd, which kvd does not use as it is. Stop that etcd, make a data \
-         directory of kvd with `kvutl migrate --from {from} --data-dir OTHER`, and start kvd with \
-         --data-dir OTHER"
+        "this is the data of an etcd, which kvd does not use as it is. {}",
+        remedies::migration(config)
     );
     Err(Error::Identity {
         path: database,

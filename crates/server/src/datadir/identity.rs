@@ -22,6 +22,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
+use kvd_api::escape::shell_word;
 use kvd_api::pb::etcdserverpb::Member as MemberRecord;
 use kvd_autopilot::bootstrap::Founder;
 use kvd_raft::Member;
@@ -259,10 +260,13 @@ fn refuse_removed(config: &Config) -> Result<()> {
     }
     let what = match fs::read_to_string(&path) {
         Ok(text) if text.starts_with(OUTDATED) => text,
-        Ok(_) => "the member has been permanently removed from the cluster, and an ID never comes \
-                  back: remove the data directory, add the member again with `kvctl member add` unless \
-                  `kvctl member replace` has done that, and start it with --initial-cluster-state=existing"
-            .to_owned(),
+        Ok(_) => format!(
+            "the member has been permanently removed from the cluster, and an ID never comes back: remove \
+             the data directory, add the member again with `kvctl member add --peer-urls={} -- {}` unless \
+             `kvctl member replace` has done that, and start it with the settings that the command prints",
+            shell_word(config.peer_urls.join(",")),
+            shell_word(&config.name)
+        ),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(Error::Io { path, source }),
     };

@@ -6,6 +6,7 @@ pub mod forced;
 pub mod identity;
 pub mod log_location;
 pub(crate) mod origin;
+pub(crate) mod remedies;
 mod sealed;
 pub mod snapshot;
 pub mod space;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use kvd_api::amounts::counted;
-use kvd_api::health::{Condition, Figures, WATCH_LAG};
+use kvd_api::health::{Condition, Figures, WATCH_LAG, check_remedy};
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use parking_lot::RwLock;
 
@@ -63,7 +63,7 @@ impl MemberContext {
                     "the records of {} cannot be read: {error}",
                     self.config.name
                 ),
-                "Stop the member, and check its data directory with `kvutl check`.",
+                check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
             )]
         });
         conditions.extend([self.disk_space(), self.log(), self.panics()]);

@@ -258,6 +258,11 @@ async fn a_restored_cluster_begins_a_history_of_its_own() -> Result<()> {
     ];
     let question = String::from_utf8(new.members[0].kvctl(&revert)?.stderr)?;
     ensure!(question.contains("from another cluster"), "{question}");
+    for command in [["diff", "a", "--from=2"], ["get", "a", "--rev=2"]] {
+        let output = new.members[0].kvctl(&[&command, &revert[3..]].concat())?;
+        let warns = String::from_utf8_lossy(&output.stderr).contains("from another cluster");
+        ensure!(output.status.success() && warns, "{output:?}");
+    }
     new.members[0].kill()?;
 
     let dir = new.folder().join("restored");

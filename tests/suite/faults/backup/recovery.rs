@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::wait;
+use kvd_tests::{printed, wait};
 
 use super::audits::start;
 use super::bucket::Bucket;
@@ -87,6 +87,53 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     Ok(())
 }
 
+/// Runs the `kvutl backup delete` in `advice`. It refuses at first, because the history has recent uploads.
+fn delete_history(bucket: &Bucket, advice: &str) -> Result<()> {
+    let line = printed::command(advice, "kvutl backup delete")?;
+    let run = |line: &str| printed::succeed(printed::shell(line)?.envs(bucket.variables()));
+    let refusal = run(line).err().context("a refusal")?;
+    ensure!(refusal.to_string().contains("add --force"), "{refusal}");
+    run(&format!("{line} --force")).map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let history = lose_cluster(&bucket).await?;
+    let mut cluster = Cluster::prepare(3, &["--backup-to", URL, "--backup-interval=200ms"])?;
+    cluster.members.iter_mut().for_each(|it| bucket.give_to(it));
+    cluster.start_all().await?;
+    let advice = wait::until("the notice", SOON, || async {
+        let said = String::from_utf8(cluster.members[0].kvctl(&["doctor"])?.stdout)?;
+        ensure!(said.contains("has started empty"), "{said}");
+        Ok(said)
+    })
+    .await?;
+    let line = printed::command(&advice, "kvutl restore")?;
+    let own_flags = |member: &Member| {
+        let (data_dir, name, url) = (member.data_dir(), member.name(), member.peer_url());
+        let data_dir = data_dir.display();
+        format!("--data-dir={data_dir} --name={name} --initial-advertise-peer-urls={url} ")
+    };
+    let all_flags: Vec<String> = cluster.members.iter().map(own_flags).collect();
+    let printed_flags = all_flags.iter().find(|flags| line.contains(*flags));
+    let printed_flags = printed_flags.with_context(|| line.to_owned())?;
+    for (member, flags) in cluster.members.iter_mut().zip(&all_flags) {
+        lose_disk(member)?;
+        let mut restore = printed::shell(&line.replace(printed_flags, flags))?;
+        printed::succeed(restore.envs(bucket.variables()))?;
+    }
+    cluster.start_all().await?;
+    put(&cluster.members[0], "a", "newer", 0).await?;
+    let first = kvctl(&cluster.members[2], &["get", "a", "--rev=2"])?;
+    ensure!(first == "a\nsaved\n" && value(&cluster, 1)? == "newer\n");
+    drop(cluster);
+    delete_history(&bucket, &advice)?;
+    let folder = format!("/{history}/");
+    ensure!(!bucket.names().iter().any(|name| name.contains(&folder)));
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<()> {
     let bucket = Bucket::start().await?;
@@ -111,7 +158,8 @@ async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "saved\n");
     ensure!(put(&cluster.members[0], "a", "again", 0).await? > seen + 1_000_000_000);
-    Ok(())
+    drop(cluster);
+    delete_history(&bucket, &log)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -172,6 +220,10 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     let status = wait_fresh(first).await?;
     lose_disk(first)?;
     fails_to_start(first, "a running cluster calls this member").await?;
+    // Of two members, one is no quorum, so the printed command must change nothing.
+    let log = first.log();
+    let refusal = printed::at(second, printed::command(&log, "kvctl member replace")?);
+    ensure!(refusal.is_err_and(|error| error.to_string().contains("which is no quorum")));
     second.kill()?;
     let advice = format!(
         "--restore-history={}",

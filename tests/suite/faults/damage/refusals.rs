@@ -3,27 +3,29 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
+use kvd_api::health::check_remedy;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
 use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
-use kvd_tests::{damage, shim, wait};
+use kvd_tests::{damage, printed, shim, wait};
 
 use super::{NEEDLE, SOON, filled, read_all, start, store_dir, until_repaired};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
-    let mut cluster = filled(1, &[]).await?;
+    let folder = tempfile::tempdir()?;
+    let url = format!("file://{}", folder.path().display());
+    let mut cluster = filled(1, &["--backup-to", &url]).await?;
+    let snapshot = cluster.folder().join("snapshot").display().to_string();
+    let saving = format!("kvctl backup now; kvctl snapshot save {snapshot}");
+    wait::until("a backup", SOON, || async {
+        printed::at(&cluster.members[0], &saving)
+    })
+    .await?;
     cluster.members[0].terminate(SOON).await?;
     let store = store_dir(&cluster.members[0]);
-    let check = || {
-        let data_dir = store.join("../..");
-        anyhow::Ok(
-            std::process::Command::new(binary("kvutl")?)
-                .arg("check")
-                .arg(data_dir)
-                .output()?,
-        )
-    };
+    let remedy = check_remedy(&cluster.members[0].data_dir(), None);
+    let check = || anyhow::Ok(printed::shell(printed::command(&remedy, "kvutl check")?)?.output()?);
     damage::flip(&store, NEEDLE)?;
     let output = check()?;
     let report = String::from_utf8_lossy(&output.stdout);
@@ -43,7 +45,21 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     damage::flip(&store, &[&[NEEDLE[0] ^ 0x10], &NEEDLE[1..]].concat())?;
     ensure!(check()?.status.success());
     start(&mut cluster, 0)?;
-    until_repaired(&cluster.members[0], 0).await
+    until_repaired(&cluster.members[0], 0).await?;
+
+    let restore = printed::command(&log, "kvutl restore")?;
+    let of_snapshot = printed::command(&log, "snapshot restore")?.replace("FILE", &snapshot);
+    for line in [
+        restore.replace("URL", &url),
+        restore.replace("restore URL", &of_snapshot),
+    ] {
+        cluster.members[0].kill()?;
+        fs::remove_dir_all(cluster.members[0].data_dir())?;
+        printed::succeed(&mut printed::shell(&line)?)?;
+        start(&mut cluster, 0)?;
+        until_repaired(&cluster.members[0], 0).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,6 +79,9 @@ async fn kvutl_check_names_a_truncated_file_of_sled_and_a_damaged_spare_file() -
         report.contains("store: DAMAGED") && report.contains("spare cannot be read"),
         "{output:?}"
     );
+    ensure!(!report.contains("failed to read"), "{report}");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(!errors.contains("Backtrace"), "{errors}");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
-use kvd_tests::{damage, http, programs, wait};
+use kvd_tests::{damage, http, printed, programs, wait};
 
 use super::{
     FLAGS, NEEDLE, SOON, fill, filled, read_all, start, store_dir, until_logged, until_repaired,
@@ -118,11 +118,28 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
         );
         ensure!(read_all(member).await.is_err());
     }
+    wait::until("the advice", SOON, || async {
+        let advice = printed::at(&cluster.members[0], "! kvctl get key00500 2>&1")?;
+        ensure!(
+            advice.contains("start the others, and name one with --endpoints"),
+            "{advice}"
+        );
+        Ok(())
+    })
+    .await?;
     cluster.members[0].kill()?;
     ensure!(cluster.members[1].terminate(SOON).await?.success());
     for index in 0..3 {
         start(&mut cluster, index)?;
     }
+    let get = format!(
+        "kvctl get key00500 --endpoints={}",
+        cluster.members[2].client_url()
+    );
+    let pair = wait::until("the remedy", SOON, || async {
+        printed::at(&cluster.members[0], &get)
+    });
+    ensure!(pair.await?.contains("value-00500-"));
     until_repaired(&cluster.members[0], 1).await?;
     until_repaired(&cluster.members[1], 1).await
 }

@@ -217,7 +217,11 @@ pub(in super::super) async fn diff(
     let prefix = prefix(&args.words)?;
     let (viewer, with_values) = (Viewer::new(&args.view)?, !args.keys_only);
     let client = &Session::open(globals, to).await?.client;
-    let difference = match Backup::open(&args.backup, Cluster::Open(client), to).await? {
+    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    if let Some(backup) = &backup {
+        backup.warn(client, to).await?;
+    }
+    let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
             let older = backup.state(&args.from, bounds.clone(), to).await?;

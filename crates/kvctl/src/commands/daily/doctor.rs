@@ -13,8 +13,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use kvd_api::health::{Condition, State};
-use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
+use kvd_client::{Client, WireError};
 use serde_json::{Value, json};
 
 use super::super::receiving::Receiving;
@@ -107,10 +107,21 @@ pub(in super::super) async fn doctor(
     Err(Failure::silent(failure::ERROR))
 }
 
+/// Explains a refused list of the members. A member needs no leader for that, unless it has not joined.
+fn with_waiting_hint(failure: Failure) -> Failure {
+    match failure.message == WireError::NoLeader.message() {
+        true => failure.with_more(
+            "This process has not joined a cluster. `kvctl autopilot status` tells what it waits for. \
+             For the state of the cluster, name another member with --endpoints.\n",
+        ),
+        false => failure,
+    }
+}
+
 async fn examine(client: &Client) -> Result<Examination, Failure> {
     let is_read_confirmed = client.member_list(true).await.is_ok();
     let began = SystemTime::now();
-    let contacts = roster::contacts(client).await?;
+    let contacts = roster::contacts(client).await.map_err(with_waiting_hint)?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let questions = contacts.iter().map(|it| ask(client, it, &members, began));
     let measuring = flood::measure(client, &contacts);

@@ -25,6 +25,10 @@ const TOMBSTONE: u8 = b't';
 /// Length of an encoded revision without the mark.
 const REVISION_LEN: usize = 17;
 
+/// The remedy for a point that the server no longer has.
+pub(super) const BACKUP_HINT: &str =
+    "A continuous backup may have it: add --from-backup=URL, with the URL in --backup-to of kvd.\n";
+
 /// The changes of a key or folder, as a server would return them.
 pub(super) struct Changes {
     pub(super) events: Vec<Event>,
@@ -127,20 +131,38 @@ impl Backup {
 
     /// Returns a line that names the history, and a warning unless the cluster of `client` writes it.
     pub(super) async fn origin(&self, client: &Client) -> Vec<String> {
+        [self.source()]
+            .into_iter()
+            .chain(self.warning(client).await)
+            .collect()
+    }
+
+    /// Prints the origin of the history, unless the cluster of `client` writes it.
+    pub(super) async fn warn(&self, client: &Client, to: &mut Streams<'_>) -> Result<(), Failure> {
+        match self.warning(client).await {
+            Some(warning) => notify(to, &format!("{}\n{warning}", self.source())),
+            None => Ok(()),
+        }
+    }
+
+    fn source(&self) -> String {
         let name = &self.history.name;
-        let source = format!("The source is the history {name} in {}.", self.destination);
-        let warning = match own_history(client).await {
-            Ok(own) if own == *name => return vec![source],
-            Ok(own) => format!(
+        format!("The source is the history {name} in {}.", self.destination)
+    }
+
+    /// Returns a warning unless the cluster of `client` writes this history.
+    async fn warning(&self, client: &Client) -> Option<String> {
+        match own_history(client).await {
+            Ok(own) if own == self.history.name => None,
+            Ok(own) => Some(format!(
                 "Warning: this cluster writes the history {own}. The source is from another cluster, or from \
                  before a restore."
-            ),
-            Err(failure) => format!(
+            )),
+            Err(failure) => Some(format!(
                 "Warning: the source may be from another cluster. The history of this one is not known: {}.",
                 failure.message
-            ),
-        };
-        vec![source, warning]
+            )),
+        }
     }
 
     /// Returns the pairs between two bounds, as a range request has them, at a revision or time. It reads
@@ -229,6 +251,7 @@ pub(in super::super) async fn range_in_backup(
     let Some(backup) = Backup::open(source, Cluster::Open(client), to).await? else {
         return Ok(None);
     };
+    backup.warn(client, to).await?;
     let revision = request.revision.to_string();
     let point = if at.is_empty() { &revision } else { at };
     let bounds = (request.key.clone(), request.range_end.clone());
@@ -258,10 +281,10 @@ pub(in super::super) async fn range_in_backup(
 
 /// Names `--from-backup` in a failure about a point that the server no longer has.
 pub(in super::super) fn with_backup_hint(failure: Failure) -> Failure {
-    match failure.message == WireError::Compacted.message() || failure.message.contains(BEGINS_LATER) {
-        true => failure.with_more(
-            "A continuous backup may have it: add --from-backup=URL, with the URL in --backup-to of kvd.\n",
-        ),
+    match failure.message == WireError::Compacted.message()
+        || failure.message.contains(BEGINS_LATER)
+    {
+        true => failure.with_more(BACKUP_HINT),
         false => failure,
     }
 }

@@ -88,7 +88,8 @@ fn no_changes(key: &[u8], compacted: Option<i64>) -> Failure {
 async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
     let (events, compacted) = progress::during("reading the history", events(client, key)).await?;
     if events.is_empty() {
-        return Err(no_changes(key, compacted).with_details(folder_hint(client, key).await));
+        let failure = no_changes(key, compacted).with_details(folder_hint(client, key).await);
+        return Err(failure.with_more(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
     }
     Ok(Changes {
         events,

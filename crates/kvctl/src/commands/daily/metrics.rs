@@ -21,7 +21,8 @@ impl Metrics {
 
     /// Returns the sum of a metric over all labels. Returns 0 if there is none.
     pub(in super::super) fn sum(&self, name: &str) -> f64 {
-        self.samples(name).map(|(_, value)| value).sum()
+        // `sum` begins with -0, which is printed with its sign.
+        self.samples(name).fold(0.0, |sum, (_, value)| sum + value)
     }
 
     /// Returns each value of a metric with one of its labels.
@@ -72,5 +73,6 @@ mod tests {
         assert_eq!(metrics.buckets("a"), [(f64::INFINITY, 9.0), (0.1, 7.0)]);
         assert_eq!(metrics.buckets("b"), []);
         assert_eq!((metrics.sum("plain"), metrics.sum("none")), (3.0, 0.0));
+        assert_eq!(metrics.sum("none").to_string(), "0");
     }
 }

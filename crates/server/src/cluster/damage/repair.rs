@@ -18,7 +18,8 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
 use crate::config::Config;
-use crate::datadir::damage::{self, Marker, WAY_BACK};
+use crate::datadir::damage::{self, Marker};
+use crate::datadir::remedies;
 use crate::datadir::spare::{self, Peer};
 use crate::datadir::{identity, origin};
 use crate::error::{Error, Result};
@@ -113,7 +114,8 @@ impl<'a> Repair<'a> {
                     damage = %self.marker.damage,
                     failures = failures.join("; "),
                     "the store is not repaired, and nothing was removed: start a healthy member of this \
-                     version, and this one goes on by itself; if there is none, {WAY_BACK}"
+                     version, and this one goes on by itself; if there is none, {}",
+                    remedies::way_back(self.config, false)
                 );
             }
             // A transfer that fails late must not keep the other member busy.

@@ -176,7 +176,7 @@ fn explain(status: &Status) -> String {
     }
     // Until it has joined, a member serves only plain HTTP on its peer port.
     if status.message().contains("404 Not Found") {
-        return "it runs, but has not joined the cluster".to_owned();
+        return kvd_api::health::NOT_JOINED.to_owned();
     }
     status.message().to_owned()
 }

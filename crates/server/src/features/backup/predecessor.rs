@@ -1,6 +1,7 @@
 //! Notices a cluster that has started empty beside the backup of another one. After the loss of all volumes
 //! that is a mistake, and clients would silently see no keys.
 
+use kvd_api::escape::shell_word;
 use kvd_api::health::Condition;
 use kvd_backup::Catalog;
 use kvd_mvcc::Table;
@@ -8,6 +9,7 @@ use kvd_mvcc::Table;
 use super::feature::{Backup, Settings};
 use super::succession::{self, Summary};
 use super::uploader::Uploader;
+use crate::datadir::remedies;
 use crate::datadir::snapshot::RESTORED_FROM;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
@@ -77,15 +79,20 @@ impl Backup {
             _ => ("HISTORY", "histories of other clusters to choose from"),
         };
         let (url, texts) = (&settings.to, texts.join("; "));
+        let cause = format!("this cluster has started empty, but {url} has {owner}: {texts}");
+        let (url, history) = (shell_word(url.to_string()), shell_word(history));
+        let flags = remedies::restore_flags(&self.member.config, false);
         Condition::bad(
             NAME,
-            format!("this cluster has started empty, but {url} has {owner}: {texts}"),
+            cause,
             format!(
-                "If that cluster was lost, stop all members, remove their data, and start them with \
-                 `--restore-from={url} --restore-history={history}`, or use \
-                 `kvutl restore {url} --history={history}`. On Kubernetes, run \
-                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. Otherwise give this cluster \
-                 another --backup-to, or remove that history with `kvutl backup delete`."
+                "If that cluster was lost, stop all members and remove their data. Start a single member, or \
+                 all with autopilot, with `--restore-from={url} --restore-history={history}`. Otherwise run \
+                 `kvutl restore {url} --history={history} {flags}` for each member, with its own name, URLs \
+                 and directories. On Kubernetes, run \
+                 `deploy/k8s/restore-cluster.sh {url} --history={history}`. If it was not lost, give this \
+                 cluster another --backup-to. If its backup is not needed, remove that with \
+                 `kvutl backup delete {url} --history={history}`."
             ),
         )
     }

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
+use kvd_api::escape::shell_word;
 use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
 use kvd_mvcc::Table;
 
@@ -156,7 +157,9 @@ pub(super) fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &st
     Err(Error::Config(format!(
         "{url} has the newer history {newer}, which may continue the chosen one and cannot be read: \
          {cause}. To lose its changes, choose the last state before it with `--restore-history={chosen} \
-         --restore-{at}`, or remove it with `kvutl backup delete`"
+         --restore-{at}`, or remove it with `kvutl backup delete {} --history={}`",
+        shell_word(url.to_string()),
+        shell_word(&newer.name)
     )))
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use kvd_api::health::{START_MISSING, forced_start, replacement};
+use kvd_api::health::{NOT_JOINED, START_MISSING, forced_start, replacement};
 use kvd_client::Endpoint;
 
 use super::Finding;
@@ -79,6 +79,12 @@ fn absence(contact: &Contact, has_quorum: bool) -> Option<Finding> {
                 String::new(),
             )
         }
+        Presence::Down(reason) if reason == NOT_JOINED => (
+            format!("member {name} at {urls} runs, but has not joined the cluster"),
+            "Its log tells what it waits for. With an empty disk, it can join only a cluster that has a quorum."
+                .to_owned(),
+            String::new(),
+        ),
         Presence::Down(reason) => (
             format!("member {name} at {urls} does not answer: {reason}"),
             format!("Start it again. If it runs, check the network to {peer_urls}."),
@@ -136,8 +142,21 @@ fn recovery(contacts: &[Contact]) -> String {
         .iter()
         .filter_map(|it| Some((it.status()?.raft_index, it.name())));
     match positions.max() {
-        Some((_, survivor)) => format!("{START_MISSING} {}", forced_start(&survivor)),
+        Some((_, survivor)) => {
+            let (steps, script) = (forced_start(&survivor), recovery_script(&survivor));
+            format!("{START_MISSING} {steps}{script}")
+        }
         None => START_MISSING.to_owned(),
+    }
+}
+
+/// Names the script for Kubernetes if `survivor` has the name of a pod of the manifests.
+fn recovery_script(survivor: &str) -> String {
+    match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
+        Some(Ok(_)) => {
+            format!(" On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` does these steps.")
+        }
+        _ => String::new(),
     }
 }
 
