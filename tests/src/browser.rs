@@ -55,15 +55,17 @@ fn programs() -> Option<(PathBuf, PathBuf)> {
 }
 
 impl Browser {
-    /// Starts a browser.
+    /// Starts a browser. With a `home`, it checks the certificates of servers, and shows its own. Chromium
+    /// keeps both kinds in `.pki/nssdb` there. Otherwise it accepts any server.
     ///
     /// Errors: when the browser is not installed, or does not start.
-    pub async fn start() -> Result<Browser> {
+    pub async fn start(home: Option<&Path>) -> Result<Browser> {
         let (browser, driver) = programs().context("chromium or chromedriver is not installed")?;
         let folder = tempfile::Builder::new().prefix("kvd-browser-").tempdir()?;
         let mut command = Command::new(driver);
         // Both keep files there, and leave some behind when they are killed.
         command.arg("--port=0").env("TMPDIR", folder.path());
+        command.envs(home.map(|home| ("HOME", home)));
         let mut driver = Process::start(command, folder.path(), "chromedriver.log")?;
         let started = "was started successfully on port ";
         driver.wait_log(started, PATIENCE).await?;
@@ -74,7 +76,7 @@ impl Browser {
             .and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next())
             .context("chromedriver names its port")?;
         let address = format!("127.0.0.1:{port}");
-        let session = open_session(&address, &browser, folder.path())?;
+        let session = open_session(&address, &browser, folder.path(), home.is_none())?;
         Ok(Browser {
             address,
             session,
@@ -307,7 +309,7 @@ impl Drop for Browser {
     }
 }
 
-fn open_session(address: &str, browser: &Path, folder: &Path) -> Result<String> {
+fn open_session(address: &str, browser: &Path, folder: &Path, accepts_any: bool) -> Result<String> {
     let profile = folder.join("profile");
     let options = json!({
         "binary": browser,
@@ -316,10 +318,14 @@ fn open_session(address: &str, browser: &Path, folder: &Path) -> Result<String> 
             "--no-first-run", "--hide-scrollbars", "--window-size=1280,800",
             format!("--user-data-dir={}", profile.display()),
         ],
+        // Answers the question for a client certificate.
+        "prefs": { "profile.content_settings.exceptions.auto_select_certificate": {
+            "*,*": { "setting": { "filters": [{}] } },
+        } },
     });
     let capabilities = json!({
         "browserName": "chrome",
-        "acceptInsecureCerts": true,
+        "acceptInsecureCerts": accepts_any,
         "goog:loggingPrefs": { "browser": "ALL" },
         "goog:chromeOptions": options,
     });

@@ -3,12 +3,15 @@
 //!
 //! `KVD_UI_SCREENSHOTS=FOLDER` keeps screenshots: light and dark, wide and narrow.
 
+mod certificates;
 mod keyboard;
 mod modules;
 mod ports;
 mod quotas;
 mod users;
 mod views;
+
+use std::path::Path;
 
 use anyhow::{Result, ensure};
 use base64::Engine;
@@ -29,8 +32,13 @@ pub struct Turn {
 
 /// Waits for the lock and starts a browser.
 pub async fn turn() -> Result<Turn> {
+    turn_with(None).await
+}
+
+/// As [`turn`], with the certificates in the NSS database below `home`.
+pub async fn turn_with(home: Option<&Path>) -> Result<Turn> {
     let guard = TURN.lock().await;
-    let browser = Browser::start().await?;
+    let browser = Browser::start(home).await?;
     Ok(Turn {
         browser,
         _guard: guard,
