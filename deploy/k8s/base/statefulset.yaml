@@ -56,7 +56,7 @@ spec:
         - name: config
           image: kvd:local
           command: [/bin/sh, /etc/kvd/render.sh]
-          # Exists while restore-cluster.sh runs.
+          # Exists while restore-cluster.sh or recover-quorum.sh runs.
           envFrom:
             - configMapRef:
                 name: etcd-restore

@@ -7,7 +7,7 @@ use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::Policy;
 use kvd_server::Config;
 use kvd_server::config::Join;
-use kvd_server::datadir::identity;
+use kvd_server::datadir::{forced, identity};
 use kvd_server::features::autopilot::{self, Desired};
 use kvd_server::features::backup::Recovery;
 
@@ -29,10 +29,8 @@ pub async fn resolve_identity(
     ports: &Ports<'_>,
     config: &mut Config,
 ) -> anyhow::Result<autopilot::Settings> {
-    let disk = Disk::open(
-        &settings.member.data_dir,
-        settings.member.wal_dir.as_deref(),
-    )?;
+    let wal_dir = settings.member.wal_dir.as_deref();
+    let disk = Disk::open(&settings.member.data_dir, wal_dir)?;
     if identity::is_removed(&settings.member.data_dir) && !config.force_new_cluster {
         disk.set_aside()?;
     }
@@ -68,6 +66,7 @@ pub async fn resolve_identity(
                 member_id,
                 peers,
             } => {
+                forced::waive(config)?;
                 config.join = Some(Join {
                     cluster_id,
                     member_id,

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use kvd_api::pb::etcdserverpb::Member;
 use tokio::time::timeout;
 
-use super::identity;
+use super::{directories, identity};
 use crate::config::Config;
 use crate::error::{Error, Result};
 
@@ -55,6 +55,23 @@ pub fn resolve(config: &mut Config) -> Result<()> {
     tracing::warn!(
         "--force-new-cluster is ignored, because it has acted at an earlier start: remove it. To force \
          another new cluster, start once without it"
+    );
+    Ok(())
+}
+
+/// Clears `force_new_cluster` for a member without data that joins a cluster. The flag counts as having
+/// acted, because it would expel the other members at the next start.
+///
+/// Errors: [`Error::Io`].
+pub fn waive(config: &mut Config) -> Result<()> {
+    if !config.force_new_cluster {
+        return Ok(());
+    }
+    directories::create(&[&config.member_dir()], true)?;
+    record(config)?;
+    config.force_new_cluster = false;
+    tracing::warn!(
+        "--force-new-cluster is ignored, because this member has no data and joins a cluster: remove it"
     );
     Ok(())
 }

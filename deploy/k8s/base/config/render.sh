@@ -12,3 +12,11 @@ if [ -n "${RESTORE:-}" ]; then
   others=$(grep -v '^restore-' /run/kvd/kvd.yaml)
   printf '%s\n%s\n' "$others" "$RESTORE" >/run/kvd/kvd.yaml
 fi
+
+# recover-quorum.sh names the only pod with data. The others must not found an empty cluster while it restarts,
+# so they expect all REPLICAS as founders.
+if [ -n "${SURVIVOR:-}" ]; then
+  others=$(grep -v '^autopilot-bootstrap-expect:' /run/kvd/kvd.yaml)
+  printf '%s\nautopilot-bootstrap-expect: %s\n' "$others" "$REPLICAS" >/run/kvd/kvd.yaml
+  if [ "$SURVIVOR" = "$HOSTNAME" ]; then echo 'force-new-cluster: true' >>/run/kvd/kvd.yaml; fi
+fi

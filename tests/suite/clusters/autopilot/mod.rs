@@ -6,6 +6,7 @@
 mod clocks;
 mod counted;
 mod killed;
+mod quorum_loss;
 mod restore;
 mod secure;
 mod set;

@@ -1,0 +1,91 @@
+#!/usr/bin/env bash
+# Brings back a cluster that has lost most of its volumes, with the data of one pod.
+#
+#   recover-quorum.sh POD
+#
+# It starts POD once with --force-new-cluster, and the other pods join it. It deletes no claim, and refuses while
+# another claim may have data: two members with their old data would be a second cluster. It works on the manifests
+# and on the chart, and can run again. NAMESPACE (kvd) and TIMEOUT (30m) set others.
+set -euo pipefail
+
+fail() {
+  echo "recover-quorum.sh: $1" >&2
+  exit "${2:-1}"
+}
+
+[[ $# = 1 && $1 =~ ^etcd-(0|[1-9][0-9]*)$ ]] || fail "usage: recover-quorum.sh POD, such as etcd-0" 2
+survivor=$1
+namespace=${NAMESPACE:-kvd}
+[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is no name of a namespace" 2
+command -v kubectl >/dev/null || fail "kubectl is missing"
+kube() { kubectl --namespace "$namespace" "$@"; }
+
+# Prints what the disk of a pod has: empty or unknown, or for data forced (the flag has acted), armed or identity.
+disk() {
+  # shellcheck disable=SC2016 # for the pod's shell
+  kube exec "$1" --container etcd -- sh -c '
+    for file in forced armed identity; do [ ! -e "$0/$file" ] || exec echo $file; done; echo empty
+  ' /var/run/etcd/default.etcd/member 2>/dev/null || echo unknown
+}
+
+# Runs a command until it succeeds. The first argument is the failure after ten minutes.
+await() {
+  local failure=$1 deadline=$((SECONDS + 600))
+  shift
+  until "$@" >/dev/null 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] || fail "$failure: see kubectl -n $namespace describe pods --selector app=etcd"
+    sleep 1
+  done
+}
+
+has_disk() { [ "$(disk "$1")" = "$2" ]; }
+
+# Sets the variables of render.sh for the pods that start from now on.
+name_survivor() {
+  kube create configmap etcd-restore --from-literal="SURVIVOR=$1" --from-literal="REPLICAS=$size" \
+    --dry-run=client --output yaml | kube apply --filename -
+}
+
+facts=$(kube get statefulset etcd --output 'jsonpath={.spec.replicas} {..volumes[?(@.name=="config")].configMap.name}')
+size=${facts%% *}
+[ "${survivor#etcd-}" -lt "$size" ] || fail "the StatefulSet has $size replicas, so $survivor does not run: scale it up first"
+[[ $(kube get configmap "${facts#* }" --output yaml) == *SURVIVOR* ]] ||
+  fail "the StatefulSet is too old for this script: apply the current manifests or chart"
+
+state=$(disk "$survivor")
+[ "$state" != empty ] || fail "$survivor has no data: name the pod that kvctl doctor names. Nothing was changed"
+claims=$(kube get pvc --output 'jsonpath={range .items[*]}{.metadata.name}={.status.phase} {end}')
+[[ " $claims" == *" data-$survivor=Bound"* ]] || fail "$survivor has no volume. Nothing was changed"
+for claim in $claims; do
+  [[ $claim =~ ^data-(etcd-[0-9]+)=Bound$ ]] || continue
+  pod=${BASH_REMATCH[1]}
+  [ "$pod" = "$survivor" ] || has_disk "$pod" empty ||
+    fail "$pod has data, or does not run. If it can run with its data, the quorum may return without a loss. If its \
+data is lost or not wanted, delete the claim data-$pod and the pod, and try again when the new pod runs. Nothing was changed"
+done
+
+trap 'kube delete configmap etcd-restore --ignore-not-found' EXIT
+name_survivor none
+pods=$(seq -f 'pod/etcd-%g' 0 $((size - 1)))
+for pod in $pods; do
+  [ "$pod" = "pod/$survivor" ] || kube delete --ignore-not-found "$pod"
+done
+if [ "$state" = forced ]; then
+  # The flag acts again only after a start without it.
+  kube delete "pod/$survivor"
+  await "$survivor does not start" has_disk "$survivor" armed
+fi
+name_survivor "$survivor"
+kube delete --ignore-not-found "pod/$survivor"
+await "$survivor does not start" has_disk "$survivor" forced
+
+ready() {
+  await "$1 is not created" kube get "$1"
+  kube wait --for condition=Ready --timeout "${TIMEOUT:-30m}" "$1" || fail "$2"
+}
+ready "pod/$survivor" "$survivor is not ready: see kubectl -n $namespace logs $survivor --container etcd"
+echo "$survivor takes writes again"
+for pod in $pods; do
+  ready "$pod" "$survivor serves, but $pod is not ready. It joins by itself once it runs"
+done
+echo "$size members are ready in $namespace, with the data of $survivor"
