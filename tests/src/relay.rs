@@ -47,6 +47,7 @@ pub struct Network {
     reset: watch::Sender<Pairs>,
     stopped: watch::Sender<Option<usize>>,
     processes: watch::Sender<Vec<Option<u32>>>,
+    bytes_max: watch::Sender<usize>,
     _ports: Vec<Port>,
     _relays: JoinSet<Result<()>>,
 }
@@ -59,6 +60,7 @@ impl Network {
     pub async fn between(cluster: &mut Cluster, delay: Duration) -> Result<Network> {
         let (cut, processes) = (watch::Sender::default(), watch::Sender::default());
         let (reset, stopped) = (watch::Sender::default(), watch::Sender::default());
+        let bytes_max = watch::Sender::new(usize::MAX);
         let (mut ports, mut relays) = (Vec::new(), JoinSet::new());
         for (index, member) in cluster.members.iter_mut().enumerate() {
             let port = Port::reserve()?;
@@ -73,6 +75,7 @@ impl Network {
                 reset: reset.subscribe(),
                 stopped: stopped.subscribe(),
                 processes: processes.subscribe(),
+                bytes_max: bytes_max.subscribe(),
             };
             relays.spawn(relay.run(listener));
             ports.push(port);
@@ -82,6 +85,7 @@ impl Network {
             reset,
             stopped,
             processes,
+            bytes_max,
             _ports: ports,
             _relays: relays,
         })
@@ -92,6 +96,11 @@ impl Network {
     pub fn meet(&self, cluster: &Cluster) {
         let ids = cluster.members.iter().map(|member| member.pid()).collect();
         self.processes.send_replace(ids);
+    }
+
+    /// Closes each later connection when it has carried `bytes` in one direction.
+    pub fn break_after(&self, bytes: usize) {
+        self.bytes_max.send_replace(bytes);
     }
 
     /// Cuts exactly these pairs of members and reconnects all others.
@@ -121,6 +130,7 @@ struct Relay {
     reset: watch::Receiver<Pairs>,
     stopped: watch::Receiver<Option<usize>>,
     processes: watch::Receiver<Vec<Option<u32>>>,
+    bytes_max: watch::Receiver<usize>,
 }
 
 impl Relay {
@@ -169,10 +179,11 @@ impl Relay {
         let mut there = TcpStream::connect(self.address).await?;
         stream.set_nodelay(true)?;
         there.set_nodelay(true)?;
+        let bytes_max = *self.bytes_max.borrow();
         let ((read, write), (read_there, write_there)) = (stream.split(), there.split());
         let carrying = try_join(
-            carry(read, write_there, self.delay, cut.clone(), pair),
-            carry(read_there, write, self.delay, cut, pair),
+            carry(read, write_there, self.delay, cut.clone(), pair, bytes_max),
+            carry(read_there, write, self.delay, cut, pair, bytes_max),
         );
         self.reset.mark_unchanged();
         let reset = async {
@@ -196,6 +207,7 @@ async fn carry(
     delay: Duration,
     mut cut: watch::Receiver<Pairs>,
     pair: (usize, usize),
+    mut bytes_left: usize,
 ) -> Result<()> {
     let (sender, mut pieces) = mpsc::channel(PIECES);
     let read = async move {
@@ -216,6 +228,7 @@ async fn carry(
             if piece.is_empty() {
                 break;
             }
+            bytes_left = bytes_left.checked_sub(piece.len()).context("it breaks")?;
             to.write_all(&piece).await?;
         }
         to.shutdown().await?;

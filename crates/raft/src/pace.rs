@@ -12,6 +12,8 @@ pub(crate) struct Pace {
     /// Approximate size of the whole. The peer may be wrong.
     total: u64,
     bytes: u64,
+    /// The part of `bytes` that passed before the transfer was resumed.
+    skipped: u64,
     started: Instant,
     last_line: Instant,
     is_complete: bool,
@@ -40,15 +42,21 @@ impl Pace {
             peer,
             total,
             bytes: 0,
+            skipped: 0,
             started: now,
             last_line: now,
             is_complete: false,
         }
     }
 
+    /// Resumes the transfer at `offset`.
+    pub(crate) fn skip(&mut self, offset: u64) {
+        (self.bytes, self.skipped) = (offset, offset);
+    }
+
     /// Counts further bytes. Logs the progress at intervals.
     pub(crate) fn advance(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
+        self.bytes = self.bytes.saturating_add(bytes as u64);
         let now = Instant::now();
         if now.duration_since(self.last_line) < LINE_INTERVAL {
             return;
@@ -87,7 +95,7 @@ impl Pace {
 
     fn rate(&self, now: Instant) -> u64 {
         let seconds = now.duration_since(self.started).as_secs_f64().max(0.001);
-        (self.bytes as f64 / seconds) as u64
+        ((self.bytes - self.skipped) as f64 / seconds) as u64
     }
 }
 

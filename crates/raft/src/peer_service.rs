@@ -9,7 +9,7 @@ use std::time::Instant;
 use futures_util::stream::{BoxStream, FuturesOrdered};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::{internal, peer_malformed, peer_refused, peer_removed, peer_unavailable};
+use kvd_api::error::{peer_malformed, peer_refused, peer_removed, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
 use openraft::raft::AppendEntriesResponse;
@@ -22,7 +22,7 @@ use crate::failover;
 use crate::forwarded;
 use crate::log_store::{id_in, id_out};
 use crate::prober;
-use crate::snapshot::{Receiver, Snapshot, SnapshotData};
+use crate::snapshot::Receiver;
 use crate::status::Damage;
 use crate::transport::identity::{Identity, Refusal, check_level};
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
@@ -233,23 +233,21 @@ impl Peer for PeerService {
         let from = self.sender(&request)?;
         check_vote_is_known(&self.context)?;
         let receiving = Receiving::begin(self.context.clone(), from);
-        let events = self.context.options.events.as_ref();
         let parts = request.into_inner();
-        let incoming = self.snapshots.receive(parts, from, events).await?;
-        let snapshot = Snapshot {
-            meta: incoming.meta,
-            snapshot: SnapshotData::Received(incoming.file),
-        };
-        let reply = self
-            .context
-            .raft()
-            .install_full_snapshot(incoming.vote, snapshot)
-            .await
-            .map_err(|error| internal(format!("snapshot: {error}")))?;
+        let vote = self.snapshots.receive(parts, from, &self.context).await?;
         receiving.succeed();
         Ok(Response::new(pb::SnapshotReply {
-            vote: Some(codec::vote_out(&reply.vote)),
+            vote: Some(codec::vote_out(&vote)),
         }))
+    }
+
+    async fn snapshot_offset(
+        &self,
+        request: Request<pb::SnapshotOffsetRequest>,
+    ) -> Result<Response<pb::SnapshotOffsetReply>, Status> {
+        self.sender(&request)?;
+        let offset = self.snapshots.offset(request.get_ref().transfer_id);
+        Ok(Response::new(pb::SnapshotOffsetReply { offset }))
     }
 
     async fn propose(

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
+use kvd_tests::relay::Network;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
@@ -116,6 +117,33 @@ async fn a_sender_that_dies_in_the_middle_is_replaced_and_leaves_nothing_behind(
     let log = cluster.members[away].log();
     ensure!(log.contains("receiving a snapshot"), "{log}");
     ensure!(log.contains("installed a snapshot"), "{log}");
+    Ok(())
+}
+
+/// No connection lasts for the whole snapshot, so a transfer that starts again never ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_resumes_when_its_connection_breaks() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &SHORT_LOG)?;
+    let network = Network::between(&mut cluster, Duration::ZERO).await?;
+    let initial = cluster.initial_cluster().to_owned();
+    for member in &mut cluster.members[..2] {
+        member.start(&initial)?;
+    }
+    network.meet(&cluster);
+    for member in &mut cluster.members[..2] {
+        member.wait_ready(READY_DEADLINE).await?;
+    }
+    fall_behind(&cluster, 0, 16).await?;
+    cluster.members[1].cut_log(AGREE).await?;
+
+    network.break_after(6 * VALUE_BYTES);
+    cluster.members[2].start(&initial)?;
+    network.meet(&cluster);
+    cluster.members[2].wait_ready(AGREE).await?;
+    cluster.equal_hashes(AGREE).await?;
+    has(&cluster.members[2], 15).await?;
+    let logs = cluster.members[0].log() + &cluster.members[1].log();
+    ensure!(logs.matches("resuming the transfer").count() >= 2, "{logs}");
     Ok(())
 }
 
