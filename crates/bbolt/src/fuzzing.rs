@@ -67,14 +67,12 @@ fn with_start([root, freelist]: [u8; 2], data: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Seek};
-
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Writer;
     use crate::format::{BRANCH, IS_BUCKET, LEAF, LEAF_ELEMENT, PageHeader};
+    use crate::{Planner, Writer};
 
     fn header(flags: u16, count: u16) -> Vec<u8> {
         let header = PageHeader {
@@ -117,17 +115,21 @@ mod tests {
         fn no_change_of_a_valid_file_panics(
             changes in vec((0..20_000_usize, any::<u8>()), 1..8),
         ) {
-            let mut writer = Writer::new(tempfile::tempfile().unwrap()).unwrap();
+            let mut planner = Planner::default();
+            for bucket in [b"key", b"new"] {
+                planner.bucket(bucket).unwrap();
+                for number in 0..100_u64 {
+                    planner.put(&number.to_be_bytes(), 40).unwrap();
+                }
+            }
+            let mut writer = Writer::new(planner.finish().unwrap());
             for bucket in [b"key", b"new"] {
                 writer.bucket(bucket).unwrap();
                 for number in 0..100_u64 {
                     writer.put(&number.to_be_bytes(), &[7; 40]).unwrap();
                 }
             }
-            let (mut written, _) = writer.finish().unwrap();
-            let mut content = Vec::new();
-            written.rewind().unwrap();
-            written.read_to_end(&mut content).unwrap();
+            let mut content = writer.finish().unwrap();
             for (at, value) in changes {
                 let at = at % content.len();
                 content[at] = value;

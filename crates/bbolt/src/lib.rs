@@ -1,5 +1,5 @@
-//! Reads and writes database files of bbolt, the format of etcd's snapshots. Files are written in
-//! one pass, and read with every bound checked.
+//! Reads and writes database files of bbolt, the format of etcd's snapshots. Files are written as
+//! a stream, and read with every bound checked.
 //!
 //! ```text
 //! file      page 0: meta   page 1: meta   page 2: freelist   pages of trees …
@@ -18,8 +18,8 @@
 //! pages, the valid one with the higher txid counts. The root is a tree of buckets, and a bucket is
 //! a tree of keys and values. Source: `go.etcd.io/bbolt`, `internal/common`.
 //!
-//! - [`Writer`] takes buckets and keys in ascending order and writes each page once. It needs
-//!   memory for two pages per level of the tree. Its files have no free pages.
+//! - [`Planner`], and then [`Writer`], take buckets and keys in ascending order. They need
+//!   memory for two pages per level of the tree. Their files have no free pages.
 //! - [`Reader`] finds buckets and iterates over them. [`Reader::check`] checks every page.
 //! - [`SnapshotFile`] is a database with a hash behind it.
 //!
@@ -41,4 +41,4 @@ pub use error::{Error, Result};
 pub use format::KEY_BYTES_MAX;
 pub use reader::{Cursor, Reader};
 pub use snapshot::{HASH_BYTES, SnapshotFile, SnapshotStatus, has_hash};
-pub use writer::Writer;
+pub use writer::{Layout, Planner, Writer};

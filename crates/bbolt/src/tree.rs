@@ -3,7 +3,6 @@
 //! Each level keeps back the page before its newest one. bbolt could not change a branch page with
 //! a single child later, so the last two pages of a level are balanced when the tree ends.
 
-use std::io::Write;
 use std::mem;
 
 use crate::error::{Error, Result};
@@ -17,23 +16,24 @@ const BRANCH_CHILDREN_MIN: usize = 2;
 /// Maximum number of entries in a page. The count has 16 bits.
 const ENTRIES_MAX: usize = 0xFFF0;
 
-/// Writes pages one after the other.
-pub(crate) struct Pages<W> {
-    pub(crate) file: W,
+/// Numbers and encodes pages one after the other.
+pub(crate) struct Pages {
+    /// The pages that the caller has not taken. `None` if pages are only counted.
+    pub(crate) encoded: Option<Vec<u8>>,
     /// The number of the next page.
     pub(crate) next: u64,
 }
 
-impl<W: Write> Pages<W> {
+impl Pages {
     /// Writes a page and returns its number.
-    fn write(&mut self, node: &Node) -> Result<u64> {
-        let mut bytes = node.encode(self.next);
-        let pages = bytes.len().div_ceil(PAGE_BYTES).max(1);
-        bytes.resize(pages * PAGE_BYTES, 0);
-        let overflow = u32::try_from(pages - 1).map_err(|_| Error::length("value", bytes.len()))?;
-        bytes[12..PAGE_HEADER].copy_from_slice(&overflow.to_le_bytes());
-        self.file.write_all(&bytes)?;
-        let id = self.next;
+    pub(crate) fn write(&mut self, node: &Node) -> Result<u64> {
+        let (id, pages) = (self.next, node.bytes.div_ceil(PAGE_BYTES));
+        let overflow = u32::try_from(pages - 1).map_err(|_| Error::length("value", node.bytes))?;
+        if let Some(encoded) = &mut self.encoded {
+            let end = encoded.len() + pages * PAGE_BYTES;
+            node.encode(id, overflow, encoded);
+            encoded.resize(end, 0);
+        }
         self.next += pages as u64;
         Ok(id)
     }
@@ -42,8 +42,9 @@ impl<W: Write> Pages<W> {
 #[derive(Debug)]
 struct Entry {
     key: Vec<u8>,
-    /// A leaf's value. Empty in a branch.
+    /// A leaf's value. Empty in a branch, and if pages are only counted.
     value: Vec<u8>,
+    value_bytes: usize,
     flags: u32,
     /// A branch's child page.
     child: u64,
@@ -71,7 +72,7 @@ impl Node {
             true => LEAF_ELEMENT,
             false => BRANCH_ELEMENT,
         };
-        element + entry.key.len() + entry.value.len()
+        element + entry.key.len() + entry.value_bytes
     }
 
     fn push(&mut self, entry: Entry) {
@@ -100,18 +101,18 @@ impl Node {
         self.bytes
     }
 
-    /// Encodes the page with the number `id`, without padding.
-    pub(crate) fn encode(&self, id: u64) -> Vec<u8> {
+    /// Appends the page with the number `id` to `bytes`, without padding.
+    pub(crate) fn encode(&self, id: u64, overflow: u32, bytes: &mut Vec<u8>) {
         let header = PageHeader {
             id,
             flags: if self.is_leaf { LEAF } else { BRANCH },
             count: self.entries.len() as u16, // at most ENTRIES_MAX
-            overflow: 0,
+            overflow,
         };
-        let mut bytes = Vec::with_capacity(self.bytes);
+        let start = bytes.len();
         bytes.extend(header.encode());
         // The elements of both types have the same size.
-        let mut data_at = PAGE_HEADER + LEAF_ELEMENT * self.entries.len();
+        let mut data_at = start + PAGE_HEADER + LEAF_ELEMENT * self.entries.len();
         for entry in &self.entries {
             // A position counts from its element. It fits into 32 bits because keys and values are
             // limited.
@@ -133,7 +134,6 @@ impl Node {
             bytes.extend_from_slice(&entry.key);
             bytes.extend_from_slice(&entry.value);
         }
-        bytes
     }
 }
 
@@ -161,21 +161,22 @@ pub(crate) enum Finished {
 }
 
 impl Tree {
-    /// Adds an entry to the leaves.
+    /// Adds an entry to the leaves. `value` may be left empty if pages are only counted.
     ///
-    /// Errors: [`Error::Invalid`] for a wrong order or length, and [`Error::Io`].
-    pub(crate) fn push<W: Write>(
+    /// Errors: [`Error::Invalid`] for a wrong order or length.
+    pub(crate) fn push(
         &mut self,
-        pages: &mut Pages<W>,
+        pages: &mut Pages,
         key: &[u8],
         value: &[u8],
+        value_bytes: usize,
         flags: u32,
     ) -> Result<()> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(Error::length("key", key.len()));
         }
-        if value.len() > VALUE_BYTES_MAX {
-            return Err(Error::length("value", value.len()));
+        if value_bytes > VALUE_BYTES_MAX {
+            return Err(Error::length("value", value_bytes));
         }
         if self
             .last_key
@@ -188,13 +189,14 @@ impl Tree {
         let entry = Entry {
             key: key.to_vec(),
             value: value.to_vec(),
+            value_bytes,
             flags,
             child: 0,
         };
         self.add(pages, 0, entry)
     }
 
-    fn add<W: Write>(&mut self, pages: &mut Pages<W>, depth: usize, entry: Entry) -> Result<()> {
+    fn add(&mut self, pages: &mut Pages, depth: usize, entry: Entry) -> Result<()> {
         if depth == self.levels.len() {
             self.levels.push(Level {
                 held: None,
@@ -215,12 +217,13 @@ impl Tree {
     }
 
     /// Writes a page and adds it to the level above.
-    fn write<W: Write>(&mut self, pages: &mut Pages<W>, depth: usize, node: &Node) -> Result<()> {
+    fn write(&mut self, pages: &mut Pages, depth: usize, node: &Node) -> Result<()> {
         let child = pages.write(node)?;
         let key = node.entries.first().map(|entry| entry.key.clone());
         let entry = Entry {
             key: key.unwrap_or_default(),
             value: Vec::new(),
+            value_bytes: 0,
             flags: 0,
             child,
         };
@@ -228,7 +231,7 @@ impl Tree {
     }
 
     /// Writes all remaining pages, unless the tree is a single leaf.
-    pub(crate) fn finish<W: Write>(mut self, pages: &mut Pages<W>) -> Result<Finished> {
+    pub(crate) fn finish(mut self, pages: &mut Pages) -> Result<Finished> {
         if self.levels.is_empty() {
             return Ok(Finished::Leaf(Node::new(true)));
         }
@@ -258,11 +261,6 @@ impl Tree {
             self.write(pages, depth, &current)?;
             depth += 1;
         }
-    }
-
-    /// Writes `leaf` as a page and returns its number.
-    pub(crate) fn write_leaf<W: Write>(pages: &mut Pages<W>, leaf: &Node) -> Result<u64> {
-        pages.write(leaf)
     }
 }
 

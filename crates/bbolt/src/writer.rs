@@ -1,8 +1,11 @@
-//! Writes a database in one pass.
+//! Writes a database from its first byte to its last.
+//!
+//! The meta pages come first and name the root page, which comes last. So the pairs pass twice: a [`Planner`]
+//! takes the lengths of their values and returns the [`Layout`], with which a [`Writer`] takes the values.
 
-use std::io::{BufWriter, Seek, SeekFrom, Write};
+use std::mem;
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::{
     BUCKET_HEADER, FREELIST, INLINE_BYTES_MAX, IS_BUCKET, META, Meta, PAGE_BYTES, PageHeader,
 };
@@ -10,118 +13,178 @@ use crate::tree::{Finished, Pages, Tree};
 
 /// Number of the freelist's page, after the two meta pages.
 const FREELIST_PAGE: u64 = 2;
-/// Size of the write buffer.
-const BUFFER_BYTES: usize = 256 << 10;
 
-/// Writes a database. Buckets must come in ascending order of name, and the keys of each bucket in
-/// ascending order.
-///
-/// The file is invalid until [`finish`](Writer::finish) returns.
-pub struct Writer<W: Write + Seek> {
-    pages: Pages<BufWriter<W>>,
-    root: Tree,
-    bucket: Option<(Vec<u8>, Tree)>,
+/// The numbers in a database's meta pages that depend on its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    root: u64,
+    pages: u64,
 }
 
-impl<W: Write + Seek> Writer<W> {
-    /// Creates a writer to `file`, from its start.
-    pub fn new(mut file: W) -> Result<Self> {
-        file.seek(SeekFrom::Start(0))?;
-        let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        // The meta pages are written last, because their content depends on the rest.
-        file.write_all(&[0; 2 * PAGE_BYTES])?;
-        let mut freelist = vec![0; PAGE_BYTES];
-        let header = PageHeader {
-            id: FREELIST_PAGE,
-            flags: FREELIST,
-            count: 0,
-            overflow: 0,
-        };
-        freelist[..header.encode().len()].copy_from_slice(&header.encode());
-        file.write_all(&freelist)?;
-        Ok(Writer {
-            pages: Pages {
-                file,
-                next: FREELIST_PAGE + 1,
-            },
-            root: Tree::default(),
-            bucket: None,
-        })
+impl Layout {
+    /// The length of the database.
+    pub fn bytes(&self) -> u64 {
+        self.pages * PAGE_BYTES as u64
     }
 
+    /// Encodes the meta pages and the empty freelist.
+    fn first_pages(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for (id, flags) in [(0, META), (1, META), (FREELIST_PAGE, FREELIST)] {
+            let header = PageHeader {
+                id,
+                flags,
+                count: 0,
+                overflow: 0,
+            };
+            bytes.extend(header.encode());
+            if flags == META {
+                let meta = Meta {
+                    page_bytes: PAGE_BYTES as u32,
+                    root: self.root,
+                    freelist: FREELIST_PAGE,
+                    pages: self.pages,
+                    txid: id,
+                };
+                bytes.extend(meta.encode());
+            }
+            bytes.resize(bytes.len().next_multiple_of(PAGE_BYTES), 0);
+        }
+        bytes
+    }
+}
+
+/// Computes the [`Layout`] of a database. Buckets must come in ascending order of name, and the keys of each
+/// bucket in ascending order.
+pub struct Planner(Buckets);
+
+impl Default for Planner {
+    fn default() -> Planner {
+        Planner(Buckets::new(None))
+    }
+}
+
+impl Planner {
     /// Ends the current bucket and begins the bucket `name`.
     ///
-    /// Errors: [`Error::Invalid`](crate::Error::Invalid) if the name does not follow the previous one.
+    /// Errors: [`Error::Invalid`] if the names are not in order.
     pub fn bucket(&mut self, name: &[u8]) -> Result<()> {
-        self.end_bucket()?;
-        self.bucket = Some((name.to_vec(), Tree::default()));
-        Ok(())
+        self.0.begin(name)
     }
 
     /// Adds a pair to the current bucket.
     ///
-    /// Errors: [`Error::Invalid`](crate::Error::Invalid) if the key does not follow the previous one, its
-    /// length is wrong, or there is no bucket.
+    /// Errors: [`Error::Invalid`] if the key does not follow the previous one, a length is wrong, or there is
+    /// no bucket.
+    pub fn put(&mut self, key: &[u8], value_bytes: usize) -> Result<()> {
+        self.0.put(key, &[], value_bytes)
+    }
+
+    /// Returns the layout.
+    ///
+    /// Errors: those of [`bucket`](Planner::bucket).
+    pub fn finish(mut self) -> Result<Layout> {
+        self.0.finish()
+    }
+}
+
+/// Encodes the database that a [`Planner`] has seen. Its methods have the same errors.
+pub struct Writer {
+    buckets: Buckets,
+    layout: Layout,
+}
+
+impl Writer {
+    /// Begins a database. Its first pages are ready at once.
+    pub fn new(layout: Layout) -> Writer {
+        let buckets = Buckets::new(Some(layout.first_pages()));
+        Writer { buckets, layout }
+    }
+
+    /// Ends the current bucket and begins the bucket `name`.
+    pub fn bucket(&mut self, name: &[u8]) -> Result<()> {
+        self.buckets.begin(name)
+    }
+
+    /// Adds a pair to the current bucket.
     pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        match &mut self.bucket {
-            Some((_, tree)) => tree.push(&mut self.pages, key, value, 0),
-            None => Err(crate::Error::order()),
+        self.buckets.put(key, value, value.len())
+    }
+
+    /// Returns the pages that were completed since the last call.
+    pub fn take_pages(&mut self) -> Vec<u8> {
+        let encoded = self.buckets.pages.encoded.as_mut();
+        encoded.map(mem::take).unwrap_or_default()
+    }
+
+    /// Returns the remaining pages.
+    ///
+    /// Errors: [`Error::Invalid`] if the pairs do not have the planned layout. The database is then useless.
+    pub fn finish(mut self) -> Result<Vec<u8>> {
+        match self.buckets.finish()? == self.layout {
+            true => Ok(self.take_pages()),
+            false => Err(Error::Invalid(
+                "the content has changed while the database was written".to_owned(),
+            )),
+        }
+    }
+}
+
+/// The tree of buckets, and the tree of the current one.
+struct Buckets {
+    pages: Pages,
+    root: Tree,
+    current: Option<(Vec<u8>, Tree)>,
+}
+
+impl Buckets {
+    fn new(encoded: Option<Vec<u8>>) -> Buckets {
+        let next = FREELIST_PAGE + 1;
+        Buckets {
+            pages: Pages { encoded, next },
+            root: Tree::default(),
+            current: None,
         }
     }
 
-    /// Writes the remaining pages. Returns the file, which is not synced, and its length.
-    pub fn finish(mut self) -> Result<(W, u64)> {
-        self.end_bucket()?;
-        let root = match std::mem::take(&mut self.root).finish(&mut self.pages)? {
-            Finished::Leaf(leaf) => Tree::write_leaf(&mut self.pages, &leaf)?,
+    fn begin(&mut self, name: &[u8]) -> Result<()> {
+        self.end()?;
+        self.current = Some((name.to_vec(), Tree::default()));
+        Ok(())
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8], value_bytes: usize) -> Result<()> {
+        let (_, tree) = self.current.as_mut().ok_or_else(Error::order)?;
+        tree.push(&mut self.pages, key, value, value_bytes, 0)
+    }
+
+    fn finish(&mut self) -> Result<Layout> {
+        self.end()?;
+        let root = match mem::take(&mut self.root).finish(&mut self.pages)? {
+            Finished::Leaf(leaf) => self.pages.write(&leaf)?,
             Finished::Root(root) => root,
         };
         let pages = self.pages.next;
-        let mut file = self
-            .pages
-            .file
-            .into_inner()
-            .map_err(|error| error.into_error())?;
-        file.seek(SeekFrom::Start(0))?;
-        for id in 0..2 {
-            let header = PageHeader {
-                id,
-                flags: META,
-                count: 0,
-                overflow: 0,
-            };
-            let meta = Meta {
-                page_bytes: PAGE_BYTES as u32,
-                root,
-                freelist: FREELIST_PAGE,
-                pages,
-                txid: id,
-            };
-            let mut page = Vec::with_capacity(PAGE_BYTES);
-            page.extend(header.encode());
-            page.extend(meta.encode());
-            page.resize(PAGE_BYTES, 0);
-            file.write_all(&page)?;
-        }
-        file.flush()?;
-        Ok((file, pages * PAGE_BYTES as u64))
+        Ok(Layout { root, pages })
     }
 
-    fn end_bucket(&mut self) -> Result<()> {
-        let Some((name, tree)) = self.bucket.take() else {
+    fn end(&mut self) -> Result<()> {
+        let Some((name, tree)) = self.current.take() else {
             return Ok(());
         };
         let mut value = vec![0; BUCKET_HEADER];
-        match tree.finish(&mut self.pages)? {
+        let mut value_bytes = BUCKET_HEADER;
+        let root = match tree.finish(&mut self.pages)? {
             Finished::Leaf(leaf) if leaf.bytes() <= INLINE_BYTES_MAX => {
-                value.extend(leaf.encode(0));
+                leaf.encode(0, 0, &mut value);
+                value_bytes += leaf.bytes();
+                0
             }
-            Finished::Leaf(leaf) => {
-                let root = Tree::write_leaf(&mut self.pages, &leaf)?;
-                value[..8].copy_from_slice(&root.to_le_bytes());
-            }
-            Finished::Root(root) => value[..8].copy_from_slice(&root.to_le_bytes()),
-        }
-        self.root.push(&mut self.pages, &name, &value, IS_BUCKET)
+            Finished::Leaf(leaf) => self.pages.write(&leaf)?,
+            Finished::Root(root) => root,
+        };
+        value[..8].copy_from_slice(&root.to_le_bytes());
+        self.root
+            .push(&mut self.pages, &name, &value, value_bytes, IS_BUCKET)
     }
 }

@@ -5,21 +5,30 @@
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 
-use kvd_bbolt::{Reader, Writer};
+use kvd_bbolt::{Planner, Reader, Writer};
 use proptest::prelude::*;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 fn write(buckets: &[(&[u8], Pairs)]) -> File {
-    let mut writer = Writer::new(tempfile::tempfile().unwrap()).unwrap();
+    let mut planner = Planner::default();
+    for (name, pairs) in buckets {
+        planner.bucket(name).unwrap();
+        for (key, value) in pairs {
+            planner.put(key, value.len()).unwrap();
+        }
+    }
+    let layout = planner.finish().unwrap();
+    let (mut writer, mut file) = (Writer::new(layout), tempfile::tempfile().unwrap());
     for (name, pairs) in buckets {
         writer.bucket(name).unwrap();
         for (key, value) in pairs {
             writer.put(key, value).unwrap();
+            file.write_all(&writer.take_pages()).unwrap();
         }
     }
-    let (file, length) = writer.finish().unwrap();
-    assert_eq!(file.metadata().unwrap().len(), length);
+    file.write_all(&writer.finish().unwrap()).unwrap();
+    assert_eq!(file.metadata().unwrap().len(), layout.bytes());
     file
 }
 
@@ -90,14 +99,14 @@ fn long_keys_make_branches_of_two() {
 
 #[test]
 fn order_and_length_of_keys_are_checked() {
-    fn refusal(writer: &mut Writer<File>, key: &[u8]) -> String {
-        writer.put(key, b"").unwrap_err().to_string()
+    fn refusal(writer: &mut Planner, key: &[u8]) -> String {
+        writer.put(key, 0).unwrap_err().to_string()
     }
     const ORDER: &str = "keys must be written in ascending order";
-    let mut writer = Writer::new(tempfile::tempfile().unwrap()).unwrap();
+    let mut writer = Planner::default();
     assert_eq!(refusal(&mut writer, b"a"), ORDER);
     writer.bucket(b"one").unwrap();
-    writer.put(b"b", b"").unwrap();
+    writer.put(b"b", 0).unwrap();
     assert_eq!(refusal(&mut writer, b"b"), ORDER);
     assert_eq!(
         refusal(&mut writer, b""),
@@ -109,6 +118,15 @@ fn order_and_length_of_keys_are_checked() {
     );
     writer.bucket(b"a").unwrap();
     assert_eq!(writer.finish().unwrap_err().to_string(), ORDER);
+}
+
+#[test]
+fn content_that_differs_from_its_plan_is_refused() {
+    let mut writer = Writer::new(Planner::default().finish().unwrap());
+    writer.bucket(b"a").unwrap();
+    writer.put(b"k", &[0; 5_000]).unwrap();
+    let error = writer.finish().unwrap_err().to_string();
+    assert!(error.contains("has changed"), "{error}");
 }
 
 #[test]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -19,7 +19,6 @@ use kvd_server::datadir::snapshot;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use sha2::{Digest, Sha256};
 
 const OPERATIONS: u64 = 10_000;
 
@@ -135,19 +134,12 @@ impl Source {
 
     /// Writes the file that `snapshot save` would write.
     fn save(&self, path: &Path) {
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)
-            .unwrap();
-        let (mut file, length) = snapshot::export(self.store.content().unwrap(), file).unwrap();
-        let mut content = Vec::new();
-        file.seek(SeekFrom::Start(0)).unwrap();
-        file.read_to_end(&mut content).unwrap();
-        assert_eq!(content.len() as u64, length);
-        file.write_all(&Sha256::digest(&content)).unwrap();
+        let mut file = File::create(path).unwrap();
+        let mut export = snapshot::Export::plan(self.store.content().unwrap(), || true).unwrap();
+        while let Some(chunk) = export.next_chunk().unwrap() {
+            file.write_all(&chunk).unwrap();
+        }
+        assert_eq!(file.metadata().unwrap().len(), export.database_bytes() + 32);
     }
 }
 

@@ -260,6 +260,25 @@ impl Index {
         }
     }
 
+    /// Estimates the memory of the existing keys, and of the deleted ones.
+    pub(crate) fn memory_bytes(&self) -> (u64, u64) {
+        let (all, mut resume) = (KeyRange::new(&[], &[0]), None);
+        let (mut existing, mut deleted) = (0, 0);
+        loop {
+            let state = self.state.read();
+            resume = state.slice(all, resume.as_deref(), SLICE, |key, entry| {
+                match entry.exists() {
+                    true => existing += entry.memory_bytes(key) as u64,
+                    false => deleted += entry.memory_bytes(key) as u64,
+                }
+                true
+            });
+            if resume.is_none() {
+                return (existing, deleted);
+            }
+        }
+    }
+
     /// Visits the keys that exist in `range` now, including changes above the current revision.
     /// Only the writer may call this, because the index must not change at the same time.
     pub(crate) fn visit_latest(

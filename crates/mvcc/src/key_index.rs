@@ -373,6 +373,21 @@ impl KeyIndex {
         }
     }
 
+    /// Estimates the memory that the index takes for this entry and its `key`.
+    pub(crate) fn memory_bytes(&self, key: &[u8]) -> usize {
+        // The allocator's header and rounding.
+        let block = |bytes: usize| (bytes + 8).next_multiple_of(16);
+        // Inner nodes and the unused places of leaves add about a quarter.
+        let in_tree = (size_of::<(Box<[u8]>, KeyIndex)>() + block(key.len())) * 5 / 4;
+        let KeyIndex::History(history) = self else {
+            return in_tree;
+        };
+        let generations = history.ended.iter().chain([&history.open]);
+        let changes = generations.map(|it| block(it.changes.capacity() * size_of::<Change>()));
+        let ended = history.ended.capacity() * size_of::<Generation>();
+        in_tree + block(size_of::<History>()) + ended + changes.sum::<usize>()
+    }
+
     /// Returns the size of all revisions of the key, without tombstones.
     pub(crate) fn history_bytes(&self) -> u64 {
         match self {

@@ -392,6 +392,18 @@ impl Store {
         self.parts().queue.wait(revision);
     }
 
+    /// Estimates the memory of the index in bytes: of the existing keys, and of the deleted ones. Visits
+    /// every key, so call it from a thread that may block.
+    pub fn index_bytes(&self) -> (u64, u64) {
+        self.parts().index.memory_bytes()
+    }
+
+    /// Returns true while a compaction has records left to remove.
+    pub fn is_compacting(&self) -> bool {
+        let meta = |key| self.table_get(Table::Meta, key);
+        meta(crate::jobs::SCHEDULED) > meta(crate::jobs::FINISHED)
+    }
+
     /// Creates an empty set of watchers for a client. It does not keep the store open.
     pub fn watch_stream(&self) -> WatchStream {
         WatchStream::new(self.open.parts.clone())

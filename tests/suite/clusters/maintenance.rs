@@ -1,6 +1,6 @@
 //! Backups, defragmentation, and the checks that members have the same data.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -17,7 +17,6 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::process::{Process, kvd};
-use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -295,41 +294,6 @@ async fn a_compaction_finds_the_member_that_differs() -> Result<()> {
     })
     .await?;
     ensure!(alarms.len() == 1 && alarms[0].member_id == id, "{alarms:?}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tmpfs"]
-async fn a_full_disk_ends_a_snapshot_and_nothing_else() -> Result<()> {
-    let mut cluster = Cluster::prepare(1, &[])?;
-    let data = cluster.members[0].data_dir();
-    fs::create_dir_all(&data)?;
-    let disk = Tmpfs::mount(&data, 400)?;
-    let wal = cluster.folder().join("m0/wal/log").display().to_string();
-    cluster.members[0].add_arguments(&["--wal-dir", &wal]);
-    cluster.start_all().await?;
-    let member = &cluster.members[0];
-    let mut random = StdRng::seed_from_u64(2);
-    for number in 0..30 {
-        let mut value = vec![0; 1_000_000];
-        random.fill_bytes(&mut value);
-        put(member, &format!("k{number}"), value, 0).await?;
-    }
-    let file = cluster.folder().join("snapshot.db");
-    let whole = save(member, &file).await?;
-    let file_system = rustix::fs::statvfs(&data)?;
-    let used = (file_system.f_blocks - file_system.f_bfree) * file_system.f_frsize;
-    disk.resize(u32::try_from(used / (1 << 20))? + 16)?;
-    let error = save(member, &file).await.err().context("no room for it")?;
-    let status = error.downcast::<tonic::Status>()?;
-    ensure!(status.code() == Code::Internal, "{status}");
-    ensure!(
-        status.message().contains("No space left on device"),
-        "{status}"
-    );
-    disk.resize(400)?;
-    put(member, "after", "x", 0).await?;
-    ensure!(save(member, &file).await? >= whole);
     Ok(())
 }
 

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use kvd_api::pb::etcdserverpb::{HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse};
+use kvd_api::pb::etcdserverpb::{
+    CompactionRequest, HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse,
+};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
-use kvd_tests::wait;
 use rand::RngCore;
 use tonic::Streaming;
 
@@ -45,20 +46,22 @@ async fn read_to_end(mut snapshot: Streaming<SnapshotResponse>) -> Result<usize>
     Ok(bytes)
 }
 
+/// Compacts, and waits until the records are removed.
+async fn compact(member: &Member) -> Result<()> {
+    let request = CompactionRequest {
+        revision: STORE.into(),
+        physical: true,
+    };
+    tokio::time::timeout(SOON, member.kv().await?.compact(request)).await??;
+    Ok(())
+}
+
 /// Counts the files that the member has open in its directory for snapshots.
 fn copies(member: &Member) -> Result<usize> {
     let open = fs::read_dir(format!("/proc/{}/fd", member.pid().context("it runs")?))?;
     let paths = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
     let in_snap = paths.filter(|path| path.parent().is_some_and(|dir| dir.ends_with("snap")));
     Ok(in_snap.count())
-}
-
-async fn until_no_copy(member: &Member) -> Result<()> {
-    wait::until("the copy is dropped", SOON, || async {
-        ensure!(copies(member)? == 0);
-        Ok(())
-    })
-    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,18 +71,19 @@ async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<
     fill(member).await?;
     let stalled = open(member).await?;
     let next = tokio::time::timeout(SOON, open(member)).await??;
-    assert_eq!(copies(member)?, 1);
+    assert_eq!(copies(member)?, 0);
     ensure!(read_to_end(next).await? > (STORE as usize) << 20);
     let error = read_to_end(stalled).await.err().context("it is cut off")?;
     ensure!(error.to_string().contains("another one waits"), "{error}");
 
+    // A client that has left holds back no compaction.
     drop(open(member).await?);
-    until_no_copy(member).await
+    compact(member).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs tmpfs"]
-async fn a_snapshot_stays_out_of_the_reserve() -> Result<()> {
+async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &[])?;
     let data = cluster.members[0].data_dir();
     let _disk = Tmpfs::mount(&data, 400)?;
@@ -88,17 +92,16 @@ async fn a_snapshot_stays_out_of_the_reserve() -> Result<()> {
     cluster.start_all().await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let slow = open(member).await?;
     // The reserve is 100 MiB.
     let file_system = rustix::fs::statvfs(&data)?;
     let others = file_system.f_bavail * file_system.f_frsize - (110 << 20);
     let file = fs::File::create(data.join("others"))?;
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, others)?;
-    until_no_copy(member).await?;
-    for refused in [read_to_end(slow).await.err(), open(member).await.err()] {
-        let error = refused.context("there is no room")?;
-        ensure!(error.to_string().contains("are reserved"), "{error}");
-    }
+    ensure!(read_to_end(open(member).await?).await? > (STORE as usize) << 20);
+    let slow = open(member).await?;
+    compact(member).await?;
+    let error = read_to_end(slow).await.err().context("it is cut off")?;
+    ensure!(error.to_string().contains("lacks space"), "{error}");
     let put = member.kvctl(&["put", "after", "1"])?;
     ensure!(put.status.success(), "{put:?}");
     Ok(())

@@ -2,7 +2,7 @@
 //! that cannot be started any more. `kvctl snapshot save` makes one from a running member.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use anyhow::Context;
 use kvd_raft::wal;
 use kvd_server::datadir::identity;
 use kvd_server::datadir::snapshot;
-use sha2::{Digest, Sha256};
 
 use super::store;
 use crate::args::Save;
@@ -103,19 +102,12 @@ fn create(part: &Path) -> Outcome<File> {
 }
 
 /// Writes the database and its hash to `file`. Errors name it `part`.
-fn write(store: &kvd_mvcc::Store, file: File, part: &Path) -> Outcome<File> {
+fn write(store: &kvd_mvcc::Store, mut file: File, part: &Path) -> Outcome<File> {
     let named = || part.display().to_string();
-    let (mut file, length) = snapshot::export(store.content()?, file)?;
-    file.rewind().with_context(named)?;
-    let mut hash = Sha256::new();
-    let mut reader = io::BufReader::with_capacity(1 << 20, &file);
-    let hashed = io::copy(&mut reader.by_ref().take(length), &mut hash).with_context(named)?;
-    if hashed != length {
-        return Err(Failure::new(format!("{}: cut short", part.display())));
+    let mut export = snapshot::Export::plan(store.content()?, || true)?;
+    while let Some(chunk) = export.next_chunk()? {
+        file.write_all(&chunk).with_context(named)?;
     }
-    drop(reader);
-    file.seek(io::SeekFrom::Start(length)).with_context(named)?;
-    file.write_all(&hash.finalize()).with_context(named)?;
     file.sync_all().with_context(named)?;
     Ok(file)
 }

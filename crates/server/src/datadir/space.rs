@@ -132,7 +132,7 @@ impl Space {
                 free = room.free,
                 reserve = room.reserve,
                 "the disk is nearly full: the member starts, and refuses puts. Free some space, or \
-                 delete keys; then `kvctl compaction now`, `kvctl defrag --cluster` and `kvctl alarm disarm`"
+                 delete keys and run `kvctl compaction now`"
             );
         }
         space
@@ -152,13 +152,6 @@ impl Space {
         let room = self.disks.first()?.room().ok()?;
         let needed = room.reserve.saturating_mul(2).saturating_add(bytes);
         (room.free < needed).then_some(room)
-    }
-
-    /// Returns the disk of the store if `bytes` more of a snapshot would bring it near its reserve. The
-    /// margin is smaller than for other copies, because a snapshot is dropped when writes use it up.
-    pub fn lacks_for_snapshot(&self, bytes: u64) -> Option<Room> {
-        let room = self.disks.first()?.room().ok()?;
-        (room.free.saturating_sub(bytes) < room.reserve + room.reserve / 4).then_some(room)
     }
 
     /// Returns a test if a log file may grow by a number of bytes. On a disk of the member it must leave
@@ -229,14 +222,21 @@ impl Space {
         Ok(rustix::fs::fallocate(&file, flags, 0, bytes)?)
     }
 
+    /// Returns true if a disk has less than `percent` of its reserve left.
+    ///
+    /// Errors: a disk cannot be measured.
+    pub(crate) fn has_less_than(&self, percent: u64) -> io::Result<bool> {
+        self.disks.iter().try_fold(false, |is_full, disk| {
+            let room = disk.room()?;
+            Ok(is_full || room.free < room.reserve * percent / 100)
+        })
+    }
+
     /// Returns true if a disk has less than its reserve left.
     ///
     /// Errors: a disk cannot be measured.
     pub(crate) fn is_nearly_full(&self) -> io::Result<bool> {
-        self.disks.iter().try_fold(false, |is_full, disk| {
-            let room = disk.room()?;
-            Ok(is_full || room.free < room.reserve)
-        })
+        self.has_less_than(100)
     }
 
     /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.

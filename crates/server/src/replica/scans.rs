@@ -17,7 +17,7 @@ use crate::limits;
 pub struct Scans {
     /// Hashes, for clients and for other members.
     pub hashes: ScanQueue,
-    /// Snapshots for clients. A turn lasts as long as the copy on the disk.
+    /// Snapshots for clients. A turn lasts until the last byte is sent.
     pub(crate) snapshots: ScanQueue,
     pub(crate) defragmentations: ScanQueue,
 }

@@ -1,11 +1,11 @@
 //! Writes the store as the database of an etcd member.
 
-use std::io::{Seek, Write};
-
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_bbolt::{Planner, Writer};
 use kvd_mvcc::{Content, Table};
 use prost::Message;
+use sha2::{Digest, Sha256};
 
 use super::{BUCKETS, member};
 use crate::error::{Error, Result};
@@ -16,39 +16,113 @@ const REMOVED: &[u8] = b"removed";
 
 type Pairs = Vec<(Bytes, Bytes)>;
 
-/// Writes `content` to the empty `file`. Returns the file and the length of the database.
+/// The bucket with the records.
+const RECORDS: &str = "key";
+
+/// Reads a snapshot file from the store, in chunks. Takes no disk, and memory for the small tables only.
 ///
-/// Appends no hash and does not sync the file. Needs memory for the small tables only. Blocks on
-/// the disk.
-///
-/// Errors: [`Error::Backup`] if the file cannot be written; those of reading the store.
-pub fn export<W: Write + Seek>(mut content: Content, file: W) -> Result<(W, u64)> {
-    let mut writer = kvd_bbolt::Writer::new(file)?;
-    for bucket in BUCKETS {
-        if bucket.starts_with("kvd") && pairs(bucket, &content)?.is_empty() {
-            continue;
-        }
-        writer.bucket(bucket.as_bytes())?;
-        if bucket == "key" {
-            loop {
-                let records = content.next_records()?;
-                if records.is_empty() {
-                    break;
-                }
-                for (key, value) in records {
-                    writer.put(key.as_bytes(), &value)?;
-                }
-            }
-            continue;
-        }
-        for (key, value) in pairs(bucket, &content)? {
-            writer.put(&key, &value)?;
-        }
-    }
-    Ok(writer.finish()?)
+/// Compaction removes no records while this exists. The methods block on the disk.
+pub struct Export {
+    content: Content,
+    /// The buckets that follow the records.
+    later_buckets: Vec<(&'static str, Pairs)>,
+    /// `None` after the last page.
+    writer: Option<Writer>,
+    /// `None` once it is returned.
+    hash: Option<Sha256>,
+    database_bytes: u64,
 }
 
-/// Returns the pairs of a small bucket in order of key.
+impl Export {
+    /// Computes the layout of the file from the lengths of the records. Stops if `is_wanted` returns false.
+    ///
+    /// Errors: [`Error::Backup`] if it has stopped; those of reading the store.
+    pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
+        let (mut planner, mut buckets) = (Planner::default(), Vec::new());
+        for bucket in BUCKETS {
+            let pairs = pairs(bucket, &content)?;
+            if bucket.starts_with("kvd") && pairs.is_empty() {
+                continue;
+            }
+            planner.bucket(bucket.as_bytes())?;
+            for (key, value) in &pairs {
+                planner.put(key, value.len())?;
+            }
+            if bucket == RECORDS {
+                let mut planned = Ok(());
+                content = content.visit_lengths(|key, length| {
+                    planned = match is_wanted() {
+                        true => planner.put(key.as_bytes(), length).map_err(Error::from),
+                        false => Err(Error::Backup("the client went away".to_owned())),
+                    };
+                    planned.is_ok()
+                })?;
+                planned?;
+            }
+            buckets.push((bucket, pairs));
+        }
+        let layout = planner.finish()?;
+        let mut writer = Writer::new(layout);
+        let later_buckets = buckets.split_off(buckets.partition_point(|it| it.0 <= RECORDS));
+        write_buckets(&mut writer, &buckets)?;
+        Ok(Export {
+            content,
+            later_buckets,
+            writer: Some(writer),
+            hash: Some(Sha256::new()),
+            database_bytes: layout.bytes(),
+        })
+    }
+
+    /// The length of the file without the hash at its end.
+    pub fn database_bytes(&self) -> u64 {
+        self.database_bytes
+    }
+
+    /// Returns the next chunk of at most some MiB, or `None` after the last. The last one is the hash alone.
+    ///
+    /// Errors: those of reading the store. The file is then useless.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        let Some(pages) = self.next_pages()? else {
+            let hash = self.hash.take();
+            return Ok(hash.map(|hash| Bytes::copy_from_slice(&hash.finalize())));
+        };
+        if let Some(hash) = &mut self.hash {
+            hash.update(&pages);
+        }
+        Ok(Some(pages.into()))
+    }
+
+    fn next_pages(&mut self) -> Result<Option<Vec<u8>>> {
+        while let Some(writer) = &mut self.writer {
+            let pages = writer.take_pages();
+            if !pages.is_empty() {
+                return Ok(Some(pages));
+            }
+            let records = self.content.next_records()?;
+            if records.is_empty() {
+                write_buckets(writer, &self.later_buckets)?;
+                break;
+            }
+            for (key, value) in records {
+                writer.put(key.as_bytes(), &value)?;
+            }
+        }
+        Ok(self.writer.take().map(Writer::finish).transpose()?)
+    }
+}
+
+fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
+    for (bucket, pairs) in buckets {
+        writer.bucket(bucket.as_bytes())?;
+        for (key, value) in pairs {
+            writer.put(key, value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the pairs of a bucket in order of key, except for the records.
 fn pairs(bucket: &str, content: &Content) -> Result<Pairs> {
     let table = |wanted: Table| -> Pairs {
         let entries = content.tables().iter();
@@ -63,6 +137,7 @@ fn pairs(bucket: &str, content: &Content) -> Result<Pairs> {
         "authRoles" => table(Table::AuthRoles),
         "authUsers" => table(Table::AuthUsers),
         "cluster" => table(Table::Cluster),
+        RECORDS => Vec::new(),
         "kvdQuotas" => table(Table::Quotas),
         "kvdRateLimits" => table(Table::RateLimits),
         "lease" => table(Table::Lease),

@@ -20,7 +20,7 @@
 //!                  scheduledCompactRev, finishedCompactRev         Table::Meta, the same
 //! ```
 //!
-//! [`export`](mod@export) writes the database from a [`Content`](kvd_mvcc::Content) in one pass.
+//! [`Export`] streams the file from a [`Content`](kvd_mvcc::Content).
 //! [`Restore`] makes the data directory of a new member from a file. It restores neither the
 //! members nor the position of the log, because a restored cluster is a new one.
 //!
@@ -30,7 +30,7 @@ mod export;
 mod member;
 mod restore;
 
-pub use export::export;
+pub use export::Export;
 pub use restore::{Copied, Entries, Import, Restore, Source};
 pub(crate) use restore::{RESTORED_FROM, check, decode_pair};
 

@@ -31,6 +31,8 @@ use crate::state::apply::{self, Applied, commands};
 
 /// Number of tries to change the state while other members do so, too.
 const ATTEMPTS: usize = 5;
+/// Largest store whose full backup waits in a file for its upload.
+const SPOOL_BYTES_MAX: u64 = 256 << 20;
 /// Time for which a stopping member tries to note its last delta. The others may have stopped.
 const LAST_NOTE: Duration = Duration::from_millis(500);
 /// Pauses between looks for an object that the destination may list late.
@@ -325,11 +327,11 @@ impl Uploader {
         let (segment, sink) = (full.segment, self.sink(history));
         let (space, size) = (&self.member.space, self.member.store.size_in_use());
         let folder = self.member.config.member_dir();
-        // Without room for it, the backup is uploaded while it is read, and compactions wait.
-        let file = match space.lacks_for_copy(size) {
-            Some(_) => None,
-            None => tempfile::tempfile_in(folder).ok(),
-        };
+        // Without the file, the backup is uploaded while it is read, and compactions wait.
+        let has_file = size <= SPOOL_BYTES_MAX && space.lacks_for_copy(size).is_none();
+        let file = has_file
+            .then(|| tempfile::tempfile_in(folder).ok())
+            .flatten();
         let _room = file.as_ref().map(|_| space.copying(size));
         let bytes = blocking(move || full.upload(&sink, file)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
