@@ -7,8 +7,8 @@ storage:
   class: ""
   # In Gi. To change it later, see "More disk" in docs/kubernetes.md.
   size: 8Gi
-  # Most data that the store takes, in Mi or Gi. Empty: half of the disk, less the room for the log, and
-  # 8Gi at most.
+  # Most data that the store takes, in Mi or Gi, or auto: as much as disk and memory allow. Empty: auto, but
+  # a release that was installed without it keeps half of the disk, less the room for the log, and 8Gi at most.
   quota: ""
 
 # Requests and limits of each member, 1 CPU and 1Gi by default. If only one of the two is given, the other

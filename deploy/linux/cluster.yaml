@@ -12,6 +12,7 @@ initial-advertise-peer-urls: http://10.0.0.1:2380
 data-dir: /var/lib/kvd
 initial-cluster: kvd1=http://10.0.0.1:2380,kvd2=http://10.0.0.2:2380,kvd3=http://10.0.0.3:2380
 initial-cluster-token: my-cluster
+quota-backend-bytes: auto
 
 # Every host that reaches these addresses can read and write. With certificates (cert-file, key-file,
 # trusted-ca-file, and the same with peer-), write https instead of http.

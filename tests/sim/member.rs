@@ -234,6 +234,7 @@ impl Machine {
             snapshot_count: settings.snapshot_count,
             catchup_entries: settings.catchup_entries,
             quota_backend_bytes: 0,
+            disarms_no_space: true,
             request_bytes_max: limits::REQUEST_BYTES_MAX,
             txn_ops_max: 128,
             memory_limit: u64::MAX,

@@ -38,7 +38,7 @@ pub const VALUES_MIN: f64 = 1000.0;
 const RENEWAL: i64 = 14 * 24 * 3600;
 /// The steps that make a store smaller.
 const FREE_SPACE: &str = "`kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
-    need, drop the history with `kvctl compaction now`, and free its space with `kvctl defrag --cluster`";
+    need, and drop the history with `kvctl compaction now`";
 
 impl Condition {
     /// Makes a condition that was checked and holds.
@@ -314,7 +314,10 @@ pub fn member_name(member: &Member) -> String {
 
 /// Returns the steps that end the alarm NOSPACE.
 pub fn no_space_remedy() -> String {
-    format!("{FREE_SPACE}. Then run `kvctl alarm disarm`.")
+    format!(
+        "{FREE_SPACE}. The alarm then clears itself. If it stays, as one that an operator has raised \
+         does, run `kvctl defrag --cluster` and `kvctl alarm disarm`."
+    )
 }
 
 /// Returns the step that finds the faults in the directories of a member.

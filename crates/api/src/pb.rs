@@ -41,3 +41,14 @@ pub mod kvdpeerpb {
 pub mod kvdcommandpb {
     tonic::include_proto!("kvdcommandpb");
 }
+
+impl From<etcdserverpb::AlarmRequest> for kvdcommandpb::Alarm {
+    fn from(request: etcdserverpb::AlarmRequest) -> Self {
+        Self {
+            action: request.action,
+            member_id: request.member_id,
+            alarm: request.alarm,
+            shortage: None,
+        }
+    }
+}

@@ -262,6 +262,8 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
             let on = truth(value).ok_or_else(|| shape("true or false"))?;
             on.to_string()
         }
+        (Kind::IntOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
+        (Kind::IntOrAuto, value) => whole(value).ok_or_else(|| shape("a whole number or auto"))?,
         (Kind::Int | Kind::Uint | Kind::Uint32, value) => {
             whole(value).ok_or_else(|| shape("a whole number"))?
         }

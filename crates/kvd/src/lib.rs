@@ -39,6 +39,7 @@ pub mod notes;
 pub mod notify;
 pub mod opening;
 pub mod ports;
+mod quota;
 mod recovery;
 pub mod repair;
 pub mod request;

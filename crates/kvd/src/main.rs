@@ -50,7 +50,9 @@ fn start(settings: &Settings, notes: &[Note]) -> ExitCode {
         }
     };
     notes.iter().for_each(Note::emit);
-    if let Ok(quota @ 1..) = u64::try_from(settings.member.quota()) {
+    if let Ok(quota @ 1..) = u64::try_from(settings.member.quota())
+        && !settings.quota_is_auto
+    {
         memory::check_quota(quota);
     }
     info!(args = ?secrets::own_command_line(), "Running: ");

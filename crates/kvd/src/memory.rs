@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
 use kvd_http2::Pressure;
-use kvd_server::limits::MEMORY_PERCENT;
+use kvd_server::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
 use kvd_server::telemetry::metrics::recent_private_bytes;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -21,11 +21,9 @@ use tracing::warn;
 /// Part of the memory that is for applied writes which wait for the disk.
 const WRITE_BACK_PART: u64 = 16;
 const WRITE_BACK_MIN: usize = 4 << 20;
-/// Memory of a busy member besides its index, in bytes.
-const WITHOUT_INDEX: u64 = 128 << 20;
 /// Size of a store relative to its index, if a pair has 1 KiB on average. An index entry takes 128 bytes,
 /// of which the key is about half.
-const STORE_TO_INDEX: u64 = 8;
+pub(crate) const STORE_TO_INDEX: u64 = 8;
 
 /// Part of the memory that is for events which wait for their watchers.
 const EVENTS_PART: u64 = 8;
@@ -96,7 +94,7 @@ pub fn check_quota(quota: u64) {
 
 /// Returns the bytes of memory that a member with a full store takes.
 fn needed(quota: u64) -> u64 {
-    WITHOUT_INDEX.saturating_add(quota / STORE_TO_INDEX)
+    MEMORY_WITHOUT_INDEX.saturating_add(quota / STORE_TO_INDEX)
 }
 
 /// Reads the line `MemTotal:  1234 kB`.
@@ -160,7 +158,7 @@ mod tests {
     #[test]
     fn a_full_store_needs_memory_for_its_index() {
         assert_eq!(needed(2 << 30), 384 << 20);
-        assert_eq!(needed(u64::MAX), WITHOUT_INDEX + u64::MAX / 8);
+        assert_eq!(needed(u64::MAX), MEMORY_WITHOUT_INDEX + u64::MAX / 8);
     }
 
     #[test]

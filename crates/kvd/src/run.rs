@@ -560,7 +560,7 @@ fn config(settings: &Settings, security: &Security) -> Config {
         limit => limit,
     };
     memory::set_limit(memory_limit);
-    Config {
+    let mut config = Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
         initial_cluster: members(&settings.initial_cluster),
@@ -572,5 +572,9 @@ fn config(settings: &Settings, security: &Security) -> Config {
             ..settings.member.store.clone()
         },
         ..settings.member.clone()
+    };
+    if settings.quota_is_auto {
+        crate::quota::choose(&mut config);
     }
+    config
 }

@@ -74,6 +74,8 @@ pub struct Config {
     pub catchup_entries: u64,
     /// The quota in bytes. 0 means the default of 2 GiB, and a negative number means no quota.
     pub quota_backend_bytes: i64,
+    /// Clears the alarm NOSPACE that this member has raised when it has room again.
+    pub disarms_no_space: bool,
     /// Largest encoded request in bytes.
     pub request_bytes_max: usize,
     /// Most operations of a transaction.
@@ -123,6 +125,11 @@ impl Config {
             0 => limits::QUOTA_BYTES,
             other => other,
         }
+    }
+
+    /// Returns the bytes of memory that the index may take.
+    pub fn index_bytes_max(&self) -> u64 {
+        self.memory_limit - limits::MEMORY_WITHOUT_INDEX.min(self.memory_limit / 2)
     }
 
     /// Returns the shortest TTL of a lease in seconds: one and a half election timeouts, rounded

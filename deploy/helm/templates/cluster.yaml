@@ -4,12 +4,24 @@
 {{- /* In Mi. */ -}}
 {{- $disk := trimSuffix "Gi" $values.storage.size | int | mul 1024 }}
 {{- $quota := div (sub $disk 256) 2 | min 8192 }}
+{{- /* A new release has the quota auto, and keeps it. Older ones keep their number. */ -}}
+{{- $isAuto := .Release.IsInstall }}
+{{- range (lookup "v1" "ConfigMap" .Release.Namespace "").items }}
+{{- if hasPrefix "etcd-config" .metadata.name }}
+{{- $isAuto = contains "quota-backend-bytes: auto" (get (.data | default dict) "kvd.yaml") }}
+{{- end }}
+{{- end }}
 {{- with $values.storage.quota }}
+{{- $isAuto = eq . "auto" }}
+{{- if not $isAuto }}
 {{- $quota = ternary (trimSuffix "Gi" . | int | mul 1024) (trimSuffix "Mi" . | int) (hasSuffix "Gi" .) }}
 {{- if gt (add (mul $quota 2) 192) $disk }}
 {{- fail (printf "storage.quota=%s does not fit storage.size=%s: twice the quota and 192Mi must" . $values.storage.size) }}
 {{- end }}
 {{- end }}
+{{- end }}
+{{- $quotaFlag := ternary "auto" (mul $quota 1048576 | toString) $isAuto }}
+{{- if $isAuto }}{{ $quota = max $quota (div $disk 3) }}{{ end }}
 {{- /* Two and a half times the quota, rounded up. */ -}}
 {{- $backup := $values.backupSize | default (printf "%dGi" (max 10 (div (add (mul $quota 5) 2047) 2048))) }}
 {{- $backupFlags := dict }}
@@ -29,7 +41,9 @@
 {{- if eq $object.kind "StatefulSet" }}
 {{- $_ := set $object.spec "replicas" (int $values.replicas) }}
 {{- /* The pods are replaced when the config file changes. */ -}}
-{{- $_ := set $object.spec.template.metadata "annotations" (dict "quota-backend-bytes" (mul $quota 1048576 | toString)) }}
+{{- $_ := set $object.spec.template.metadata "annotations" (dict "quota-backend-bytes" $quotaFlag) }}
+{{- /* A member measures its disk when it starts. */ -}}
+{{- if $isAuto }}{{ $_ := set $object.spec.template.metadata.annotations "storage-size" $values.storage.size }}{{ end }}
 {{- $_ := merge $object.spec.template.metadata.annotations $backupFlags }}
 {{- $container := first $object.spec.template.spec.containers }}
 {{- range $volume, $secret := dict "backup-key" $values.backupKeySecret "backup-ca" $values.backupCaSecret }}
@@ -76,7 +90,7 @@
 {{- $_ := set $object.metadata "annotations" (merge (dict) ($values.service.annotations | default dict) $object.metadata.annotations) }}
 {{- else if and (eq $object.kind "ConfigMap") (hasPrefix "etcd-config" $name) }}
 {{- $text := get $object.data "kvd.yaml" }}
-{{- $_ := set $object.data "kvd.yaml" (regexReplaceAll "quota-backend-bytes: [0-9]+" $text (printf "quota-backend-bytes: %d" (mul $quota 1048576))) }}
+{{- $_ := set $object.data "kvd.yaml" (regexReplaceAll "quota-backend-bytes: [0-9]+" $text (printf "quota-backend-bytes: %s" $quotaFlag)) }}
 {{- with $backupFlags }}{{ $_ := set $object.data "backup.yaml" (printf "%s\n" (toYaml .)) }}{{ end }}
 {{- end }}
 ---

@@ -18,6 +18,7 @@ mod hosts;
 mod ipv6;
 mod maintenance;
 mod members;
+mod no_space;
 mod quotas;
 mod rate_limits;
 mod real_etcd;

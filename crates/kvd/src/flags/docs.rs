@@ -68,6 +68,7 @@ fn value(kind: Kind) -> String {
         Kind::Bool | Kind::Bare => "boolean".into(),
         Kind::Text | Kind::Secret | Kind::Login | Kind::SecretUrl => "text".into(),
         Kind::Int => "number".into(),
+        Kind::IntOrAuto => "number or `auto`".into(),
         Kind::Uint | Kind::Uint32 => "number ≥ 0".into(),
         Kind::Duration => "duration".into(),
         Kind::Urls => "URLs".into(),

@@ -17,6 +17,8 @@ pub enum Kind {
     SecretUrl,
     /// A signed 64-bit number in Go's syntax.
     Int,
+    /// Such a number, or `auto`.
+    IntOrAuto,
     /// An unsigned 64-bit number in Go's syntax.
     Uint,
     /// An unsigned 32-bit number in Go's syntax.

@@ -48,9 +48,9 @@ pub(super) const FLAGS: &[Flag] = &[
         "Maximum number of log files to retain."),
     row(Member, "memory-mlock", Bool, "false", Works,
         "Keep the memory of the process in RAM."),
-    row(Member, "quota-backend-bytes", Int, "0", Works,
+    row(Member, "quota-backend-bytes", IntOrAuto, "0", Works,
         "Size of the store (in bytes) at which puts are refused and the alarm NOSPACE is raised. \
-         0 means 2 GiB, a negative number no limit."),
+         0 means 2 GiB, a negative number no limit, and 'auto' as much as disk and memory allow."),
     row(Member, "backend-bbolt-freelist-type", Text, "map", BBOLT,
         "Type of bbolt's free list."),
     row(Member, "backend-batch-interval", Duration, "0s", BBOLT,
@@ -366,9 +366,11 @@ pub(super) const FLAGS: &[Flag] = &[
         "Refuse writes while this cluster follows another one, instead of forwarding them."),
     row(Own, "worker-threads", Uint, "0", Works,
         "Threads that serve connections (0 means one per core)."),
+    row(Own, "auto-disarm-nospace", Bool, "true", Works,
+        "Clear the alarm NOSPACE that this member has raised when it has room again."),
     row(Own, "memory-limit", Uint, "0", Works,
         "Bytes of memory above which long requests and answers wait, and then fail with 'too many requests' (0 means \
-         80 % of the container's or machine's memory)."),
+         80 % of the container's or machine's memory). An index that nearly fills it raises the alarm NOSPACE."),
     row(Own, "audit-log-level", Choice(&["off", "metadata"]), "off", Works,
         "Content of the audit log: 'off', or 'metadata' with user, operation and keys of each request, \
          never values."),

@@ -8,6 +8,9 @@ use super::table::Kind;
 use crate::gates::FeatureGates;
 use crate::urls;
 
+/// The word of [`Kind::IntOrAuto`].
+pub const AUTO: &str = "auto";
+
 /// The end of etcd's message about a bad value.
 pub type Complaint = String;
 
@@ -17,7 +20,8 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
         Kind::Bool => bool(text).map(drop).ok_or_else(parse_error),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
         Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
-        Kind::Int => int(text).map(drop),
+        Kind::IntOrAuto if text == AUTO => Ok(()),
+        Kind::Int | Kind::IntOrAuto => int(text).map(drop),
         Kind::Uint => uint(text).map(drop),
         Kind::Uint32 => uint32(text).map(drop),
         Kind::Duration => duration(text).map(drop).ok_or_else(parse_error),
@@ -39,7 +43,7 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
 pub fn same(kind: Kind, left: &str, right: &str) -> bool {
     match kind {
         Kind::Bool => bool(left) == bool(right),
-        Kind::Int => int(left).ok() == int(right).ok(),
+        Kind::Int | Kind::IntOrAuto => int(left).ok() == int(right).ok(),
         Kind::Uint | Kind::Uint32 => uint(left).ok() == uint(right).ok(),
         Kind::Duration => duration(left) == duration(right),
         _ => left == right,

@@ -53,6 +53,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         snapshot_count: read.uint_or_default("snapshot-count"),
         catchup_entries: read.uint_or_default("snapshot-catchup-entries"),
         quota_backend_bytes: read.int("quota-backend-bytes").max(-1),
+        disarms_no_space: read.bool("auto-disarm-nospace"),
         request_bytes_max: read.size("max-request-bytes").min(REQUEST_BYTES_MAX),
         txn_ops_max: read.size("max-txn-ops"),
         memory_limit: read.uint("memory-limit"),

@@ -40,6 +40,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     let mut settings = Settings {
         recovery: super::backup::recovery(&read, &member)?,
         member,
+        quota_is_auto: read.text("quota-backend-bytes") == crate::flags::value::AUTO,
         root_password: None,
         features: member::features(&read)?,
         memory_mlock: read.bool("memory-mlock"),

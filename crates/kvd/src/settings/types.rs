@@ -21,6 +21,8 @@ pub struct Settings {
     /// The member's own configuration. URLs, the first members and the dialer are filled in when it
     /// starts.
     pub member: kvd_server::Config,
+    /// `--quota-backend-bytes=auto`. The quota is filled in when the member starts.
+    pub quota_is_auto: bool,
     /// `ETCD_ROOT_PASSWORD`.
     pub root_password: Option<Secret>,
     /// The backup that a new cluster restores.

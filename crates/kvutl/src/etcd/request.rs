@@ -97,7 +97,7 @@ fn translate(request: Request, entry: &Entry, cluster: &mut Cluster) -> Outcome<
         }
         Request::LeaseRevoke(revoke) => Theirs::LeaseRevoke(revoke),
         Request::LeaseCheckpoint(checkpoint) => Theirs::LeaseCheckpoint(remaining(checkpoint)),
-        Request::Alarm(alarm) => Theirs::Alarm(alarm),
+        Request::Alarm(alarm) => Theirs::Alarm(alarm.into()),
         Request::AuthEnable(enable) => Theirs::AuthEnable(enable),
         Request::AuthDisable(disable) => Theirs::AuthDisable(disable),
         Request::AuthUserAdd(add) => Theirs::AuthUserAdd(with_hash(add, entry)?),

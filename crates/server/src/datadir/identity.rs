@@ -494,6 +494,7 @@ pub(crate) mod tests {
             snapshot_count: 10_000,
             catchup_entries: 5_000,
             quota_backend_bytes: 0,
+            disarms_no_space: true,
             request_bytes_max: 1 << 20,
             txn_ops_max: 128,
             memory_limit: u64::MAX,

@@ -1,20 +1,11 @@
 //! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
-//!
-//! A full store or disk refuses a write before it is proposed, because applying it must not depend on a
-//! member's own disk. A full disk of a follower stops no writes while the other voters are a quorum without
-//! it.
-//!
-//! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
-use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
-use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
-use kvd_raft::Role;
 
 use super::context::MemberContext;
-use crate::datadir::space::Room;
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
 use crate::state::apply::commands::{self, Scope};
@@ -91,31 +82,6 @@ impl MemberContext {
             .is_ok()
     }
 
-    /// Refuses a request that would add `cost` bytes to a full store or disk, and raises the
-    /// NOSPACE alarm.
-    ///
-    /// Errors: [`WireError::NoSpace`]; those of [`MemberContext::propose`].
-    async fn check_quota(&self, cost: u64) -> Result<()> {
-        if let Some(room) = self.space.lacks(cost, || self.store.waiting_bytes())
-            && !self.can_be_spared()
-        {
-            Box::pin(self.raise_no_space(&room)).await?;
-            return Err(WireError::NoSpace.into());
-        }
-        let Ok(quota) = u64::try_from(self.config.quota()) else {
-            return Ok(());
-        };
-        if self.store.size().saturating_add(cost) < quota {
-            return Ok(());
-        }
-        if !self.alarms.is_active(AlarmType::Nospace) {
-            let size = self.store.size();
-            tracing::warn!(quota, size, "the store is full: raising NOSPACE");
-            Box::pin(self.activate_no_space()).await?;
-        }
-        Err(WireError::NoSpace.into())
-    }
-
     /// Refuses a request while an alarm is active. Applying it would refuse it too, but only after it has
     /// filled the log.
     ///
@@ -128,39 +94,5 @@ impl MemberContext {
             return Err(WireError::NoSpace.into());
         }
         Ok(())
-    }
-
-    /// Returns true if this member follows and the other voters are a quorum without it.
-    pub(crate) fn can_be_spared(&self) -> bool {
-        let status = self.status();
-        let others = status.voters.iter().filter(|id| **id != self.member_id);
-        let connected = others.filter(|id| self.node.connected_since(**id).is_some());
-        status.role != Role::Leader && connected.count() > status.voters.len() / 2
-    }
-
-    /// Raises the NOSPACE alarm because of a disk that is nearly full, unless it is active.
-    ///
-    /// Errors: those of [`MemberContext::propose`].
-    pub(crate) async fn raise_no_space(&self, room: &Room) -> Result<()> {
-        if self.alarms.is_active(AlarmType::Nospace) {
-            return Ok(());
-        }
-        tracing::warn!(
-            disk = %room.path.display(),
-            free = room.free,
-            reserve = room.reserve,
-            "the disk is nearly full: raising NOSPACE. Free some space, or delete keys; then `kvctl \
-             compaction now`, `kvctl defrag --cluster` and `kvctl alarm disarm`"
-        );
-        self.activate_no_space().await
-    }
-
-    async fn activate_no_space(&self) -> Result<()> {
-        let alarm = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id: self.member_id,
-            alarm: AlarmType::Nospace as i32,
-        };
-        self.propose(command::Request::Alarm(alarm)).await.map(drop)
     }
 }

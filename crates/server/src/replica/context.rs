@@ -96,6 +96,8 @@ pub struct MemberContext {
 
 /// The way of requests through the log.
 pub(crate) struct Requests {
+    /// True while writes are refused because the index takes more memory than it may.
+    pub(crate) index_is_full: AtomicBool,
     status: watch::Receiver<Status>,
     /// The last log index that this member has applied.
     applied: watch::Receiver<u64>,
@@ -119,6 +121,7 @@ impl Requests {
         metrics: &Metrics,
     ) -> Requests {
         Requests {
+            index_is_full: AtomicBool::new(false),
             status: node.status(),
             applied,
             waiters,

@@ -13,6 +13,7 @@ pub mod budget;
 pub(crate) mod clock;
 pub mod context;
 pub mod folders;
+pub(crate) mod full;
 mod gauges;
 pub mod health;
 pub(crate) mod leaderless;

@@ -36,7 +36,7 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
         });
     }
     // As in etcd, listing alarms is replicated too, so the answer is linearizable.
-    let request = command::Request::Alarm(request);
+    let request = command::Request::Alarm(request.into());
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {
         Applied::Alarm(response) => Ok(AlarmResponse {

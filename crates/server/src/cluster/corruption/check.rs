@@ -174,5 +174,8 @@ pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result
         member_id: id,
         alarm: AlarmType::Corrupt as i32,
     };
-    member.propose(Request::Alarm(request)).await.map(drop)
+    member
+        .propose(Request::Alarm(request.into()))
+        .await
+        .map(drop)
 }

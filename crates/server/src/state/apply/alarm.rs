@@ -9,6 +9,10 @@
 //! | NOSPACE | puts, transactions with a put in either branch, new leases |
 //! | CORRUPT | puts, deletes, transactions that write, compactions, new and revoked leases |
 //!
+//! If a member raises NOSPACE for itself, [`Table::Cluster`] has the encoded [`Shortage`] at `shortage/` and
+//! the member's ID, until the alarm is cleared or an operator raises it too. Older versions keep no such
+//! record. That is safe, because it changes the result of no entry, and members do not compare that table.
+//!
 //! Source: etcd `server/etcdserver/api/v3alarm/alarms.go`,
 //! `server/etcdserver/apply/{capped,corrupt}.go`.
 
@@ -18,8 +22,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
-use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
 use kvd_mvcc::{Store, Table, Writer};
 use parking_lot::RwLock;
 use prost::Message;
@@ -105,7 +110,7 @@ impl Alarms {
     }
 
     /// Lists, raises or clears alarms. The response holds the listed or changed ones.
-    pub(super) fn apply(&self, writer: &mut Writer, request: &AlarmRequest) -> AlarmResponse {
+    pub(super) fn apply(&self, writer: &mut Writer, request: &Alarm) -> AlarmResponse {
         let alarm = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
@@ -114,14 +119,20 @@ impl Alarms {
             Ok(AlarmAction::Get) => self.list_number(request.alarm),
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => Vec::new(),
             Ok(AlarmAction::Activate) => {
-                if self.change(|active| active.insert((alarm.alarm, alarm.member_id))) {
+                let is_new = self.change(|active| active.insert((alarm.alarm, alarm.member_id)));
+                if is_new {
                     writer.table_put(Table::Alarm, alarm.encode_to_vec().into(), Bytes::new());
+                }
+                // A member does not take over the alarm of an operator.
+                if is_new || request.shortage.is_none() {
+                    set_shortage(writer, &alarm, request.shortage);
                 }
                 vec![alarm]
             }
             Ok(AlarmAction::Deactivate) => {
                 if self.change(|active| active.remove(&(alarm.alarm, alarm.member_id))) {
                     writer.table_delete(Table::Alarm, &alarm.encode_to_vec());
+                    set_shortage(writer, &alarm, None);
                     vec![alarm]
                 } else {
                     Vec::new()
@@ -134,6 +145,27 @@ impl Alarms {
             alarms,
         }
     }
+}
+
+/// Returns the situation in which a member has raised its NOSPACE. Returns `None` if it has not, or if an
+/// operator or an older version has.
+pub(crate) fn shortage(store: &Store, member_id: u64) -> Option<Shortage> {
+    Shortage::decode(store.table_get(Table::Cluster, &shortage_key(member_id))?).ok()
+}
+
+fn set_shortage(writer: &mut Writer, alarm: &AlarmMember, shortage: Option<Shortage>) {
+    if alarm.alarm != AlarmType::Nospace as i32 {
+        return;
+    }
+    let key = shortage_key(alarm.member_id);
+    match shortage {
+        Some(shortage) => writer.table_put(Table::Cluster, key, shortage.encode_to_vec().into()),
+        None => writer.table_delete(Table::Cluster, &key),
+    }
+}
+
+fn shortage_key(member_id: u64) -> Bytes {
+    format!("shortage/{member_id:x}").into()
 }
 
 /// Returns the bit of a kind of alarm. An unknown kind has none, so it refuses nothing.

@@ -41,6 +41,7 @@ mod txn;
 pub mod v2;
 
 pub use alarm::Alarms;
+pub(crate) use alarm::shortage;
 pub use applier::{Answers, Applier, ApplierParts};
 pub use backup::backup;
 pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};

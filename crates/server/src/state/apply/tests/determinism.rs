@@ -58,12 +58,15 @@ fn request(random: &mut StdRng) -> Request {
             revision: random.random_range(0..60),
             physical: false,
         }),
-        17 => Request::Alarm(AlarmRequest {
-            // Cleared more often than raised.
-            action: random.random_range(0..8_i32).min(2),
-            member_id: random.random_range(1..3),
-            alarm: random.random_range(0..3),
-        }),
+        17 => Request::Alarm(
+            AlarmRequest {
+                // Cleared more often than raised.
+                action: random.random_range(0..8_i32).min(2),
+                member_id: random.random_range(1..3),
+                alarm: random.random_range(0..3),
+            }
+            .into(),
+        ),
         18 => Request::PublishMember(PublishMember {
             member_id: random.random_range(1..5),
             name: format!("name-{}", random.random_range(0..10)),

@@ -155,11 +155,14 @@ fn alarms_refuse_leases_as_in_etcd() {
     let mut harness = Harness::new();
     harness.request(grant(7, 60)).expect("granted");
     let raise = |kind: AlarmType| {
-        Request::Alarm(AlarmRequest {
-            action: AlarmAction::Activate.into(),
-            member_id: 1,
-            alarm: kind.into(),
-        })
+        Request::Alarm(
+            AlarmRequest {
+                action: AlarmAction::Activate.into(),
+                member_id: 1,
+                alarm: kind.into(),
+            }
+            .into(),
+        )
     };
     harness.request(raise(AlarmType::Nospace)).expect("raised");
     assert_eq!(wire(harness.request(grant(8, 60))), WireError::NoSpace);

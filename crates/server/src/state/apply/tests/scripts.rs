@@ -192,11 +192,14 @@ impl Runner {
             Some(kind) => AlarmType::from_str_name(&kind.value).ok_or("unknown kind")?,
         };
         let alarm = alarm as i32;
-        self.apply(Request::Alarm(AlarmRequest {
-            action,
-            member_id,
-            alarm,
-        }))
+        self.apply(Request::Alarm(
+            AlarmRequest {
+                action,
+                member_id,
+                alarm,
+            }
+            .into(),
+        ))
     }
 
     /// `members ID=NAME... learner=ID` sets the members as Raft does.

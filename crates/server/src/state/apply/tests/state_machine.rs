@@ -110,7 +110,9 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
         member_id: 7,
         alarm: AlarmType::Nospace as i32,
     };
-    source.request(Request::Alarm(alarm)).expect("applied");
+    source
+        .request(Request::Alarm(alarm.into()))
+        .expect("applied");
     let mut snapshot = source.applier.snapshot().expect("a snapshot");
     let mut content = Vec::new();
     while let Some(chunk) = snapshot.next_chunk().expect("a chunk") {

@@ -1,0 +1,75 @@
+//! `--quota-backend-bytes=auto`: takes the quota from the disk and the memory, at each start.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use kvd_server::Config;
+
+use crate::memory::STORE_TO_INDEX;
+
+/// Copies of the store that a member has while it installs a snapshot: the old one, the received file, and
+/// the new one. A repair and a defragmentation need fewer.
+const COPIES: u64 = 3;
+/// Room for the log, and its largest part of a small disk.
+const LOG_BYTES: u64 = 256 << 20;
+const LOG_PART: u64 = 4;
+const MIB: u64 = 1 << 20;
+
+/// Sets the quota of `config`. It stays the default if the disk cannot be measured.
+pub(crate) fn choose(config: &mut Config) {
+    let disk_bytes = match disk_bytes(&config.data_dir) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            let dir = config.data_dir.display();
+            tracing::warn!(%error, %dir, "cannot measure the disk: the quota is the default");
+            return;
+        }
+    };
+    let quota = quota(disk_bytes, config.index_bytes_max());
+    let memory_limit = config.memory_limit;
+    tracing::info!(quota, disk_bytes, memory_limit, "chose the quota");
+    config.quota_backend_bytes = i64::try_from(quota).unwrap_or(i64::MAX);
+}
+
+fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
+    let by_disk = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_PART)) / COPIES;
+    let by_memory = index_bytes_max.saturating_mul(STORE_TO_INDEX);
+    // Never 0, which means the default.
+    (by_disk.min(by_memory) / MIB).max(1) * MIB
+}
+
+/// Returns the bytes that `data_dir` may take: its own and the free ones. It need not exist.
+fn disk_bytes(data_dir: &Path) -> io::Result<u64> {
+    let existing = data_dir.ancestors().find(|dir| dir.exists());
+    let existing = existing.unwrap_or(Path::new("."));
+    let file_system = rustix::fs::statvfs(existing)?;
+    let free = file_system.f_bavail.saturating_mul(file_system.f_frsize);
+    let own = used_bytes(&data_dir.join("member"), fs::metadata(existing)?.dev());
+    Ok(free.saturating_add(own))
+}
+
+/// Returns the bytes that the files below `dir` take on `device`. Files that cannot be read do not count.
+fn used_bytes(dir: &Path, device: u64) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path(), device),
+        Ok(metadata) if metadata.dev() == device => metadata.blocks() * 512,
+        _ => 0,
+    });
+    bytes.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smaller_of_disk_and_memory_counts() {
+        assert_eq!(quota(1024 * MIB, u64::MAX), 256 * MIB);
+        assert_eq!(quota(400 * MIB, u64::MAX), 100 * MIB);
+        assert_eq!(quota(1 << 40, 100 * MIB), 800 * MIB);
+        assert_eq!(quota(0, 0), MIB);
+    }
+}

@@ -1,0 +1,133 @@
+//! Refuses writes if the store, a disk or the memory for the index is full, and raises the alarm NOSPACE.
+//!
+//! A write is refused before it is proposed, because applying it must not depend on a member's own disk. The
+//! alarm stops the writes of all members, so a follower does not raise it for a passing or local reason:
+//!
+//! - Its disk is full, but the other voters are a quorum without it.
+//! - It replays old entries, and its files hold records that later compactions remove.
+//!
+//! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvd_api::error::WireError;
+use kvd_api::health::no_space_remedy;
+use kvd_api::pb::etcdserverpb::AlarmType;
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::kvdcommandpb::{Alarm, Shortage, command};
+use kvd_raft::Role;
+use tokio::time::{Instant, sleep};
+
+use super::context::MemberContext;
+use super::off_thread::off_thread;
+use crate::datadir::space::Room;
+use crate::error::Result;
+
+/// Time between two checks if a compaction has ended.
+const COMPACTION_CHECK: Duration = Duration::from_millis(20);
+
+/// The resource that is used up.
+pub(crate) enum Full {
+    Store,
+    Disk(Room),
+    Index,
+}
+
+impl MemberContext {
+    /// Refuses a request of `cost` bytes for which this member has no room, and raises the alarm.
+    ///
+    /// Errors: [`WireError::NoSpace`]; [`WireError::TooManyRequests`] if a follower cannot tell, because it
+    /// is behind with a compaction; those of [`MemberContext::propose`] and [`MemberContext::read_barrier`].
+    pub(super) async fn check_quota(&self, cost: u64) -> Result<()> {
+        let full = if let Some(room) = self.space.lacks(cost, || self.store.waiting_bytes())
+            && !self.can_be_spared()
+        {
+            Full::Disk(room)
+        } else if self.requests.index_is_full.load(Ordering::Relaxed) {
+            Full::Index
+        } else if self.passes_quota(self.store.size(), cost)
+            && Box::pin(self.stays_full(cost)).await?
+        {
+            Full::Store
+        } else {
+            return Ok(());
+        };
+        Box::pin(self.raise_no_space(&full, cost)).await?;
+        Err(WireError::NoSpace.into())
+    }
+
+    fn passes_quota(&self, size: u64, cost: u64) -> bool {
+        u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)
+    }
+
+    /// Returns false if this member follows, and its data is within the quota once it has caught up.
+    async fn stays_full(&self, cost: u64) -> Result<bool> {
+        if self.is_leader() || self.alarms.is_active(AlarmType::Nospace) {
+            return Ok(true);
+        }
+        let is_full = || self.passes_quota(self.store.size_in_use(), cost);
+        let deadline = Instant::now() + self.request_timeout() / 2;
+        if is_full() {
+            self.read_barrier().await?;
+        }
+        while is_full() && self.store.is_compacting() {
+            if Instant::now() > deadline {
+                return Err(WireError::TooManyRequests.into());
+            }
+            sleep(COMPACTION_CHECK).await;
+        }
+        if is_full() {
+            // Removed records count until they are flushed.
+            off_thread(&self.store, |store| Ok(store.flush()?)).await?;
+        }
+        Ok(is_full())
+    }
+
+    /// Returns true if this member follows and the other voters are a quorum without it.
+    pub(crate) fn can_be_spared(&self) -> bool {
+        let status = self.status();
+        let others = status.voters.iter().filter(|id| **id != self.member_id);
+        let connected = others.filter(|id| self.node.connected_since(**id).is_some());
+        status.role != Role::Leader && connected.count() > status.voters.len() / 2
+    }
+
+    /// Raises the alarm, unless it is active.
+    ///
+    /// Errors: those of [`MemberContext::propose`].
+    pub(crate) async fn raise_no_space(&self, full: &Full, refused_bytes: u64) -> Result<()> {
+        if self.alarms.is_active(AlarmType::Nospace) {
+            return Ok(());
+        }
+        let remedy = no_space_remedy();
+        match full {
+            Full::Store => {
+                let (quota, size) = (self.config.quota(), self.store.size());
+                tracing::warn!(quota, size, remedy, "the store is full: raising NOSPACE");
+            }
+            Full::Disk(room) => tracing::warn!(
+                disk = %room.path.display(),
+                free = room.free,
+                reserve = room.reserve,
+                remedy,
+                "the disk is nearly full: raising NOSPACE. Free some space, or make the store smaller"
+            ),
+            Full::Index => tracing::warn!(
+                index_bytes_max = self.config.index_bytes_max(),
+                memory_limit = self.config.memory_limit,
+                remedy,
+                "the index fills the memory: raising NOSPACE. Add memory, or make the store smaller"
+            ),
+        }
+        let alarm = Alarm {
+            action: AlarmAction::Activate as i32,
+            member_id: self.member_id,
+            alarm: AlarmType::Nospace as i32,
+            shortage: Some(Shortage {
+                refused_bytes,
+                compacted_revision: self.store.compacted_revision(),
+            }),
+        };
+        self.propose(command::Request::Alarm(alarm)).await.map(drop)
+    }
+}

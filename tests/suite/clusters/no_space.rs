@@ -1,0 +1,173 @@
+//! Members raise and disarm the alarm NOSPACE.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
+use kvd_api::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest,
+};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
+use kvd_tests::tmpfs::Tmpfs;
+use kvd_tests::wait;
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
+
+const SOON: Duration = Duration::from_secs(60);
+const QUOTA: &str = "--quota-backend-bytes=8000000";
+
+async fn put(member: &Member, key: impl Into<String>, bytes: usize) -> Result<()> {
+    let mut value = vec![0; bytes];
+    StdRng::seed_from_u64(1).fill_bytes(&mut value);
+    let request = PutRequest {
+        key: key.into().into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    member.kv().await?.put(request).await?;
+    Ok(())
+}
+
+/// Puts pairs of this size until one is refused.
+async fn fill(member: &Member, key_bytes: usize, value_bytes: usize) -> Result<()> {
+    for number in 0..1_000 {
+        let key = format!("{number}{}", "k".repeat(key_bytes));
+        if let Err(error) = put(member, key, value_bytes).await {
+            let refusal = error.downcast_ref().and_then(WireError::of);
+            ensure!(refusal == Some(WireError::NoSpace), "{error}");
+            return Ok(());
+        }
+    }
+    anyhow::bail!("no put was refused")
+}
+
+/// Deletes all keys, and compacts.
+async fn empty(member: &Member) -> Result<()> {
+    let mut kv = member.kv().await?;
+    let all = DeleteRangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let header = kv.delete_range(all).await?.into_inner().header;
+    let compaction = CompactionRequest {
+        revision: header.context("a header")?.revision,
+        physical: true,
+    };
+    kv.compact(compaction).await?;
+    member
+        .maintenance()
+        .await?
+        .defragment(DefragmentRequest {})
+        .await?;
+    Ok(())
+}
+
+/// Returns the IDs in the alarms that the request lists or changes.
+async fn alarm(member: &Member, action: AlarmAction, member_id: u64) -> Result<Vec<u64>> {
+    let request = AlarmRequest {
+        action: action.into(),
+        member_id,
+        alarm: AlarmType::Nospace.into(),
+    };
+    let reply = member.maintenance().await?.alarm(request).await?;
+    Ok(reply
+        .get_ref()
+        .alarms
+        .iter()
+        .map(|it| it.member_id)
+        .collect())
+}
+
+async fn until_writable(member: &Member) -> Result<()> {
+    wait::until("the alarm is disarmed", SOON, || put(member, "a", 1)).await
+}
+
+/// The first cluster, which is emptied last, shows that the others have had the time to disarm theirs.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_alarm_that_a_member_has_raised_clears_itself() -> Result<()> {
+    let (mut own, mut operators, forbidden) = tokio::try_join!(
+        Cluster::start(1, &[QUOTA]),
+        Cluster::start(1, &[QUOTA]),
+        Cluster::start(1, &[QUOTA, "--auto-disarm-nospace=false"]),
+    )?;
+    for cluster in [&own, &operators, &forbidden] {
+        fill(&cluster.members[0], 1, 500_000).await?;
+    }
+    let raised = alarm(&operators.members[0], AlarmAction::Get, 0).await?;
+    alarm(&operators.members[0], AlarmAction::Activate, raised[0]).await?;
+    for cluster in [&mut operators, &mut own] {
+        cluster.members[0].kill()?;
+        cluster.restart(0).await?;
+    }
+    for cluster in [&forbidden, &operators, &own] {
+        empty(&cluster.members[0]).await?;
+    }
+    until_writable(&own.members[0]).await?;
+    for cluster in [&operators, &forbidden] {
+        let alarms = alarm(&cluster.members[0], AlarmAction::Get, 0).await?;
+        assert_eq!(alarms.len(), 1);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> Result<()> {
+    let flags = ["--memory-limit=2000000", "--quota-backend-bytes=-1"];
+    let cluster = Cluster::start(1, &flags).await?;
+    let member = &cluster.members[0];
+    // The index is measured at intervals.
+    wait::until("a refusal", SOON, || fill(member, 20_000, 0)).await?;
+    wait::until("the reason", SOON, || async {
+        ensure!(member.log().contains("the index fills the memory"));
+        Ok(())
+    })
+    .await?;
+    empty(member).await?;
+    until_writable(member).await
+}
+
+/// The follower's quota is lower than the history that it replays, but not than the data that is left.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_replays_a_compacted_history_raises_no_alarm() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    cluster.members[2].kill()?;
+    wait::until("a leader", SOON, || put(&cluster.members[0], "a", 1)).await?;
+    for _ in 0..12 {
+        put(&cluster.members[0], "a", 1_000_000).await?;
+    }
+    empty(&cluster.members[0]).await?;
+    cluster.members[2].add_arguments(&[QUOTA]);
+    cluster.restart(2).await?;
+    let follower = &cluster.members[2];
+    until_writable(follower).await?;
+    ensure!(
+        !follower.log().contains("raising NOSPACE"),
+        "{}",
+        follower.log()
+    );
+    // Its quota holds for data that stays.
+    fill(follower, 1, 1_000_000).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn the_automatic_quota_follows_the_disk_and_the_memory() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &["--quota-backend-bytes=auto"])?;
+    let _disk = Tmpfs::mount(&cluster.members[0].data_dir(), 1024)?;
+    for (memory_limit, mebibytes) in [
+        (1 << 30, 255..=256),
+        (1 << 30, 255..=256),
+        (32 << 20, 128..=128),
+    ] {
+        cluster.members[0].add_arguments(&[&format!("--memory-limit={memory_limit}")]);
+        cluster.start_all().await?;
+        let quota = cluster.members[0].status().await?.db_size_quota >> 20;
+        ensure!(mebibytes.contains(&quota), "{quota} MiB");
+        put(&cluster.members[0], "a", 1_000_000).await?;
+        cluster.members[0].kill()?;
+    }
+    Ok(())
+}
