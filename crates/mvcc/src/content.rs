@@ -104,6 +104,32 @@ impl Content {
         self.size_hint
     }
 
+    /// Calls `each` with the key and the length of every record that [`next_records`](Content::next_records)
+    /// will return, until it returns false. Reads no values.
+    ///
+    /// Errors: [`Error::Engine`], as for `next_records`.
+    pub fn visit_lengths(self, mut each: impl FnMut(&RevKey, usize) -> bool) -> Result<Self> {
+        let mut next = self.next;
+        while let Some(from) = next {
+            let page = self.records.summaries(from, self.revision);
+            self.check_not_replaced()?;
+            let goes_on = page.iter().all(|it| each(&it.key, it.length as usize));
+            next = page.last().and_then(|last| last.key.revision().next());
+            next = next.filter(|_| goes_on);
+        }
+        Ok(self)
+    }
+
+    fn check_not_replaced(&self) -> Result<()> {
+        if Content::installs(&self.records) != self.installs {
+            return Err(Error::Engine {
+                action: "read the content to its end",
+                message: "a snapshot of another member replaced it: try again".to_owned(),
+            });
+        }
+        Ok(())
+    }
+
     /// Returns the next records in order of revision, at most some MiB. The result is empty after
     /// the last record.
     ///
@@ -116,12 +142,7 @@ impl Content {
         let page = self
             .records
             .scan_page(from, self.revision, RECORDS_AT_ONCE)?;
-        if Content::installs(&self.records) != self.installs {
-            return Err(Error::Engine {
-                action: "read the content to its end",
-                message: "a snapshot of another member replaced it: try again".to_owned(),
-            });
-        }
+        self.check_not_replaced()?;
         self.next = page.last().and_then(|(key, _)| key.revision().next());
         Ok(page)
     }

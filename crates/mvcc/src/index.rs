@@ -25,9 +25,9 @@ use crate::pin::Holds;
 use crate::revision::Revision;
 pub(crate) use bounded::Place;
 pub(crate) use content::IndexContent;
+pub(crate) use loader::IndexLoader;
 pub use walk::RevisionFilter;
 use walk::Walk;
-pub(crate) use loader::IndexLoader;
 
 /// Maximum number of keys visited while the lock is held: about 100 µs.
 const SLICE: usize = if cfg!(test) { 64 } else { 4096 };

@@ -282,6 +282,13 @@ impl Segments {
         list.segments.iter().map(Segment::live_file_bytes).sum()
     }
 
+    /// Returns the memory of the slots.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let list = self.list.read();
+        let slots = list.segments.iter().map(|it| size_of_val(&it.slots[..]));
+        slots.sum::<usize>() as u64
+    }
+
     /// Returns the size of each segment, in order of revision.
     pub(crate) fn sizes(&self) -> Vec<SegmentSize> {
         self.list

@@ -5,7 +5,6 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::content::Content;
 use crate::error::Result;
 use crate::options::Position;
-use crate::revision::RevKey;
 use crate::snapshot_file::{END, Frames, HEAD, MAGIC, RECORDS, TABLES, VERSION, put_bytes};
 
 /// Maximum size of a chunk from [`SnapshotReader::next_chunk`].
@@ -151,21 +150,6 @@ impl SnapshotReader {
         } else {
             self.frames.seal(RECORDS, &body)
         })
-    }
-}
-
-impl Content {
-    /// Calls `each` with the key and the length of every record that [`next_records`](Content::next_records)
-    /// will return, until it returns false. Call this before the first record is read.
-    ///
-    /// Errors: those of `next_records`.
-    pub fn visit_lengths(mut self, mut each: impl FnMut(&RevKey, usize) -> bool) -> Result<Self> {
-        loop {
-            let page = self.next_records()?;
-            if page.is_empty() || !page.iter().all(|(key, value)| each(key, value.len())) {
-                return Ok(self.after(-1));
-            }
-        }
     }
 }
 

@@ -395,7 +395,9 @@ impl Store {
     /// Estimates the memory of the index in bytes: of the existing keys, and of the deleted ones. Visits
     /// every key, so call it from a thread that may block.
     pub fn index_bytes(&self) -> (u64, u64) {
-        self.parts().index.memory_bytes()
+        let slots = self.parts().records.write_back.segments().memory_bytes();
+        let (existing, deleted) = self.parts().index.memory_bytes();
+        (existing + slots, deleted)
     }
 
     /// Returns true while a compaction has records left to remove.
