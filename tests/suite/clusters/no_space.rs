@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest,
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, PutRequest,
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
@@ -57,11 +57,6 @@ async fn empty(member: &Member) -> Result<()> {
         physical: true,
     };
     kv.compact(compaction).await?;
-    member
-        .maintenance()
-        .await?
-        .defragment(DefragmentRequest {})
-        .await?;
     Ok(())
 }
 
