@@ -49,6 +49,8 @@ pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// sealed.
 pub(crate) const RECORDS_MAX: u64 = 32_768;
 const KEY_BYTES_MAX: usize = 16 << 20;
+/// Number of bytes after which records are passed to the file.
+const WRITE_BYTES: usize = 256 << 10;
 
 /// All segments of a generation. One thread appends, one rewrites, and any number read.
 pub(crate) struct Segments {
@@ -149,26 +151,39 @@ impl Segments {
 
     /// Appends as many of `records` as fit into the open segment, or into a new one. Returns their number.
     fn fill(&self, appender: &mut Appender, records: &[(RevKey, Bytes)]) -> Result<usize> {
-        let limit = self.bytes_limit();
-        let (open, mut last) = {
-            let list = self.list.read();
-            let open = list.open().map(Segment::continuation);
-            (open, list.segments.last().map(Segment::last))
-        };
+        let open = self.list.read().open().map(Segment::continuation);
+        let is_new = open.is_none();
         let mut added = match open {
             Some(open) => open,
-            None => {
-                appender.has_unsynced_name = true;
-                Segment::new(self.folder.create_file()?, records[0].0.revision())
-            }
+            None => Segment::new(self.folder.create_file()?, records[0].0.revision()),
         };
-        let (start, mut encoded) = (added.end, Vec::new());
+        let written = self.write_records(&mut added, &mut appender.keys, records);
+        if written.is_err() && is_new {
+            // The list does not have the file, so `discard` would leave it.
+            self.folder.remove(added.file.id)?;
+        }
+        written?;
+        let count = added.slots.len();
+        appender.has_unsynced_name |= is_new;
+        appender.has_unsynced_bytes |= count > 0;
+        self.list.write().extend(added);
+        Ok(count)
+    }
+
+    /// Writes records to the file of `added` until it is full, and adds their slots and `keys`.
+    fn write_records(
+        &self,
+        added: &mut Segment,
+        keys: &mut KeyList,
+        records: &[(RevKey, Bytes)],
+    ) -> Result<()> {
+        let (limit, mut encoded) = (self.bytes_limit(), Vec::new());
+        let mut last = self.list.read().segments.last().map(Segment::last);
         for (key, pair) in records {
             if last.is_some_and(|last| key.revision() <= last) {
                 let problem = format!("revision {key:?} is out of order");
                 return Err(Error::corrupt("the records", problem));
             }
-            let keys = &mut appender.keys;
             let is_full = added.end >= limit
                 || keys.len() as u64 >= RECORDS_MAX
                 || keys.bytes() >= KEY_BYTES_MAX;
@@ -181,19 +196,14 @@ impl Segments {
             encoded.extend_from_slice(&segment::header(summary));
             encoded.extend_from_slice(pair);
             last = Some(key.revision());
-        }
-        let count = added.slots.len();
-        if count > 0 {
-            appender.has_unsynced_bytes = true;
-            let written = added.file.write(start, &encoded);
-            if written.is_err() && start == 0 {
-                // The list does not have the file, so `discard` would leave it.
-                self.folder.remove(added.file.id)?;
+            if encoded.len() >= WRITE_BYTES {
+                added
+                    .file
+                    .write(added.end - encoded.len() as u64, &encoded)?;
+                encoded.clear();
             }
-            written?;
-            self.list.write().extend(added);
         }
-        Ok(count)
+        added.file.write(added.end - encoded.len() as u64, &encoded)
     }
 
     /// Returns the size at which a segment is full.

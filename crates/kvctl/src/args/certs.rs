@@ -27,7 +27,7 @@ pub(crate) struct CertsArgs {
     /// Directory of the CA and the certificates
     #[arg(long, value_name = "string", default_value = "certs")]
     pub(crate) dir: PathBuf,
-    /// Number of days for which a certificate is valid
+    /// Number of days for which a certificate is valid. That of the CA lasts ten years
     #[arg(long, value_name = "int", default_value = "365", value_parser = decimal)]
     pub(crate) days: i64,
 }

@@ -110,7 +110,7 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
         to.err,
         "Copy the files over the old ones. Members read them without a restart."
     )?;
-    warn_of_expiry(&authority, validity, to)
+    warn_of_expiry(args, &authority, to)
 }
 
 /// Makes a certificate, and the CA if there is none. Returns the files of certificate, key and CA.
@@ -144,15 +144,16 @@ fn issue(
     }
     authority.issue(name, subject, validity)?;
     writeln!(to.err, "Made {} for {} days.", files[0], args.days)?;
-    warn_of_expiry(&authority, validity, to)?;
+    warn_of_expiry(args, &authority, to)?;
     Ok(files)
 }
 
-fn warn_of_expiry(authority: &Authority, validity: Duration, to: &mut Streams<'_>) -> Outcome {
-    if authority.expires_within(validity) {
+fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
+    if authority.expires_within(validity(args)?) {
+        let dir = shell_word(args.dir.as_os_str().as_encoded_bytes());
         writeln!(
             to.err,
-            "The CA expires before that. `kvctl certs renew {CA}` renews it, with the same key."
+            "The CA expires before that. `kvctl certs renew {CA} --dir={dir}` renews it, with the same key."
         )?;
     }
     Ok(())

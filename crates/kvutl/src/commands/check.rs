@@ -170,12 +170,14 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
         return report.wrong("store", &"its directory is missing");
     }
     let scratch = Scratch::of(data_dir)?;
+    let (copy, original) = (scratch.store().to_string_lossy(), store_dir(data_dir));
+    let located = |problem: &str| problem.replace(&*copy, &original.to_string_lossy());
     let inspection = match quietly(|| kvd_mvcc::inspect(scratch.store()))? {
         Ok(inspection) => inspection,
-        Err(error) => return report.wrong("store", &error),
+        Err(error) => return report.wrong("store", &located(&error.to_string())),
     };
     for problem in &inspection.problems {
-        report.wrong("store", problem)?;
+        report.wrong("store", &located(problem))?;
     }
     if !inspection.problems.is_empty() {
         return Ok(());
