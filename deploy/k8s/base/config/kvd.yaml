@@ -21,5 +21,5 @@ autopilot-stabilization-time: "10s"
 
 auto-compaction-mode: periodic
 auto-compaction-retention: "1h"
-# The disk has 1 GiB: two copies of the store while it is defragmented, and 192 MiB for the log.
+# The disk has 1 GiB: two copies of the store during a repair or a conversion, and 192 MiB for the log.
 quota-backend-bytes: 402653184

@@ -181,7 +181,7 @@ spec:
             summary: The store is nearly as large as its quota.
             runbook_url: docs/runbooks.md#etcddatabasequotalowspace
             description: >-
-              The store of {{ $labels.instance }} takes more than 95 % of its quota: compact, defragment or raise it before writes stop.
+              The store of {{ $labels.instance }} takes more than 95 % of its quota: delete keys and compact, or raise it, before writes stop.
         - alert: etcdExcessiveDatabaseGrowth
           expr: |
             predict_linear(etcd_mvcc_db_total_size_in_bytes{job=~".*etcd.*"}[4h], 4 * 60 * 60)
@@ -206,7 +206,7 @@ spec:
             summary: The store holds much unused space.
             runbook_url: docs/runbooks.md#etcddatabasehighfragmentationratio
             description: >-
-              Less than half of what the store of {{ $labels.instance }} takes on disk is in use: kvctl defrag gives it back.
+              Less than half of what the store of {{ $labels.instance }} takes on disk is in use, and the space has not returned by itself: run kvctl defrag.
         - alert: kvdBackupOld
           expr: kvd_backup_age_seconds{job=~".*etcd.*"} > 300 and kvd_backup_enabled{job=~".*etcd.*"} == 1
           for: 5m
