@@ -49,6 +49,7 @@ pub(crate) struct WriteBack {
     engine_bytes: AtomicU64,
     segment_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
+    pub(crate) tombstone_bytes: AtomicU64,
     /// The size that dead records must not make the store reach.
     pub(crate) quota: AtomicU64,
     /// Number of bytes that the next commit may need on the disk.
@@ -140,6 +141,7 @@ impl WriteBack {
             engine_bytes: AtomicU64::new(0),
             segment_bytes: AtomicU64::new(0),
             live_bytes: AtomicU64::new(0),
+            tombstone_bytes: AtomicU64::new(0),
             quota: AtomicU64::new(u64::MAX),
             flush_room: AtomicU64::new(0),
             directory: Mutex::new(Some(directory)),
@@ -248,6 +250,8 @@ impl WriteBack {
     /// Updates the sizes that need no system call.
     pub(crate) fn update_segment_sizes(&self, generation: &Generation) {
         let segments = &generation.segments;
+        self.tombstone_bytes
+            .store(segments.tombstone_bytes(), Ordering::Relaxed);
         self.segment_bytes
             .store(segments.bytes(), Ordering::Relaxed);
         self.live_bytes

@@ -292,6 +292,13 @@ impl Segments {
         list.segments.iter().map(Segment::live_file_bytes).sum()
     }
 
+    /// Returns about the size that the live tombstones take in the files.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        let list = self.list.read();
+        let segments = list.segments.iter();
+        segments.map(Segment::tombstone_file_bytes).sum()
+    }
+
     /// Returns the memory of the slots.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let list = self.list.read();

@@ -252,6 +252,13 @@ impl Store {
         self.parts().records.size()
     }
 
+    /// Number of the bytes on disk that the records of deletions take. A compaction leaves those of its own
+    /// revision.
+    pub fn tombstone_bytes(&self) -> u64 {
+        let write_back = &self.parts().records.write_back;
+        write_back.tombstone_bytes.load(Ordering::Relaxed)
+    }
+
     /// Number of bytes that the changes so far may still need on the disk.
     pub fn waiting_bytes(&self) -> u64 {
         let records = &self.parts().records;

@@ -108,6 +108,15 @@ async fn only_an_alarm_that_a_member_has_raised_clears_itself() -> Result<()> {
     Ok(())
 }
 
+/// The compaction leaves the tombstones of the deletion, which are as large as the keys were.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_store_that_is_full_of_keys_recovers_too() -> Result<()> {
+    let cluster = Cluster::start(1, &[QUOTA]).await?;
+    fill(&cluster.members[0], 100_000, 0).await?;
+    empty(&cluster.members[0]).await?;
+    until_writable(&cluster.members[0]).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_index_that_fills_the_memory_raises_the_alarm_until_it_shrinks() -> Result<()> {
     let flags = ["--memory-limit=2000000", "--quota-backend-bytes=-1"];

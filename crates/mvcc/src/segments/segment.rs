@@ -77,6 +77,8 @@ pub(super) struct Segment {
     /// The digest of the records that are not dead.
     pub(super) live: Digest,
     dead_bytes: u64,
+    /// The bytes of the live records that are tombstones.
+    tombstone_bytes: u64,
     footer: Footer,
     /// True if the manifest lacks a change.
     is_changed: bool,
@@ -106,6 +108,11 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     fields.put_u32(revision.sub as u32);
     fields.put_u8(summary.key.is_tombstone().into());
     header
+}
+
+/// Returns the length of a record if it is a tombstone, or else 0.
+fn tombstone_bytes(summary: Summary) -> u64 {
+    u64::from(summary.key.is_tombstone()) * (HEADER as u64 + u64::from(summary.length))
 }
 
 fn decode_header(mut fields: &[u8]) -> Summary {
@@ -145,6 +152,7 @@ impl Segment {
             end: 0,
             live: Digest::default(),
             dead_bytes: 0,
+            tombstone_bytes: 0,
             footer: Footer::default(),
             is_changed: true,
         }
@@ -162,6 +170,7 @@ impl Segment {
     pub(super) fn extend(&mut self, added: Segment) {
         self.slots.extend(added.slots);
         self.live += added.live;
+        self.tombstone_bytes += added.tombstone_bytes;
         (self.end, self.is_changed) = (added.end, true);
     }
 
@@ -188,8 +197,13 @@ impl Segment {
             crc: summary.crc,
         });
         self.end += HEADER as u64 + u64::from(summary.length);
-        self.live += summary.digest();
+        self.count_live(summary);
         Ok(())
+    }
+
+    fn count_live(&mut self, summary: Summary) {
+        self.live += summary.digest();
+        self.tombstone_bytes += tombstone_bytes(summary);
     }
 
     /// Marks a live record as dead.
@@ -197,6 +211,7 @@ impl Segment {
         let summary = self.summary(place);
         self.slots[place].offset |= DEAD;
         self.live -= summary.digest();
+        self.tombstone_bytes -= tombstone_bytes(summary);
         self.dead_bytes += HEADER as u64 + u64::from(summary.length);
         self.is_changed = true;
     }
@@ -238,6 +253,11 @@ impl Segment {
     pub(super) fn live_file_bytes(&self) -> u64 {
         let footer = self.footer.bytes * self.live.count / self.slots.len().max(1) as u64;
         self.end - self.dead_bytes + footer
+    }
+
+    /// Returns the bytes of the live tombstones, and their share of the footer.
+    pub(super) fn tombstone_file_bytes(&self) -> u64 {
+        self.tombstone_bytes * self.file_bytes() / self.end.max(1)
     }
 
     pub(super) fn size(&self) -> SegmentSize {
@@ -340,7 +360,9 @@ impl Segment {
         } else {
             segment.end = end;
             segment.slots = segment.read_slots(count)?;
-            segment.live = (0..count).map(|it| segment.summary(it).digest()).sum();
+            for place in 0..count {
+                segment.count_live(segment.summary(place));
+            }
         }
         for place in 0..segment.slots.len().min(dead.len() * 8) {
             if dead[place / 8] >> (place % 8) & 1 == 1 {

@@ -189,7 +189,7 @@ impl Monitor {
             false => member.store.size().saturating_add(shortage.refused_bytes),
         };
         let quota = u64::try_from(member.config.quota()).unwrap_or(u64::MAX);
-        has_margin(size, quota)
+        has_margin(member.counted_bytes(size), quota)
             && has_margin(self.index_bytes, member.config.index_bytes_max())
             && self.disk_full_since.is_none()
             && (member.space.has_less_than(RESERVE_PERCENT)).is_ok_and(|is_short| !is_short)

@@ -57,7 +57,19 @@ impl MemberContext {
         Err(WireError::NoSpace.into())
     }
 
+    /// Returns true if the store's files have reached the quota.
+    pub(crate) fn is_over_quota(&self) -> bool {
+        self.passes_quota(self.store.size(), 0)
+    }
+
+    /// Returns the part of the store's `size` that the quota counts. Tombstones do not count, because only a
+    /// compaction after the next write removes the last ones, and a full store takes no writes.
+    pub(crate) fn counted_bytes(&self, size: u64) -> u64 {
+        size.saturating_sub(self.store.tombstone_bytes())
+    }
+
     fn passes_quota(&self, size: u64, cost: u64) -> bool {
+        let size = self.counted_bytes(size);
         u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)
     }
 

@@ -125,6 +125,7 @@ impl Download {
             let started = Instant::now();
             let slot = timeout(SNAPSHOT_CHECK, self.batches.reserve()).await;
             let is_full = member.alarms.is_active(AlarmType::Nospace)
+                || member.is_over_quota()
                 || member.space.is_tight().load(Ordering::Relaxed);
             let waiters = Waiters {
                 snapshot: member.scans.snapshots.has_waiters(),

@@ -328,7 +328,10 @@ impl Uploader {
         let (space, size) = (&self.member.space, self.member.store.size_in_use());
         let folder = self.member.config.member_dir();
         // Without the file, the backup is uploaded while it is read, and compactions wait.
-        let has_file = size <= SPOOL_BYTES_MAX && space.lacks_for_copy(size).is_none();
+        // A large store goes without it only if its quota has room for much history.
+        let is_roomy = u64::try_from(self.member.config.quota()).map_or(true, |it| size < it / 2);
+        let has_file =
+            (size <= SPOOL_BYTES_MAX || !is_roomy) && space.lacks_for_copy(size).is_none();
         let file = has_file
             .then(|| tempfile::tempfile_in(folder).ok())
             .flatten();
