@@ -117,9 +117,14 @@ async fn completes_keys_as_one_word(shell: &str, setup: &str) -> Result<()> {
         put(key, "other")?;
     }
     let terminal = Terminal::open(shell, &member.client_url())?;
-    terminal
-        .enter(&format!("{setup}; echo ready-'now'"), "ready-now")
-        .await?;
+    // Typed once, because zsh's `compinit` would start again after each interruption.
+    let mut keyboard = terminal.script.stdin.as_ref().context("the keyboard")?;
+    write!(keyboard, "{setup}; echo ready-'now'\r")?;
+    wait::until("the shell's setup", LONG, || async {
+        ensure!(terminal.screen()?.contains("ready-now"));
+        Ok(())
+    })
+    .await?;
     // Of `a\ b` and `a\;b`, zsh inserts the backslash too, as it does for files.
     let ambiguous = if shell.starts_with("zsh") {
         "n/\t;"
