@@ -413,7 +413,7 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
     }
     wait::until("the reason", SOON, || async {
         let status = said(kvctl(&cluster, &["follow", "status"])?)?;
-        ensure!(status.contains("users and roles"), "{status}");
+        ensure!(status.contains("authentication on"), "{status}");
         Ok(())
     })
     .await
