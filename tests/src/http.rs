@@ -74,12 +74,13 @@ pub fn request_within(
 ) -> Result<Reply> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(patience))?;
-    write!(
-        stream,
+    // In one write, because a server that answers before the body has arrived resets the connection.
+    let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\
          {headers}Content-Length: {}\r\n\r\n{body}",
         body.len()
-    )?;
+    );
+    stream.write_all(request.as_bytes())?;
     let mut bytes = Vec::new();
     let mut buffer = [0; 16 * 1024];
     // Some servers do not close the connection when asked to.
