@@ -42,7 +42,7 @@ pub struct Defragmented {
     pub after: u64,
 }
 
-/// Whether a rewrite pauses between its steps.
+/// The pace of a rewrite. One in the background pauses between its steps.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pace {
     Background,
