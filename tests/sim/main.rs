@@ -14,6 +14,7 @@
 //!      ├ damage     a run of its own, in which the files of logs are damaged
 //!      ├ stores     the same for the files of stores
 //!      ├ once       a run of its own, in which leaders die with puts in flight
+//!      ├ failover   a run of its own, which checks the moment of an election
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
 //!      ├ paused     no stale read from a leader that was paused
@@ -45,6 +46,7 @@ mod clients;
 mod cluster;
 mod control;
 mod damage;
+mod failover;
 mod faults;
 mod guards;
 mod leases;
@@ -169,4 +171,15 @@ fn overlooked_batch() -> Result<()> {
 #[ignore = "runs under the simulated clock: see a_put_that_is_applied_twice_is_caught"]
 fn overlooked_snapshot() -> Result<()> {
     seeds::play(async |random| once::play_with(Bug::OverlookedSnapshot, random).await)
+}
+
+#[test]
+fn a_leader_is_replaced_neither_early_nor_late() -> Result<()> {
+    seeds::all("failovers", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_leader_is_replaced_neither_early_nor_late"]
+fn failovers() -> Result<()> {
+    seeds::play(failover::play)
 }

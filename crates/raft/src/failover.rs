@@ -11,6 +11,9 @@
 //! The pre-vote changes no state, and the election is an ordinary one. Reads use no lease. So a wrong hint
 //! costs an election and nothing else, and without a majority the election timeout applies as always.
 //!
+//! A voter applies the same rule to an ordinary pre-vote. So the early election replaces the random timeout,
+//! and is no second chance to depose a leader that was only slow.
+//!
 //! Two candidates would split the vote. So followers ask in the order of their IDs, a voter agrees only to a
 //! candidate that is better than itself, and then does not ask for a while.
 
@@ -69,7 +72,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
         context.failover.hint.notified().await;
         let silence = context.contact.age().unwrap_or_default();
         if !context.contact.is_closed() && silence >= context.limits.lease() {
-            sleep(context.limits.failover().saturating_sub(silence)).await;
+            sleep(silence_max(&context).saturating_sub(silence)).await;
         }
         if let Some((leader, membership)) = followed(&context) {
             replace(&context, leader, &membership).await;
@@ -84,9 +87,7 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
     let Some((leader, _)) = followed(context) else {
         return false;
     };
-    if candidate.term != leader.leader_id.term + 1
-        || !is_gone(context, &leader, context.limits.lease()).await
-    {
+    if candidate.term != leader.leader_id.term + 1 || !is_gone(context, &leader).await {
         return false;
     }
     let own_last = context.log.last().map(id_in);
@@ -99,6 +100,16 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
         false => context.failover.hint.notify_one(),
     }
     grants
+}
+
+/// Returns true if this member follows a leader that is not gone, and that is not the `candidate`.
+pub(crate) async fn keeps_leader(context: &NodeContext, candidate: u64) -> bool {
+    match followed(context) {
+        Some((leader, _)) if leader.leader_id.voted_for != candidate => {
+            !is_gone(context, &leader).await
+        }
+        _ => false,
+    }
 }
 
 /// Returns the vote of the other member that this voter follows, and the membership.
@@ -116,18 +127,35 @@ fn is_silent_for(context: &NodeContext, time: Duration) -> bool {
     context.contact.age().is_some_and(|age| age >= time)
 }
 
-/// Returns true if the leader's process has ended, or if the leader has sent nothing for `silence`.
-async fn is_gone(context: &NodeContext, leader: &Vote, silence: Duration) -> bool {
-    if is_silent_for(context, silence) {
-        return true;
-    }
+/// Returns the round trip to the leader, as it was last measured.
+fn round_trip(context: &NodeContext) -> Duration {
+    let leader = context.status.borrow().leader;
+    let measured = leader.and_then(|id| context.peer(id)?.round_trip());
+    measured.unwrap_or_default()
+}
+
+fn silence_max(context: &NodeContext) -> Duration {
+    context.limits.failover(round_trip(context))
+}
+
+/// Returns true if the leader's process has ended, or if the leader has been silent for long.
+///
+/// After a broken connection the leader needs time to make a new one. If it answers a probe, it is not gone.
+/// This member stops following it after two election timeouts in any case.
+async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
+    let is_silent = || is_silent_for(context, silence_max(context));
     let peer = context.peer(leader.leader_id.voted_for);
     let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
-        return false;
+        return is_silent();
     };
-    let reach = prober::reach(context, &peer, context.limits.round_trip_max()).await;
+    let limit = match is_silent() {
+        true => STAGGER + 2 * round_trip(context),
+        false => context.limits.round_trip_max(),
+    };
+    let reach = prober::reach(context, &peer, limit).await;
     let age = context.contact.age().unwrap_or_default();
-    (reach == Reach::Refuses || peer.has_restarted_within(age)) && context.contact.is_closed()
+    let has_ended = reach == Reach::Refuses || peer.has_restarted_within(age);
+    has_ended && context.contact.is_closed() || reach != Reach::Answers && is_silent()
 }
 
 /// Campaigns if a majority has lost `leader`.
@@ -141,7 +169,7 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
             sleep(wait).await;
         }
         wait = step * (others.len() as u32 + 1);
-        let is_lost = || is_gone(context, &leader, context.limits.failover());
+        let is_lost = || is_gone(context, &leader);
         if followed(context).is_none_or(|(vote, _)| vote != leader) || !is_lost().await {
             return;
         }

@@ -66,9 +66,9 @@ impl Limits {
     }
 
     /// A follower that has heard nothing from the leader for this long asks the others to
-    /// [fail over](crate::failover). That cuts off the longer random waits.
-    pub(crate) fn failover(self) -> Duration {
-        self.election * 5 / 4
+    /// [fail over](crate::failover). Until then it agrees to no other candidate.
+    pub(crate) fn failover(self, round_trip: Duration) -> Duration {
+        self.election * 5 / 4 + round_trip.min(self.round_trip_max())
     }
 
     /// Limit for the [verdict](crate::verdicts) on a batch whose leader is deposed. It leaves time for an

@@ -176,6 +176,8 @@ impl Peer for PeerService {
                 ..pb::VoteReply::default()
             }));
         }
+        let may_grant =
+            may_grant && !(pre_vote && failover::keeps_leader(&self.context, from).await);
         // A pre-vote changes nothing, and has the same reply.
         let vote = match pre_vote || !may_grant {
             true => self.context.raft().pre_vote(request).await,

@@ -155,7 +155,7 @@ impl Peers {
     pub(crate) fn round_trip(&self) -> Duration {
         let by_id = self.by_id.lock();
         let connected = by_id.values().filter(|peer| peer.is_connected());
-        let round_trips = connected.filter_map(|peer| peer.round_trips.lock().shortest());
+        let round_trips = connected.filter_map(|peer| peer.round_trip());
         round_trips.max().unwrap_or_default()
     }
 }
@@ -381,6 +381,11 @@ impl Peer {
 
     pub(crate) fn set_checks_terms(&self, checks_terms: bool) {
         self.checks_terms.store(checks_terms, Ordering::Relaxed);
+    }
+
+    /// Returns the round trip, or `None` before the first answer to a probe.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        self.round_trips.lock().shortest()
     }
 
     /// Returns true if the peer is reachable.

@@ -1,0 +1,62 @@
+//! The moment of a failover. Simulated time makes it exact, so this is no timed test.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::{Instant, sleep};
+
+use crate::checks;
+use crate::damage::Run;
+
+/// Length of a pause that must not depose the leader. Random timeouts alone would end in half of them.
+const SHORT_PAUSE: Duration = Duration::from_millis(1_100);
+const SHORT_PAUSES: usize = 8;
+/// Longest time until a follower takes a write, after its leader has fallen silent.
+const AFTER_SILENCE: Duration = Duration::from_millis(1_500);
+/// The same after its leader was killed.
+const AFTER_KILL: Duration = Duration::from_millis(200);
+
+/// Pauses the leader briefly and then for long, kills its successor, and returns the summary.
+///
+/// Errors: an election comes too early or too late.
+pub async fn play(random: StdRng) -> Result<String> {
+    let mut run = Run::start(random).await?;
+    run.all_agree().await?;
+    let (leader, terms) = (leader_of(&run)?, run.cluster.world.ledger.terms());
+    for _ in 0..SHORT_PAUSES {
+        run.cluster.machines[leader].pause(SHORT_PAUSE)?;
+        sleep(SHORT_PAUSE + Duration::from_millis(run.random.random_range(900..1_000))).await;
+    }
+    ensure!(
+        run.cluster.world.ledger.terms() == terms,
+        "a short pause has deposed the leader"
+    );
+
+    run.cluster.machines[leader].pause(2 * AFTER_SILENCE)?;
+    let silence = write_beside(&run, leader, AFTER_SILENCE).await?;
+    sleep(2 * AFTER_SILENCE).await;
+    run.all_agree().await?;
+
+    let leader = leader_of(&run)?;
+    run.cluster.machines[leader].kill(&run.cluster.world)?;
+    let kill = write_beside(&run, leader, AFTER_KILL).await?;
+    run.cluster.heal(&mut run.random)?;
+    run.all_agree().await?;
+    let logs = run.cluster.check_logs()?;
+    Ok(format!("silent {silence:?}, killed {kill:?}, {logs}"))
+}
+
+fn leader_of(run: &Run) -> Result<usize> {
+    run.cluster.leader().context("a write has succeeded")
+}
+
+/// Writes through a follower of `leader`, and returns the time that it took.
+async fn write_beside(run: &Run, leader: usize, limit: Duration) -> Result<Duration> {
+    let begun = Instant::now();
+    checks::serves(&run.ways[(leader + 1) % run.ways.len()]).await?;
+    let took = begun.elapsed();
+    ensure!(took < limit, "a write took {took:?}, more than {limit:?}");
+    Ok(took)
+}
