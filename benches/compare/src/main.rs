@@ -71,6 +71,9 @@ struct Arguments {
     /// The etcd binary; without it only kvd is measured.
     #[arg(long)]
     etcd: Option<PathBuf>,
+    /// Also measures this binary of an earlier kvd.
+    #[arg(long)]
+    before: Option<PathBuf>,
     /// Seconds of each measurement.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
@@ -253,6 +256,7 @@ fn kinds(arguments: &Arguments, with_noop: bool) -> Vec<Kind> {
             arguments.kvd_arguments.clone(),
         ));
     }
+    kinds.extend(arguments.before.clone().map(Kind::Before));
     kinds.extend(arguments.etcd.clone().map(Kind::Etcd));
     if with_noop {
         kinds.push(Kind::Noop);

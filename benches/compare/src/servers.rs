@@ -34,6 +34,8 @@ pub enum Kind {
     Audited(PathBuf, String),
     /// The kvd binary with a continuous backup to a folder, and with extra arguments.
     BackedUp(PathBuf, String),
+    /// The binary of an earlier kvd.
+    Before(PathBuf),
     /// An etcd binary.
     Etcd(PathBuf),
     /// A server that does nothing.
@@ -47,6 +49,7 @@ impl Kind {
             Kind::Kvd(..) => "kvd",
             Kind::Audited(..) => "kvd, audit",
             Kind::BackedUp(..) => "kvd, backup",
+            Kind::Before(_) => "kvd, before",
             Kind::Etcd(_) => "etcd",
             Kind::Noop => "no-op",
         }
@@ -121,6 +124,7 @@ impl Cluster {
             Kind::Kvd(path, _)
             | Kind::Audited(path, _)
             | Kind::BackedUp(path, _)
+            | Kind::Before(path)
             | Kind::Etcd(path) => path.clone(),
             Kind::Noop => std::env::current_exe()?,
         };
