@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use kvd_api::pb::etcdserverpb::{
     CompactionRequest, HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse,
@@ -19,18 +19,23 @@ const SOON: Duration = Duration::from_secs(60);
 const STORE: u32 = 24;
 
 async fn fill(member: &Member) -> Result<()> {
-    let mut kv = member.kv().await?;
     for number in 0..STORE {
-        let mut value = vec![0; 1 << 20];
-        rand::rng().fill_bytes(&mut value);
-        let put = PutRequest {
-            key: format!("k{number}").into(),
-            value: value.into(),
-            ..PutRequest::default()
-        };
-        kv.put(put).await?;
+        put_mebibyte(member, number).await?;
     }
     Ok(())
+}
+
+/// Returns the revision of the put.
+async fn put_mebibyte(member: &Member, number: u32) -> Result<i64> {
+    let mut value = vec![0; 1 << 20];
+    rand::rng().fill_bytes(&mut value);
+    let put = PutRequest {
+        key: format!("k{number}").into(),
+        value: value.into(),
+        ..PutRequest::default()
+    };
+    let reply = member.kv().await?.put(put).await?.into_inner();
+    Ok(reply.header.context("a header")?.revision)
 }
 
 async fn open(member: &Member) -> Result<Streaming<SnapshotResponse>> {
@@ -79,6 +84,41 @@ async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<
     // A client that has left holds back no compaction.
     drop(open(member).await?);
     compact(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_that_waits_for_a_snapshot_does_not_fill_the_quota() -> Result<()> {
+    const QUOTA: u32 = STORE + 8;
+    let flag = format!("--quota-backend-bytes={}", QUOTA << 20);
+    let cluster = Cluster::start(1, &[&flag]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let stalled = open(member).await?;
+    let mut largest = 0;
+    for number in 0..STORE {
+        let request = CompactionRequest {
+            revision: put_mebibyte(member, number).await?,
+            physical: false,
+        };
+        member.kv().await?.compact(request).await?;
+        largest = largest.max(member.status().await?.db_size);
+    }
+    ensure!(largest > i64::from(QUOTA << 20), "{largest} bytes");
+
+    // The quota holds for live data, also right after the compaction.
+    drop(stalled);
+    let request = CompactionRequest {
+        revision: put_mebibyte(member, 0).await?,
+        physical: true,
+    };
+    member.kv().await?.compact(request).await?;
+    for number in STORE..=QUOTA {
+        if let Err(error) = put_mebibyte(member, number).await {
+            ensure!(error.to_string().contains("space exceeded"), "{error}");
+            return Ok(());
+        }
+    }
+    bail!("live data has passed the quota")
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -98,6 +98,8 @@ pub struct MemberContext {
 pub(crate) struct Requests {
     /// True while writes are refused because the index takes more memory than it may.
     pub(crate) index_is_full: AtomicBool,
+    /// True from a write above the quota during a compaction until the store is within its quota again.
+    pub(crate) is_overdrawn: AtomicBool,
     status: watch::Receiver<Status>,
     /// The last log index that this member has applied.
     applied: watch::Receiver<u64>,
@@ -122,6 +124,7 @@ impl Requests {
     ) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
+            is_overdrawn: AtomicBool::new(false),
             status: node.status(),
             applied,
             waiters,

@@ -6,6 +6,9 @@
 //! - Its disk is full, but the other voters are a quorum without it.
 //! - It replays old entries, and its files hold records that later compactions remove.
 //!
+//! No member raises it for history that a compaction is about to remove. A compaction may wait long for a
+//! snapshot or a full backup to be read, so the store may take [`OVERDRAFT`] times its quota until it ends.
+//!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
 use std::sync::atomic::Ordering;
@@ -26,6 +29,8 @@ use crate::error::Result;
 
 /// Time between two checks if a compaction has ended.
 const COMPACTION_CHECK: Duration = Duration::from_millis(20);
+/// Size of a store that waits for a compaction, relative to its quota.
+const OVERDRAFT: u64 = 2;
 
 /// The resource that is used up.
 pub(crate) enum Full {
@@ -73,10 +78,25 @@ impl MemberContext {
         u64::try_from(self.config.quota()).is_ok_and(|quota| size.saturating_add(cost) >= quota)
     }
 
-    /// Returns false if this member follows, and its data is within the quota once it has caught up.
+    /// Returns true if the store has passed its quota during a compaction, and is within its overdraft.
+    fn may_overdraw(&self, cost: u64) -> bool {
+        let is_overdrawn = &self.requests.is_overdrawn;
+        if self.store.is_compacting() {
+            is_overdrawn.store(true, Ordering::Relaxed);
+        }
+        is_overdrawn.load(Ordering::Relaxed)
+            && !self.passes_quota(self.store.size() / OVERDRAFT, cost)
+    }
+
+    /// Returns false if this member follows or may overdraw, and its data is within the quota once it has
+    /// caught up.
     async fn stays_full(&self, cost: u64) -> Result<bool> {
-        if self.is_leader() || self.alarms.is_active(AlarmType::Nospace) {
+        let may_overdraw = self.may_overdraw(cost);
+        if self.is_leader() && !may_overdraw || self.alarms.is_active(AlarmType::Nospace) {
             return Ok(true);
+        }
+        if may_overdraw && self.store.is_compacting() {
+            return Ok(false);
         }
         let is_full = || self.passes_quota(self.store.size_in_use(), cost);
         let deadline = Instant::now() + self.request_timeout() / 2;
