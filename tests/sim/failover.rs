@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::checks;
 use crate::damage::Run;
+use crate::net::Link;
 
 /// Length of a pause that must not depose the leader. Random timeouts alone would end in half of them.
 const SHORT_PAUSE: Duration = Duration::from_millis(1_100);
@@ -39,7 +40,15 @@ pub async fn play(random: StdRng) -> Result<String> {
     sleep(2 * AFTER_SILENCE).await;
     run.all_agree().await?;
 
-    let leader = leader_of(&run)?;
+    // One voter has long stopped following. Of three, the election needs its vote.
+    let (leader, places) = (leader_of(&run)?, run.cluster.places());
+    let cut = Link {
+        cut: Some(Instant::now().into_std()),
+        ..Link::default()
+    };
+    let pair = (places[leader], places[(leader + 2) % places.len()]);
+    run.cluster.world.net.set(pair, cut);
+    sleep(2 * AFTER_SILENCE).await;
     run.cluster.machines[leader].kill(&run.cluster.world)?;
     let kill = write_beside(&run, leader, AFTER_KILL).await?;
     run.cluster.heal(&mut run.random)?;

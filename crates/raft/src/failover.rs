@@ -47,7 +47,7 @@ const ROUNDS: usize = 4;
 #[derive(Default)]
 pub(crate) struct Failover {
     hint: Notify,
-    /// The term of the last candidate that this member has agreed to, and the time.
+    /// The term of the last candidate that this member has agreed to, or been, and the time.
     granted: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -59,9 +59,11 @@ pub(crate) fn note_close(context: &NodeContext, from: u64) {
     }
 }
 
-/// Looks for the leader if it has been silent for a lease, or since its stream ended.
+/// Looks for the leader if it has been silent for a lease, or since its stream ended. That ends when the
+/// status has no leader any more, so a member that is cut off does not ask for ever.
 pub(crate) fn check_leader(context: &NodeContext) {
-    if context.contact.is_closed() || is_silent_for(context, context.limits.lease()) {
+    let is_missed = context.contact.is_closed() || is_silent_for(context, context.limits.lease());
+    if is_missed && context.status.borrow().leader.is_some() {
         context.failover.hint.notify_one();
     }
 }
@@ -70,13 +72,15 @@ pub(crate) fn check_leader(context: &NodeContext) {
 pub(crate) async fn run(context: Arc<NodeContext>) {
     loop {
         context.failover.hint.notified().await;
+        let Some((leader, membership)) = followed(&context) else {
+            continue;
+        };
         let silence = context.contact.age().unwrap_or_default();
         if !context.contact.is_closed() && silence >= context.limits.lease() {
-            sleep(silence_max(&context).saturating_sub(silence)).await;
+            let silence_max = context.limits.failover(round_trip(&context, &leader));
+            sleep(silence_max.saturating_sub(silence)).await;
         }
-        if let Some((leader, membership)) = followed(&context) {
-            replace(&context, leader, &membership).await;
-        }
+        replace(&context, leader, &membership).await;
     }
 }
 
@@ -112,14 +116,15 @@ pub(crate) async fn keeps_leader(context: &NodeContext, candidate: u64) -> bool 
     }
 }
 
-/// Returns the vote of the other member that this voter follows, and the membership.
+/// Returns the vote of the other member that this voter has followed last, and the membership. Returns `None`
+/// during an election, and until a leader has sent something.
 fn followed(context: &NodeContext) -> Option<(Vote, Arc<StoredMembership>)> {
     let me = context.options.member_id;
-    let leader = context.status.borrow().leader.filter(|id| *id != me)?;
+    context.contact.age()?;
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let (vote, membership) = (metrics.vote, &metrics.membership_config);
-    let follows = vote.committed && vote.leader_id.voted_for == leader;
+    let follows = vote.committed && vote.leader_id.voted_for != me;
     (follows && membership.voter_ids().any(|id| id == me)).then(|| (vote, Arc::clone(membership)))
 }
 
@@ -128,28 +133,26 @@ fn is_silent_for(context: &NodeContext, time: Duration) -> bool {
 }
 
 /// Returns the round trip to the leader, as it was last measured.
-fn round_trip(context: &NodeContext) -> Duration {
-    let leader = context.status.borrow().leader;
-    let measured = leader.and_then(|id| context.peer(id)?.round_trip());
-    measured.unwrap_or_default()
-}
-
-fn silence_max(context: &NodeContext) -> Duration {
-    context.limits.failover(round_trip(context))
+fn round_trip(context: &NodeContext, leader: &Vote) -> Duration {
+    let peer = context.peer(leader.leader_id.voted_for);
+    peer.and_then(|peer| peer.round_trip()).unwrap_or_default()
 }
 
 /// Returns true if the leader's process has ended, or if the leader has been silent for long.
 ///
-/// After a broken connection the leader needs time to make a new one. If it answers a probe, it is not gone.
-/// This member stops following it after two election timeouts in any case.
+/// After a broken connection the leader needs time to make a new one. It gets that time if it answers a probe.
 async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
-    let is_silent = || is_silent_for(context, silence_max(context));
+    let round_trip = round_trip(context, leader);
+    if is_silent_for(context, context.limits.reconnection(round_trip)) {
+        return true;
+    }
+    let is_silent = || is_silent_for(context, context.limits.failover(round_trip));
     let peer = context.peer(leader.leader_id.voted_for);
     let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
         return is_silent();
     };
     let limit = match is_silent() {
-        true => STAGGER + 2 * round_trip(context),
+        true => STAGGER + 2 * round_trip,
         false => context.limits.round_trip_max(),
     };
     let reach = prober::reach(context, &peer, limit).await;
@@ -179,6 +182,7 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
             && is_lost().await
             && may_campaign(context, &leader)
         {
+            *context.failover.granted.lock() = Some((leader.leader_id.term + 1, Instant::now()));
             let old_leader = format!("{old:x}");
             tracing::info!(
                 old_leader,
@@ -194,7 +198,7 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
     }
 }
 
-/// Returns true if this member may lead, and has not just agreed to another successor of `leader`.
+/// Returns true if this member may lead, and has not just agreed to a successor of `leader` or campaigned.
 fn may_campaign(context: &NodeContext, leader: &Vote) -> bool {
     let granted = *context.failover.granted.lock();
     let defers = granted.is_some_and(|(term, at)| {

@@ -71,6 +71,12 @@ impl Limits {
         self.election * 5 / 4 + round_trip.min(self.round_trip_max())
     }
 
+    /// The same for a leader whose connection broke and that answers probes. It is below two election
+    /// timeouts, after which a follower no longer asks.
+    pub(crate) fn reconnection(self, round_trip: Duration) -> Duration {
+        self.failover(round_trip) + self.election * 2 / 5
+    }
+
     /// Limit for the [verdict](crate::verdicts) on a batch whose leader is deposed. It leaves time for an
     /// election that must be repeated.
     pub(crate) fn verdict(self) -> Duration {
