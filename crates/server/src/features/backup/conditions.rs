@@ -23,18 +23,27 @@ const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. C
 impl Backup {
     fn restorable(&self, state: &BackupState) -> Condition {
         const NAME: &str = "backup_restorable";
-        match self.status.verdict(state) {
-            Verdict::Restorable => Condition::good(NAME),
-            Verdict::Unknown => Condition::unknown(NAME, "the destination was not checked so far"),
-            Verdict::Broken { cause, since } if since.elapsed() < GRACE => {
-                Condition::unknown(NAME, cause)
+        // A failure ends the doubt of the first seconds.
+        let failure = self.status.failure().map(|it| it.to_string());
+        let cause = match (self.status.verdict(state), failure) {
+            (Verdict::Restorable, _) => return Condition::good(NAME),
+            (Verdict::Unknown, None) => {
+                return Condition::unknown(NAME, "the destination was not checked so far");
             }
-            Verdict::Broken { cause, .. } => Condition::bad(
-                NAME,
-                format!("the newest state cannot be restored from the backup: {cause}"),
-                format!("This lasts until a new full backup is uploaded. {CHECK_DESTINATION}"),
-            ),
-        }
+            (Verdict::Broken { cause, since }, None) if since.elapsed() < GRACE => {
+                return Condition::unknown(NAME, cause);
+            }
+            (Verdict::Unknown, Some(failure)) => failure,
+            (Verdict::Broken { cause, .. }, Some(failure)) if state.number == 0 => {
+                format!("{cause}: {failure}")
+            }
+            (Verdict::Broken { cause, .. }, _) => cause,
+        };
+        Condition::bad(
+            NAME,
+            format!("the newest state cannot be restored from the backup: {cause}"),
+            format!("This lasts until a new full backup is uploaded. {CHECK_DESTINATION}"),
+        )
     }
 
     fn verified(&self, state: &BackupState, interval: Duration) -> Condition {
@@ -71,6 +80,9 @@ impl Backup {
                 lag - lag % 60
             )
         });
+        let failure = (self.status.failure()).filter(|_| self.status.is_stuck(&state));
+        let behind =
+            behind.or(failure.map(|it| format!("the backup lacks the last changes: {it}")));
         let is_overdue =
             state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
         let overdue = is_overdue.then(|| {

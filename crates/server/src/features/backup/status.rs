@@ -1,5 +1,6 @@
 //! The facts about the backup that only this member knows: its last audit, and its last failure.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -60,6 +61,12 @@ pub(super) struct Failure {
     pub(super) action: &'static str,
     pub(super) seconds: i64,
     logged_at: Instant,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "cannot {}: {}", self.action, self.text)
+    }
 }
 
 /// The last events of the backup on this member.
