@@ -441,7 +441,8 @@ async fn the_doctor_finds_what_is_wrong() -> Result<()> {
     wait::until("a healthy cluster", LONG, || async {
         let findings = shell.run("doctor", "")?;
         ensure!(
-            findings == "$ kvctl doctor\n3 members: nothing was found\n",
+            findings.starts_with("$ kvctl doctor\nnot checked: ")
+                && findings.ends_with("scrub (--all tells why)\n3 members: nothing was found\n"),
             "{findings}"
         );
         Ok(())

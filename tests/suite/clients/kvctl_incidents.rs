@@ -1,6 +1,7 @@
 //! Incidents on three members, through a forwarded port. The commands of each remedy, and those of the
 //! runbook, are run as printed.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
@@ -11,10 +12,11 @@ use kvd_client::{Client, GetOptions, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::ports::Port;
-use kvd_tests::{process, wait};
+use kvd_tests::{printed, process, wait};
 
 const LONG: Duration = Duration::from_secs(60);
 const RUNBOOK: &str = include_str!("../../../docs/incidents.md");
+const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
 /// Members that advertise a port on which nothing listens.
 struct Forwarded {
@@ -90,7 +92,7 @@ fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
 async fn rejoin(cluster: &mut Cluster, index: usize, printed: &str) -> Result<()> {
     let member = &mut cluster.members[index];
     std::fs::remove_dir_all(member.data_dir())?;
-    kvd_tests::printed::add_settings(member, printed);
+    printed::add_settings(member, printed);
     cluster.restart(index).await
 }
 
@@ -191,6 +193,7 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     let (_, text) = run(member, "revert app/")?;
     apply(member, &text.replace("KEY", "app/a"))?;
     remedies_of_conditions(member)?;
+    commands_of_runbooks(member).await?;
     succeed(member, "quota set app/ --keys=2")?;
     apply(member, &run(member, "put app/c 3")?.1)?;
     // The next upload of a full backup repairs this one.
@@ -206,6 +209,64 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     })
     .await?;
     Ok(())
+}
+
+/// Runs each command of kvctl in `docs/runbooks.md`, and those that need each member's URL.
+async fn commands_of_runbooks(member: &Member) -> Result<()> {
+    let parts = RUNBOOKS.split(['`', '\n']);
+    let lines: BTreeSet<&str> = parts.filter_map(|it| it.strip_prefix("kvctl ")).collect();
+    ensure!(lines.len() > 10, "{lines:?}");
+    // These have tests of their own.
+    let is_tested =
+        |line: &str| line.starts_with("doctor") || ["top", "follow status"].contains(&line);
+    for line in lines.into_iter().filter(|line| !is_tested(line)) {
+        let line = line.replace("NAME", "m1");
+        wait::until(&line, LONG, || async { succeed(member, &line) }).await?;
+    }
+    let rows = wait::until("the status", LONG, || async {
+        printed::at(member, "kvctl endpoint status --cluster")
+    })
+    .await?;
+    let ids: BTreeSet<_> = rows.lines().map(|row| row.split(", ").nth(1)).collect();
+    ensure!(ids.len() == 3, "{rows}");
+    wait::until("the hint", LONG, || async {
+        let (_, text) = run(member, "endpoint health --cluster")?;
+        ensure!(text.contains("These members run, but their URLs"), "{text}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_doctor_is_never_green_about_a_backup_that_cannot_begin() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let backup = folder.path().join("missing");
+    let flag = format!("--backup-to=file://{}", backup.display());
+    let cluster = Cluster::start(1, &[&flag, "--backup-interval=200ms"]).await?;
+    let member = &cluster.members[0];
+    let (is_ok, text) = run(member, "doctor")?;
+    ensure!(!is_ok && !text.contains("nothing was found"), "{text}");
+    diagnosis(member, "No such file or directory").await?;
+    std::fs::create_dir(&backup)?;
+    diagnosis(member, "nothing was found").await.map(drop)
+}
+
+#[tokio::test]
+async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Result<()> {
+    let mut half = Cluster::prepare(2, &[])?;
+    let initial_cluster = half.initial_cluster().to_owned();
+    half.members[0].start(&initial_cluster)?;
+    wait::until("the finding", LONG, || async {
+        let (is_ok, text) = run(&half.members[0], "doctor --command-timeout=500ms")?;
+        let problem =
+            "has not joined the cluster: it waits for a majority of the members\n  Start the other";
+        ensure!(!is_ok && text.contains(problem), "{text}");
+        ensure!(!text.contains("deadline exceeded"), "{text}");
+        Ok(())
+    })
+    .await?;
+    half.restart(1).await?;
+    diagnosis(&half.members[0], "2 members: ").await.map(drop)
 }
 
 /// Runs the remedies of the conditions whose causes would take long to bring about.

@@ -4,10 +4,11 @@ use std::time::Instant;
 
 use kvd_api::error::WireError;
 use kvd_api::go::format_duration;
-use kvd_client::pb::AlarmType;
+use kvd_client::pb::{AlarmType, MemberListResponse};
 use kvd_client::{Client, Error, GetOptions};
 use tokio::task::JoinSet;
 
+use super::roster::{self, Contact};
 use super::{Session, progress};
 use crate::args::{EndpointArgs, EndpointCommand, Globals, HashKvArgs};
 use crate::failure::{self, Failure, Outcome};
@@ -22,18 +23,57 @@ pub(super) async fn run(globals: &Globals, args: &EndpointArgs, to: &mut Streams
     }
 }
 
-/// Returns the given endpoints, or with `cluster` the client URLs of all members.
-pub(super) async fn endpoints(session: &Session, cluster: bool) -> Result<Vec<String>, Failure> {
-    if !cluster {
-        return Ok(session.client.endpoints().map(str::to_owned).collect());
-    }
+async fn members(session: &Session, needs_quorum: bool) -> Result<MemberListResponse, Failure> {
     let what = "failed to fetch endpoints from etcd cluster member list";
-    let listed = session.client.member_list(true).await;
-    let members = listed.map_err(|err| Failure::because(what, &err))?.members;
-    Ok(members
-        .into_iter()
-        .flat_map(|member| member.client_ur_ls)
-        .collect())
+    let listed = session.client.member_list(needs_quorum).await;
+    listed.map_err(|err| Failure::because(what, &err))
+}
+
+/// Returns the given endpoints, or with `cluster` the client URLs of all members.
+async fn endpoints(session: &Session, cluster: bool) -> Result<Vec<String>, Failure> {
+    if !cluster {
+        return Ok(session.endpoints());
+    }
+    let members = members(session, true).await?.members.into_iter();
+    Ok(members.flat_map(|member| member.client_ur_ls).collect())
+}
+
+/// As [`endpoints`]. With `cluster`, each has its member, which may be reached through another one.
+///
+/// Differs from etcd: with `--cluster`, etcdctl fails on each URL that it cannot reach.
+pub(super) async fn targets(
+    session: &Session,
+    cluster: bool,
+    needs_quorum: bool,
+) -> Result<Vec<(String, Option<Contact>)>, Failure> {
+    if !cluster {
+        let endpoints = session.endpoints().into_iter();
+        return Ok(endpoints.map(|url| (url, None)).collect());
+    }
+    let listed = members(session, needs_quorum).await?;
+    let contacts = roster::contacts_of(&session.client, listed).await;
+    let targets = contacts.iter().flat_map(|contact| {
+        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), Some(contact.clone())))
+    });
+    Ok(targets.collect())
+}
+
+/// Names the members that run behind URLs that kvctl cannot reach. Returns nothing if there are none.
+async fn forwarding_hint(session: &Session, cluster: bool) -> String {
+    if !cluster {
+        return String::new();
+    }
+    // The command has printed its own failures.
+    let client = session.client.with_timeout(roster::PATIENCE);
+    let contacts = roster::contacts(&client).await.unwrap_or_default();
+    let hidden = (contacts.iter()).filter(|it| it.is_running() && it.url.is_none());
+    match &hidden.map(Contact::name).collect::<Vec<_>>().join(", ")[..] {
+        "" => String::new(),
+        names => format!(
+            "These members run, but their URLs are not reachable from here: {names}. `kvctl doctor` checks \
+             health and data of all members through one.\n"
+        ),
+    }
 }
 
 async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outcome {
@@ -56,6 +96,9 @@ async fn health(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
     session.printer.endpoint_health(to, &all)?;
     if is_unhealthy {
         let is_unreached = !advice.is_empty() && all.len() == 1;
+        if !advice.is_empty() {
+            advice.push_str(&forwarding_hint(&session, cluster).await);
+        }
         let mut failure = Failure::error("unhealthy cluster").with_details(advice);
         failure.diagnosis = is_unreached.then_some(failure::Diagnosis::Unreached);
         return Err(failure);
@@ -108,10 +151,22 @@ async fn status(globals: &Globals, cluster: bool, to: &mut Streams<'_>) -> Outco
     let session = Session::open(globals, to).await?;
     let mut all = Vec::new();
     let mut last_error = None;
-    for endpoint in endpoints(&session, cluster).await? {
+    for (endpoint, contact) in targets(&session, cluster, false).await? {
+        let indirect = contact.as_ref().filter(|it| !it.answers_as_advertised());
+        if let Some((contact, status)) = indirect.and_then(|it| Some((it, it.status()?.clone()))) {
+            if contact.url.is_none() {
+                let note = "is not reachable from here: it was asked through another member";
+                writeln!(to.err, "{} at {endpoint} {note}", contact.name())?;
+            }
+            all.push(EndpointStatus { endpoint, status });
+            continue;
+        }
         match session.client.status(&endpoint).await {
             Ok(status) => all.push(EndpointStatus { endpoint, status }),
-            Err(err) => last_error = Some(missed(to, "status", &endpoint, err)?),
+            Err(err) => {
+                let absence = contact.as_ref().and_then(Contact::absence);
+                last_error = Some(missed(to, "status", &endpoint, err, absence)?);
+            }
         }
     }
     session.printer.endpoint_status(to, &all)?;
@@ -134,19 +189,28 @@ async fn hashkv(
         let hashing = session.client.hash_kv(&endpoint, args.rev);
         match progress::during("hashing", hashing).await {
             Ok(hash) => all.push(EndpointHashKv { endpoint, hash }),
-            Err(err) => last_error = Some(missed(to, "hash", &endpoint, err)?),
+            Err(err) => last_error = Some(missed(to, "hash", &endpoint, err, None)?),
         }
     }
     session.printer.endpoint_hashkv(to, &all)?;
     match last_error {
-        Some(err) => Err(Failure::error(failure::text(&err))),
+        Some(err) => {
+            let hint = forwarding_hint(&session, cluster).await;
+            Err(Failure::error(failure::text(&err)).with_details(hint))
+        }
         None => Ok(()),
     }
 }
 
 /// Reports an endpoint without an answer. The caller then asks the next one. Returns the error,
 /// unless the login was refused: that ends the command.
-fn missed(to: &mut Streams<'_>, what: &str, endpoint: &str, err: Error) -> Result<Error, Failure> {
+fn missed(
+    to: &mut Streams<'_>,
+    what: &str,
+    endpoint: &str,
+    err: Error,
+    absence: Option<String>,
+) -> Result<Error, Failure> {
     if failure::is_refused_login(&err) {
         return Err(err.into());
     }
@@ -155,6 +219,7 @@ fn missed(to: &mut Streams<'_>, what: &str, endpoint: &str, err: Error) -> Resul
         to.err,
         "Failed to get the {what} of endpoint {endpoint} ({why})"
     )?;
-    to.err.write_all(failure::advice(&err).as_bytes())?;
+    let advice = absence.unwrap_or_else(|| failure::advice(&err));
+    to.err.write_all(advice.as_bytes())?;
     Ok(err)
 }

@@ -8,8 +8,8 @@ use std::time::Instant;
 use kvd_api::go::format_duration;
 use kvd_client::{DowngradeAction, Error};
 
-use super::endpoint::endpoints;
-use super::roster::{self, Contact, Presence};
+use super::endpoint::targets;
+use super::roster::{self, Contact};
 use super::{Session, member, progress};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::failure::{self, Failure, Outcome};
@@ -20,7 +20,8 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let without_default_timeout = session.without_default_timeout(globals);
     let mut has_failed = false;
-    for (endpoint, contact) in stores(&session, args.cluster).await? {
+    // With `--cluster` this needs a quorum, as in etcdctl.
+    for (endpoint, contact) in targets(&session, args.cluster, true).await? {
         let started = Instant::now();
         let bar = progress::busy(format!("defragmenting {endpoint}"));
         let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
@@ -48,7 +49,7 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
                 let why = failure::text(&err);
                 let text = format!("Failed to defragment etcd member[{endpoint}]. took {took}.");
                 writeln!(to.err, "{text} ({why})")?;
-                let advice = contact.as_ref().and_then(absence);
+                let advice = contact.as_ref().and_then(Contact::absence);
                 let advice = advice.unwrap_or_else(|| failure::advice(&err));
                 to.err.write_all(advice.as_bytes())?;
             }
@@ -58,39 +59,6 @@ pub(super) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Stream
         return Err(Failure::silent(failure::ERROR));
     }
     Ok(())
-}
-
-/// Explains why a member was not reached. Returns `None` if it answers, or if no other member tells of it.
-fn absence(contact: &Contact) -> Option<String> {
-    let name = contact.name();
-    match &contact.presence {
-        Presence::Down(reason) => Some(format!(
-            "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
-        )),
-        Presence::Connected => Some(format!(
-            "{name} runs, but is not reachable from here: forward its port, and name that with --endpoints.\n"
-        )),
-        Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,
-    }
-}
-
-/// Returns the endpoints to defragment. With `cluster`, each has its member.
-///
-/// Differs from etcd: with `--cluster`, etcdctl fails on each URL that it cannot reach.
-async fn stores(
-    session: &Session,
-    cluster: bool,
-) -> Result<Vec<(String, Option<Contact>)>, Failure> {
-    // With `cluster` this needs a quorum, as in etcdctl.
-    let endpoints = endpoints(session, cluster).await?;
-    if !cluster {
-        return Ok(endpoints.into_iter().map(|url| (url, None)).collect());
-    }
-    let contacts = roster::contacts(&session.client).await?;
-    let stores = contacts.iter().flat_map(|contact| {
-        (contact.member.client_ur_ls.iter()).map(move |url| (url.clone(), Some(contact.clone())))
-    });
-    Ok(stores.collect())
 }
 
 pub(super) async fn move_leader(

@@ -16,7 +16,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdpb::ReportRequest;
-use kvd_client::pb::{DefragmentRequest, Member, MoveLeaderRequest, StatusResponse};
+use kvd_client::pb::{
+    DefragmentRequest, Member, MemberListResponse, MoveLeaderRequest, StatusResponse,
+};
 use kvd_client::{Client, Error, Inspection, Subject, Task};
 use tokio::time::timeout;
 
@@ -60,7 +62,11 @@ type Probe = (String, Result<StatusResponse, Error>);
 
 /// Lists the members, and asks each for its status. It needs no leader.
 pub(super) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
-    let listed = client.member_list(false).await?;
+    Ok(contacts_of(client, client.member_list(false).await?).await)
+}
+
+/// Asks each of the listed members for its status.
+pub(super) async fn contacts_of(client: &Client, listed: MemberListResponse) -> Vec<Contact> {
     let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
     let endpoints = join_all(client.endpoints().map(|url| probe(client, url))).await;
     let locate = |member| locate(client, member, cluster_id, &endpoints);
@@ -68,7 +74,7 @@ pub(super) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
     if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
         add_connections(client, &mut contacts).await;
     }
-    Ok(contacts)
+    contacts
 }
 
 async fn probe(client: &Client, url: &str) -> Probe {
@@ -168,6 +174,25 @@ impl Contact {
 
     pub(super) fn is_leader(&self) -> bool {
         self.status().is_some_and(|it| it.leader == self.member.id)
+    }
+
+    /// Returns true if it has answered at a URL that it advertises.
+    pub(super) fn answers_as_advertised(&self) -> bool {
+        (self.url.as_ref()).is_some_and(|url| self.member.client_ur_ls.contains(url))
+    }
+
+    /// Explains why it was not reached. Returns `None` if it answers, or if no other member tells of it.
+    pub(super) fn absence(&self) -> Option<String> {
+        let name = self.name();
+        match &self.presence {
+            Presence::Down(reason) => Some(format!(
+                "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
+            )),
+            Presence::Connected => Some(format!(
+                "{name} runs, but is not reachable from here: forward its port, and name that with --endpoints.\n"
+            )),
+            Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,
+        }
     }
 
     /// Returns the URL to ask it at, or `None` to ask through the endpoints. That way is preferred, because

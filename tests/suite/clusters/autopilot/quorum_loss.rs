@@ -134,7 +134,9 @@ async fn check_advice(set: &Set, recover: &str) -> Result<()> {
             findings.matches("only a cluster that has a quorum").count() == 2,
             "{findings}"
         );
-        let status = printed::at(&set.members[0], "kvctl autopilot status")?;
+        let waiting = printed::at(&set.members[0], "! kvctl doctor --command-timeout=1s")?;
+        ensure!(waiting.contains("is not a member yet: "), "{waiting}");
+        let status = printed::at(&set.members[0], printed::command(&waiting, "kvctl")?)?;
         ensure!(status.contains("has no leader"), "{status}");
         Ok(())
     })

@@ -1,11 +1,13 @@
 //! Members that repair themselves.
 
 use std::fs;
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::relay::Network;
 use kvd_tests::{damage, http, printed, programs, wait};
 
 use super::{
@@ -142,6 +144,50 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
     ensure!(pair.await?.contains("value-00500-"));
     until_repaired(&cluster.members[0], 1).await?;
     until_repaired(&cluster.members[1], 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &FLAGS)?;
+    let network = Network::between(&mut cluster, Duration::ZERO).await?;
+    for index in 0..3 {
+        start(&mut cluster, index)?;
+    }
+    network.meet(&cluster);
+    for member in &mut cluster.members {
+        member.wait_ready(SOON).await?;
+    }
+    fill(&cluster).await?;
+    // m0 reaches no healthy member, but m1 reaches m0.
+    cluster.members[0].terminate(SOON).await?;
+    cluster.members[2].kill()?;
+    network.stop_relay(Some(1));
+    damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
+    start(&mut cluster, 0)?;
+    network.meet(&cluster);
+    let mut again = String::new();
+    for member in &cluster.members[..2] {
+        let findings = wait::until("the finding", SOON, || async {
+            let findings = printed::at(member, "! kvctl doctor --command-timeout=1s")?;
+            ensure!(findings.contains("repairs its damaged store"), "{findings}");
+            Ok(findings)
+        })
+        .await?;
+        ensure!(!findings.contains("--force-new-cluster"), "{findings}");
+        let steps = "Start the other members, and check that it reaches their peer URLs.";
+        let (_, rest) = findings.split_once(steps).context("the remedy")?;
+        again = format!("! {}", printed::command(rest, "kvctl")?);
+    }
+    start(&mut cluster, 2)?;
+    network.meet(&cluster);
+    network.stop_relay(None);
+    until_repaired(&cluster.members[0], 1).await?;
+    wait::until("the end of the finding", SOON, || async {
+        let findings = printed::at(&cluster.members[0], &again)?;
+        ensure!(findings.contains("and repaired it at"), "{findings}");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,14 +7,15 @@ mod fix;
 mod flood;
 mod limits;
 mod quorum;
+mod waiting;
 
 use std::collections::BTreeSet;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use kvd_api::health::{Condition, State};
+use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
-use kvd_client::{Client, WireError};
 use serde_json::{Value, json};
 
 use super::super::receiving::Receiving;
@@ -30,6 +31,10 @@ use crate::print::Streams;
 const BEHIND_MAX: u64 = 5_000;
 /// Difference of two clocks in seconds above which logs and the times of revisions are misleading.
 const CLOCKS_MAX: f64 = 1.0;
+/// Time that a member has to check its backup, and the time between two questions about it.
+const BACKUP_WAIT: Duration = Duration::from_secs(12);
+const BACKUP_POLL: Duration = Duration::from_millis(250);
+const RESTORABLE: &str = "backup_restorable";
 const CLOCK: &str = "kvd_clock_milliseconds";
 /// The flags that all members must agree on, with their metrics.
 const TIMERS: [(&str, &str); 2] = [
@@ -77,24 +82,25 @@ pub(in super::super) async fn doctor(
     let session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);
     let client = session.client.with_timeout(patience);
-    let mut examination = examine(&client).await?;
+    let mut examination = match examine_with_backup(&client).await {
+        Ok(examination) => examination,
+        Err(failure) => {
+            let findings = waiting::of_endpoints(&client, &failure).await;
+            print_findings(&findings, json, to)?;
+            return Err(match findings.is_empty() {
+                true => failure,
+                false => Failure::silent(failure::ERROR),
+            });
+        }
+    };
     if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
-        examination = examine(&client).await?;
+        examination = examine_with_backup(&client).await?;
     }
     if args.all {
         list_conditions(&examination.reports, json, to)?;
     }
     let findings = &examination.findings;
-    for Finding { problem, remedy } in findings {
-        match json {
-            true => writeln!(
-                to.out,
-                "{}",
-                json!({ "problem": problem, "remedy": remedy })
-            )?,
-            false => writeln!(to.out, "{problem}\n  {remedy}")?,
-        }
-    }
+    print_findings(findings, json, to)?;
     for note in &examination.notes {
         notify(to, note)?;
     }
@@ -107,21 +113,58 @@ pub(in super::super) async fn doctor(
     Err(Failure::silent(failure::ERROR))
 }
 
-/// Explains a refused list of the members. A member needs no leader for that, unless it has not joined.
-fn with_waiting_hint(failure: Failure) -> Failure {
-    match failure.message == WireError::NoLeader.message() {
-        true => failure.with_more(
-            "This process has not joined a cluster. `kvctl autopilot status` tells what it waits for. \
-             For the state of the cluster, name another member with --endpoints.\n",
-        ),
-        false => failure,
+fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Outcome {
+    for Finding { problem, remedy } in findings {
+        match json {
+            true => writeln!(
+                to.out,
+                "{}",
+                json!({ "problem": problem, "remedy": remedy })
+            )?,
+            false => writeln!(to.out, "{problem}\n  {remedy}")?,
+        }
     }
+    Ok(())
+}
+
+/// Examines the cluster. A member that has just started has not checked its backup, so an examination without
+/// findings is repeated until it has.
+async fn examine_with_backup(client: &Client) -> Result<Examination, Failure> {
+    let began = Instant::now();
+    loop {
+        let mut examination = examine(client).await?;
+        let unchecked = unknown(&examination.reports).find(|it| it.name == RESTORABLE);
+        let Some(condition) = unchecked.filter(|_| examination.findings.is_empty()) else {
+            return Ok(examination);
+        };
+        if began.elapsed() >= BACKUP_WAIT {
+            examination.findings.push(Finding {
+                problem: format!("the backup may not be restorable: {}", condition.cause),
+                remedy: format!(
+                    "`kvctl backup now` uploads a full backup, or prints why it cannot. Runbook: {}",
+                    condition.runbook()
+                ),
+            });
+            return Ok(examination);
+        }
+        tokio::time::sleep(BACKUP_POLL).await;
+    }
+}
+
+/// Returns the conditions that the members could not check.
+fn unknown(reports: &[MemberReport]) -> impl Iterator<Item = &Condition> {
+    reports.iter().flat_map(|report| {
+        // Only the leader copies a source cluster.
+        let leads = report.status.leader == report.id;
+        (report.conditions.iter())
+            .filter(move |it| it.state() == State::Unknown && (leads || it.name != "migration"))
+    })
 }
 
 async fn examine(client: &Client) -> Result<Examination, Failure> {
     let is_read_confirmed = client.member_list(true).await.is_ok();
     let began = SystemTime::now();
-    let contacts = roster::contacts(client).await.map_err(with_waiting_hint)?;
+    let contacts = roster::contacts(client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let questions = contacts.iter().map(|it| ask(client, it, &members, began));
     let measuring = flood::measure(client, &contacts);
@@ -196,6 +239,11 @@ fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
     notes.extend(without_metrics.map(|MemberReport { name, .. }| {
         format!("{name} shows no metrics: its disks, network and certificates are not checked")
     }));
+    let unchecked: BTreeSet<&str> = unknown(reports).map(|it| &it.name[..]).collect();
+    if !unchecked.is_empty() {
+        let names = Vec::from_iter(unchecked).join(", ");
+        notes.push(format!("not checked: {names} (--all tells why)"));
+    }
     notes
 }
 
@@ -320,8 +368,6 @@ fn of_cluster(members: &[MemberReport], findings: &mut Vec<Finding>) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn examined(name: &str, metrics: String) -> MemberReport {

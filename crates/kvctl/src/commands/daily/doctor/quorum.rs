@@ -6,10 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use kvd_api::health::{NOT_JOINED, START_MISSING, forced_start, replacement};
+use kvd_api::health::{NOT_JOINED, REPAIRING, START_MISSING, forced_start, replacement};
 use kvd_client::Endpoint;
 
 use super::Finding;
+use super::waiting::LET_IT_REPAIR;
 use crate::commands::roster::{Contact, PATIENCE, Presence};
 
 /// Looks up the hosts of the members that do not run.
@@ -56,6 +57,13 @@ pub(super) fn of_members(contacts: &[Contact], has_quorum: bool, findings: &mut 
     findings.extend(parity(contacts, has_quorum));
 }
 
+fn is_repairing(contact: &Contact) -> bool {
+    match &contact.presence {
+        Presence::Down(reason) | Presence::Unknown(reason) => reason.contains(REPAIRING),
+        _ => false,
+    }
+}
+
 fn absence(contact: &Contact, has_quorum: bool) -> Option<Finding> {
     let (member, name) = (&contact.member, contact.name());
     let (urls, peer_urls) = (member.client_ur_ls.join(", "), member.peer_ur_ls.join(", "));
@@ -69,16 +77,11 @@ fn absence(contact: &Contact, has_quorum: bool) -> Option<Finding> {
                 member.id
             ),
         ),
-        Presence::Down(reason) | Presence::Unknown(reason)
-            if reason.contains(kvd_api::health::REPAIRING) =>
-        {
-            (
-                format!("member {name} at {urls} repairs its damaged store"),
-                "It needs no command while a healthy member runs. Its log shows the progress."
-                    .to_owned(),
-                String::new(),
-            )
-        }
+        _ if is_repairing(contact) => (
+            format!("member {name} at {urls} repairs its damaged store"),
+            LET_IT_REPAIR.to_owned(),
+            String::new(),
+        ),
         Presence::Down(reason) if reason == NOT_JOINED => (
             format!("member {name} at {urls} runs, but has not joined the cluster"),
             "Its log tells what it waits for. With an empty disk, it can join only a cluster that has a quorum."
@@ -107,6 +110,7 @@ fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
         voters().filter(|it| it.is_running()).count(),
     );
     let quorum = all / 2 + 1;
+    let repairing = voters().filter(|it| is_repairing(it)).count();
     let is_certain = !voters().any(|it| matches!(it.presence, Presence::Unknown(_)));
     let answering = format!("{running} of {all} voting members answer");
     let (problem, remedy) = match has_quorum {
@@ -122,6 +126,10 @@ fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
                 "Bring the missing members back before you restart others.".to_owned(),
             )
         }
+        false if running < quorum && running + repairing >= quorum => (
+            format!("{answering}, {quorum} are needed: nothing can be written"),
+            "Writes resume when the repair has ended, or when you start the missing members.".to_owned(),
+        ),
         false if running >= quorum || !is_certain => (
             format!("{answering}, but no majority has confirmed a read: writes may fail"),
             "An election may be under way, so ask again. If this lasts, check that the members run and \

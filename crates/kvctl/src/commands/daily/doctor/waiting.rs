@@ -1,0 +1,75 @@
+//! Findings about an endpoint whose process runs, but serves no clients, so that it cannot list the members.
+
+use futures_util::future::join_all;
+use http::StatusCode;
+use kvd_api::escape;
+use kvd_api::health::REPAIRING;
+use kvd_client::Client;
+
+use super::super::metrics::Metrics;
+use super::Finding;
+use crate::failure::{Diagnosis, Failure};
+
+const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";
+
+/// The remedy for a member that repairs its store.
+pub(super) const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
+    members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
+    again.";
+
+/// Explains the `failure` to list the members. Returns nothing if no endpoint waits.
+pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
+    let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
+    let questions = client.endpoints().map(|endpoint| async move {
+        let member = async {
+            match is_unreached {
+                true => of_new_member(client, endpoint).await,
+                false => None,
+            }
+        };
+        let (process, member) = tokio::join!(of_process(client, endpoint), member);
+        process.or(member)
+    });
+    join_all(questions).await.into_iter().flatten().collect()
+}
+
+/// Finds a process that looks for a cluster or repairs its store. It answers most paths with its reason.
+async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
+    let (code, body) = client.page(endpoint, "/metrics").await.ok()?;
+    if code != StatusCode::SERVICE_UNAVAILABLE {
+        return None;
+    }
+    let body = String::from_utf8_lossy(&body);
+    let reason = escape::line(body.lines().next()?);
+    let steps = match reason.contains(REPAIRING) {
+        true => LET_IT_REPAIR,
+        false => {
+            "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
+             `kvctl autopilot status` lists those that it finds."
+        }
+    };
+    Some(Finding {
+        problem: format!("{endpoint} runs, but serves no clients: {reason}"),
+        remedy: format!("{steps} {ASK_ANOTHER}"),
+    })
+}
+
+/// Finds a member that has not joined yet. It serves its metrics, and holds back all gRPC connections.
+async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
+    let metrics = Metrics(client.metrics(endpoint).await.ok()?);
+    let (cause, steps) = match metrics.sum("etcd_server_has_leader") > 0.0 {
+        true => (
+            "it catches up with the leader",
+            "It needs no command. Its log shows the progress.",
+        ),
+        false => (
+            "it waits for a majority of the members",
+            "Start the other members of its --initial-cluster, and check that all reach each other's peer \
+             URLs. Its log names those that it cannot reach.",
+        ),
+    };
+    Some(Finding {
+        problem: format!("{endpoint} runs, but has not joined the cluster: {cause}"),
+        remedy: format!("{steps} {ASK_ANOTHER}"),
+    })
+}
