@@ -140,7 +140,7 @@ fn round_trip(context: &NodeContext, leader: &Vote) -> Duration {
 
 /// Returns true if the leader's process has ended, or if the leader has been silent for long.
 ///
-/// After a broken connection the leader needs time to make a new one. It gets that time if it answers a probe.
+/// A leader needs time to renew a broken connection. It gets that time if it answers a probe.
 async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
     let round_trip = round_trip(context, leader);
     if is_silent_for(context, context.limits.reconnection(round_trip)) {
