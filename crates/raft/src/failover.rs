@@ -53,7 +53,7 @@ pub(crate) struct Failover {
 
 /// Notes that a stream of the member `from` has ended.
 pub(crate) fn note_close(context: &NodeContext, from: u64) {
-    if context.status.borrow().leader == Some(from) {
+    if followed(context).is_some_and(|(leader, _)| leader.leader_id.voted_for == from) {
         context.contact.note_close();
         context.failover.hint.notify_one();
     }
