@@ -56,8 +56,11 @@ manifests:
 	$(PYTHON) .ci/manifests --self-test
 	$(PYTHON) .ci/manifests
 
+# With --examples the dependencies have the features of clippy's run, so they are not checked again. The other
+# programs have the names of their libraries.
 doc:
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items \
+		--lib --examples --bin kvctl --bin kvd-bench-compare --bin kvd-bench-micro
 
 fix:
 	$(CARGO) fmt --all

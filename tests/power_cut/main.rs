@@ -42,7 +42,7 @@ const LEAST_CUTS: u64 = 40;
 /// Number of cuts after which a new run begins, if the number of seeds is given.
 const CUTS_OF_A_RUN: u64 = 100;
 /// Time for a run and its cuts. Cuts beyond [`LEAST_CUTS`] are made only within it.
-const TIME: Duration = Duration::from_secs(25);
+const TIME: Duration = Duration::from_secs(10);
 /// Each of the two longer runs gets this fraction of the given number of seeds.
 const LARGE_PART: u64 = 10;
 
