@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
+use kvd_api::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
 use kvd_client::{Client, Code, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{http, programs, wait};
+use tokio::time::timeout;
 
 use super::quotas::{SOON, client, enable_users, fails, kvctl};
 
@@ -55,12 +57,13 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("set --user=batch --requests=0")?;
     is_refused(batch.value("a/1").await)?;
     is_refused(batch.lease_keep_alive_once(lease).await)?;
+    ensure!(fails(member, "--user=batch:wrong get a/1")?.contains(TOO_MANY));
     let waiting = batch.clone();
     let later = tokio::spawn(async move { waiting.watch("a/2", WatchOptions::new()).await });
     root.set("a/1", "").await?;
     let mut keys = Vec::new();
     while keys.len() < 2 {
-        let events = tokio::time::timeout(SOON, watch.next()).await??.events;
+        let events = timeout(SOON, watch.next()).await??.events;
         keys.extend(events.into_iter().filter_map(|it| Some(it.kv?.key)));
     }
     ensure!(keys == ["a/large", "a/1"] && !later.is_finished());
@@ -79,6 +82,44 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("delete --user=root")?;
     root.set("a/1", "").await?;
     ensure!(member.metric("kvd_rate_limit_refusals_total")? >= 4.0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let limit = |line: &str| kvctl(member, &format!("limit {line} --address=127.0.0.1"));
+    let mut kv = member.kv().await?;
+    // The first chunk has 10 keys.
+    for key in 'a'..='k' {
+        client(member)?
+            .set(key.to_string(), vec![0; 10_000])
+            .await?;
+    }
+    let (key, range_end) = ("a".into(), "z".into());
+    let range = RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    };
+    let pause = Duration::from_millis(200);
+
+    limit("set --bytes=10")?;
+    let mut chunks = kv.range_stream(range).await?.into_inner();
+    chunks.message().await?.context("the first chunk")?;
+    ensure!(timeout(pause, chunks.message()).await.is_err());
+    limit("delete")?;
+    chunks.message().await?.context("the second chunk")?;
+
+    limit("set --bytes=10")?;
+    let mut maintenance = member.maintenance().await?;
+    let mut pieces = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+    pieces.message().await?.context("the first piece")?;
+    ensure!(timeout(pause, pieces.message()).await.is_err());
+    limit("set --requests=0")?;
+    let refusal = pieces.message().await.err().context("a refusal")?;
+    ensure!(refusal.message() == TOO_MANY, "{refusal:?}");
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use kvd_api::pb::kvdcommandpb::command;
 use super::context::MemberContext;
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
+use crate::limits;
 use crate::state::apply::commands::{self, Scope};
 use crate::state::apply::{Reply, Work};
 use crate::state::auth::{Caller, View};
@@ -47,18 +48,22 @@ impl MemberContext {
                 request,
                 command::Request::DeleteRange(_) | command::Request::Txn(_)
             ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
-        let window = &self.requests.window;
-        let turn = window
-            .enter(client, request.encoded_len(), is_heavy)
-            .await?;
+        let (window, bytes) = (&self.requests.window, request.encoded_len());
+        let turn = window.enter(client, bytes, is_heavy).await?;
         match self.upstream() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
             _ => {
+                // Large requests are slow by themselves.
+                let is_light = !is_heavy && bytes <= limits::SHORT_ANSWER_BYTES;
+                let started = window.start_timing().filter(|_| is_light);
                 let reply = self
                     .propose_in_turn(caller.clone(), request, Some(turn))
                     .await;
+                if let Some(started) = started {
+                    window.end_timing(client, started);
+                }
                 reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
             }
         }

@@ -106,7 +106,7 @@ pub(crate) struct Requests {
     /// The requests that wait for their result.
     waiters: Arc<Waiters>,
     /// The proposals of clients that are in flight.
-    pub(super) window: Window,
+    pub(crate) window: Window,
     clock: Clock,
     durations: Durations,
     /// True when new requests are refused.

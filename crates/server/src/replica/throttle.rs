@@ -56,6 +56,21 @@ impl Bill {
         Ok(())
     }
 
+    /// Waits until the earlier messages of a stream are paid for, however long that takes.
+    ///
+    /// Errors: `too many requests` if the client is shut out.
+    pub(crate) async fn wait_until_paid(&self) -> Result<()> {
+        let Bill { member, sender, .. } = self;
+        loop {
+            member.check_not_shut_out(|| sender.clone())?;
+            // Looks again after a while, because the limit may change.
+            match (member.rate_limits).reserve_answer(sender, 0, Instant::now(), RETRY) {
+                Some(delay) => return member.delay_or_refuse(Some(delay)).await,
+                None => sleep(RETRY).await,
+            }
+        }
+    }
+
     /// Charges an answer, less what was prepaid.
     pub(crate) fn charge(&self, bytes: u64) {
         let unpaid = bytes.saturating_sub(self.prepaid.swap(0, Ordering::Relaxed));

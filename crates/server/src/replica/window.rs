@@ -12,7 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvd_api::error::WireError;
+use tokio::time::Instant;
 
+use super::pacer::Pacer;
 use crate::error::Result;
 use crate::fair::{ClientId, Turn, Turns};
 use crate::limits;
@@ -31,10 +33,13 @@ const FIXED_COST: u64 = 256;
 const HEAVY_COST: u64 = WINDOW_MIN;
 /// Most that any other proposal takes of the window. So one can be sent while another is synced.
 const WEIGHT_MAX: u64 = WINDOW_MIN * 3 / 4;
+/// Number of round trips of the window after which a request is slow.
+const SLOW_ROUND_TRIPS: u64 = 3;
 
 /// The window of a member.
 pub(crate) struct Window {
     turns: Arc<Turns>,
+    pacer: Pacer,
     /// The size that the fastest proposal asks for.
     bytes: AtomicU64,
     /// The term and the number of voters that the size is for.
@@ -45,6 +50,7 @@ impl Window {
     pub(super) fn new() -> Window {
         Window {
             turns: Turns::new(WINDOW_MIN, ALONE_FACTOR),
+            pacer: Pacer::new(),
             bytes: AtomicU64::new(WINDOW_MIN),
             epoch: AtomicU64::new(0),
         }
@@ -59,6 +65,9 @@ impl Window {
         bytes: usize,
         is_heavy: bool,
     ) -> Result<Turn> {
+        if bytes > limits::SHORT_REQUEST_BYTES {
+            Box::pin(self.pacer.pace(client, bytes as u64)).await;
+        }
         let cost = bytes as u64 + if is_heavy { HEAVY_COST } else { FIXED_COST };
         let weight = cost.min(if is_heavy { HEAVY_COST } else { WEIGHT_MAX });
         if let Some(turn) = self.turns.try_take(client, weight) {
@@ -67,6 +76,18 @@ impl Window {
         let turn = self.turns.take(client, weight, cost);
         let turn = Box::pin(tokio::time::timeout(limits::REQUEST_TIMEOUT_BASE, turn)).await;
         Ok(turn.map_err(|_| WireError::NoMemory)?)
+    }
+
+    /// Returns the current time if the [pacer](Pacer) wants to know how long requests take.
+    pub(crate) fn start_timing(&self) -> Option<Instant> {
+        self.pacer.start()
+    }
+
+    /// Tells the pacer that a request of `client` has ended.
+    pub(crate) fn end_timing(&self, client: ClientId, started: Instant) {
+        let round_trip = self.bytes.load(Ordering::Relaxed) / BYTES_PER_MICROSECOND;
+        let slow = Duration::from_micros(SLOW_ROUND_TRIPS * round_trip);
+        self.pacer.observe(client, started.elapsed() > slow);
     }
 
     /// Notes the time that a proposal `took`. Another `epoch` forgets all earlier times.

@@ -34,6 +34,8 @@ use crate::telemetry::metrics::Method;
 
 /// The RPC whose replies keep a share of the memory between them.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+/// The RPC that is a watch, so a rate of bytes must not end it.
+const OBSERVE: &str = "/v3electionpb.Election/Observe";
 
 /// An item of a service's stream.
 pub(super) trait Reply: Send + 'static {
@@ -209,9 +211,10 @@ impl Opening {
             head.check_encoding()?;
             let request = request.await?;
             let admitted = head.admit(&host, peer, &mut count).await;
-            let call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
+            let mut call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
             if host.member.rate_limits.is_any() {
                 Box::pin(head.throttle(&call, &[], &mut count)).await?;
+                call.bill = count.bill.clone().filter(|_| head.rpc.path != OBSERVE);
             }
             let opening = Box::pin(serve(call, request, &mut count));
             let replies: Result<Replies<M>, Status> =

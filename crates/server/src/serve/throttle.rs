@@ -5,6 +5,8 @@
 //! - the calls of `kvctl limit` and the login of an administrator, so that a wrong limit can be undone;
 //! - the opening of a stream of watches or renewals. Their services look at each message.
 
+use std::sync::Arc;
+
 use kvd_api::pb::etcdserverpb::AuthenticateRequest;
 use prost::Message;
 
@@ -14,6 +16,7 @@ use crate::error::Result;
 use crate::replica::throttle::Bill;
 use crate::services::call::Call;
 use crate::state::auth::{Caller, Rule};
+use crate::state::rate_limits::Sender;
 
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -30,6 +33,11 @@ impl Head {
         if is_free(call, message) {
             return Ok(());
         }
+        // The name is not proven, so a login must not use up the rate of that user.
+        call.member.check_not_shut_out(|| Sender {
+            user: login_name(call, message),
+            address: None,
+        })?;
         let (sender, bytes) = (call.sender(), message.len() as u64);
         let deadline = self.deadline();
         call.member.throttle(&sender, bytes, deadline).await?;
@@ -38,13 +46,19 @@ impl Head {
     }
 }
 
+/// Returns the user of a login, or `None` for another call.
+fn login_name(call: &Call, message: &[u8]) -> Option<Arc<str>> {
+    let login = (call.rpc == LOGIN).then(|| AuthenticateRequest::decode(message))?;
+    Some(login.ok()?.name.into())
+}
+
 fn is_free(call: &Call, message: &[u8]) -> bool {
     match call.rpc {
         "/kvdpb.Operations/SetRateLimit"
         | "/kvdpb.Operations/DeleteRateLimit"
         | "/kvdpb.Operations/ListRateLimits" => true,
-        LOGIN => AuthenticateRequest::decode(message).is_ok_and(|login| {
-            let user = Caller::lasting(login.name.into());
+        LOGIN => login_name(call, message).is_some_and(|name| {
+            let user = Caller::lasting(name);
             call.member.auth.view().admin(Some(&user)).is_ok()
         }),
         _ => matches!(call.rule, Rule::Public | Rule::Messages),

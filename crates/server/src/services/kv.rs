@@ -27,7 +27,7 @@ use super::layout::Layout;
 use super::leader_check::Replies;
 use super::long::Answer;
 use super::reads::Effect;
-use super::{header, range_stream, reads, validate};
+use super::{header, range_stream, rate_limit, reads, validate};
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::budget::Share;
@@ -147,13 +147,8 @@ pub(crate) async fn range_stream(
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
     let share = reads::reserve(&call, false, chunks).await?;
     let client = call.client();
-    Ok(range_stream::stream(
-        call.member,
-        held,
-        client,
-        share,
-        request,
-    ))
+    let chunks = range_stream::stream(call.member, held, client, share, request);
+    Ok(rate_limit::pace_replies(call.bill, chunks))
 }
 
 /// Answers Put.
@@ -361,7 +356,12 @@ async fn prepare_read(
     if member.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
+    let window = &member.requests.window;
+    let started = window.start_timing();
     member.wait_readable(Freshness::Linearizable).await?;
+    if let Some(started) = started {
+        window.end_timing(call.client(), started);
+    }
     match member.upstream() {
         Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,
         None => Ok(()),

@@ -1,6 +1,7 @@
-//! Sets, deletes and lists rate limits, and paces the creation of watchers.
+//! Sets, deletes and lists rate limits, and paces long answers and the creation of watchers.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use futures_util::future::{Either, ready};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -12,9 +13,11 @@ use kvd_mvcc::Table;
 use prost::Message;
 
 use super::call::{Call, Requests};
+use super::leader_check::Replies;
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
 use crate::limits::LIMIT_NAME_BYTES_MAX;
+use crate::replica::throttle::Bill;
 use crate::state::apply::Applied;
 use crate::state::rate_limits;
 
@@ -94,6 +97,24 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
         limit.address = address.to_canonical().to_string();
     }
     Ok(limit)
+}
+
+/// Holds back each message of a long answer until the earlier ones fit into the client's rate of bytes.
+pub(super) fn pace_replies<M: Send + 'static>(
+    bill: Option<Arc<Bill>>,
+    replies: Replies<M>,
+) -> Replies<M> {
+    let Some(bill) = bill else {
+        return replies;
+    };
+    let paced = replies.and_then(move |reply| {
+        let bill = Arc::clone(&bill);
+        async move {
+            bill.wait_until_paid().await?;
+            Ok(reply)
+        }
+    });
+    paced.boxed()
 }
 
 /// Holds back each request for a new watcher until it fits into the client's rates. A refusal would make the

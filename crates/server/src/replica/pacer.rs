@@ -1,0 +1,191 @@
+//! Slows down a flood of long writes while it delays other clients.
+//!
+//! [Turns](super::window) keep the queue before the log short. But a flood also saturates the disks and CPUs
+//! of all members, and a quiet client waits for those. So the pacer times the requests of connections that do
+//! not flood. A slow one limits all floods to [`RATE_MIN`], and each quick one raises that rate a little:
+//!
+//! ```text
+//!   rate     ╱│    ╱│    ╱ no limit
+//!          ╱  │  ╱  │  ╱
+//!        ╱    │╱    │╱
+//!           slow   slow
+//! ```
+//!
+//! The rate doubles after 177 quick requests, so less than 1 % are slow. A flood that delays no other client
+//! has no limit, and the pacer refuses nothing.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::fair::{ClientId, Turns};
+use crate::limits;
+
+/// Bytes of long writes a second that a connection may send without being a flood.
+const FREE_RATE: u64 = 256 << 10;
+/// Time by which a connection may be ahead of that rate.
+const FREE_BURST: Duration = Duration::from_secs(1);
+/// Lowest rate of all floods together, in bytes a second.
+const RATE_MIN: u64 = 4 << 20;
+/// Rate above which there is no limit.
+const RATE_MAX: u64 = 256 << 20;
+/// Part of the rate that each quick request adds.
+const GROWTH_PART: u64 = 256;
+/// Time after which a flood or a quiet client is forgotten.
+const FORGET_AFTER: Duration = Duration::from_secs(5);
+/// Time by which a timer may be late without lowering the rate.
+const TIMER_SLACK: Duration = Duration::from_millis(5);
+
+/// The pacer of a member.
+pub(crate) struct Pacer {
+    /// True if a connection floods. Short requests read only this otherwise.
+    has_flood: AtomicBool,
+    /// One paced write at a time waits for the rate.
+    turns: Arc<Turns>,
+    rates: Mutex<Rates>,
+}
+
+struct Rates {
+    /// For each connection, the time until which its long writes use up [`FREE_RATE`].
+    writers: HashMap<ClientId, Instant>,
+    /// The last removal of idle `writers`.
+    swept_at: Instant,
+    /// The rate of floods and the time of its last change. `None` for no limit.
+    limit: Option<(u64, Instant)>,
+    /// The time until which the paced writes use up that rate.
+    paid_until: Instant,
+}
+
+impl Rates {
+    fn floods(&self, client: ClientId, now: Instant) -> bool {
+        (self.writers.get(&client)).is_some_and(|paid_until| *paid_until > now + FREE_BURST)
+    }
+
+    fn rate(&self, now: Instant) -> Option<u64> {
+        let current = self.limit.filter(|(_, at)| now < *at + FORGET_AFTER);
+        current.map(|(rate, _)| rate)
+    }
+}
+
+fn duration(bytes: u64, rate: u64) -> Duration {
+    Duration::from_micros(bytes * 1_000_000 / rate)
+}
+
+impl Pacer {
+    pub(super) fn new() -> Pacer {
+        Pacer {
+            has_flood: AtomicBool::new(false),
+            turns: Turns::new(1, 1),
+            rates: Mutex::new(Rates {
+                writers: HashMap::new(),
+                swept_at: Instant::now(),
+                limit: None,
+                paid_until: Instant::now(),
+            }),
+        }
+    }
+
+    /// Waits until a long write of so many bytes may go on, for a limited time.
+    pub(super) async fn pace(&self, client: ClientId, bytes: u64) {
+        if !self.count(client, bytes) {
+            return;
+        }
+        let paced = async {
+            let _turn = self.turns.take(client, 1, bytes).await;
+            if let Some(start) = self.reserve(bytes) {
+                sleep_until(start).await;
+            }
+        };
+        // The write goes on in both cases.
+        let _in_time = timeout(limits::REQUEST_MEMORY_WAIT, paced).await;
+    }
+
+    /// Counts a long write. Returns true if it must be paced.
+    fn count(&self, client: ClientId, bytes: u64) -> bool {
+        let (mut rates, now) = (self.rates.lock(), Instant::now());
+        self.sweep(&mut rates, now);
+        let floods = rates.floods(client, now) || self.turns.waiting(client) > 0;
+        let paid_until = rates.writers.entry(client).or_insert(now);
+        *paid_until = (now.max(*paid_until) + duration(bytes, FREE_RATE)).min(now + FORGET_AFTER);
+        self.has_flood.fetch_or(floods, Ordering::Relaxed);
+        floods && rates.rate(now).is_some()
+    }
+
+    /// Charges a paced write. Returns the time of its start, or `None` if there is no limit.
+    fn reserve(&self, bytes: u64) -> Option<Instant> {
+        let (mut rates, now) = (self.rates.lock(), Instant::now());
+        let (rate, start) = (rates.rate(now)?, rates.paid_until);
+        rates.paid_until = (start + TIMER_SLACK).max(now) + duration(bytes, rate) - TIMER_SLACK;
+        Some(start).filter(|start| *start > now)
+    }
+
+    /// Forgets idle connections, at most once in [`FREE_BURST`].
+    fn sweep(&self, rates: &mut Rates, now: Instant) {
+        if now >= rates.swept_at + FREE_BURST {
+            rates.swept_at = now;
+            rates.writers.retain(|_, paid_until| *paid_until > now);
+            let has_flood = rates.writers.keys().any(|it| rates.floods(*it, now));
+            self.has_flood.store(has_flood, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the current time if requests need to be [observed](Pacer::observe).
+    pub(super) fn start(&self) -> Option<Instant> {
+        self.has_flood.load(Ordering::Relaxed).then(Instant::now)
+    }
+
+    /// Notes that a request of `client` has ended, and if it was slow.
+    pub(super) fn observe(&self, client: ClientId, is_slow: bool) {
+        let (mut rates, now) = (self.rates.lock(), Instant::now());
+        self.sweep(&mut rates, now);
+        if rates.floods(client, now) || self.turns.waiting(client) > 0 {
+            return;
+        }
+        let rate = match is_slow {
+            true => Some(RATE_MIN),
+            false => rates.rate(now).map(|rate| rate + rate / GROWTH_PART),
+        };
+        rates.limit = rate.filter(|rate| *rate <= RATE_MAX).map(|it| (it, now));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the whole seconds that 18 writes of a quarter of the lowest rate take.
+    async fn seconds_of_flood(pacer: &Pacer, client: ClientId) -> u64 {
+        let started = Instant::now();
+        for _ in 0..18 {
+            pacer.pace(client, RATE_MIN / 4).await;
+        }
+        started.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_is_paced_only_while_it_delays_another_connection() {
+        let (pacer, noisy, quiet) = (Pacer::new(), ClientId::of(1, 1), ClientId::of(1, 2));
+        assert_eq!(pacer.start(), None);
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
+        assert!(pacer.start().is_some());
+        pacer.observe(noisy, true);
+        pacer.observe(quiet, false);
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
+
+        pacer.observe(quiet, true);
+        assert!(!pacer.count(quiet, 100_000), "one long write is no flood");
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 4);
+        (0..177).for_each(|_| pacer.observe(quiet, false));
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 2);
+
+        tokio::time::sleep(FORGET_AFTER).await;
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
+        tokio::time::sleep(FORGET_AFTER).await;
+        pacer.observe(quiet, false);
+        assert!(pacer.start().is_none() && pacer.rates.lock().writers.is_empty());
+    }
+}
