@@ -77,6 +77,8 @@ pub enum Stage {
     Reading,
     /// Its JSON is decoded.
     Decoding,
+    /// Its answer is written as JSON, and sent.
+    Answering,
 }
 
 /// Prefix of headers that grpc-gateway passes on as metadata.

@@ -7,9 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvd_api::call::PeerInfo;
+use kvd_api::error::internal;
 use kvd_api::unread::keeping;
 use prost_reflect::MessageDescriptor;
 use tokio::sync::oneshot;
+use tonic::Status;
 
 use crate::call::{Reserved, Rpcs, Stage};
 use crate::error::{Error, Result};
@@ -58,11 +60,11 @@ impl Transcoder {
                 .reserve(&self.peer, Stage::Decoding, bytes)
                 .await?;
             let (input, length) = (input.clone(), text.len());
-            let decode = move || {
+            let decode = move || -> Result<Bytes> {
                 let _until_decoded = decoding;
                 Ok(keeping(json::decode(&input, &text)?, text))
             };
-            self.run_long(length, decode).await?
+            run_long(&*self.rpcs, &self.peer, length as u64, decode).await??
         };
         if message.len() > self.max_message_bytes {
             let (size, max) = (message.len(), self.max_message_bytes);
@@ -91,20 +93,21 @@ impl Transcoder {
         };
         match length <= SHORT_BYTES {
             true => encode(),
-            false => self.run_long(length, encode).await,
+            false => run_long(&*self.rpcs, &self.peer, length as u64, encode).await?,
         }
     }
+}
 
-    async fn run_long(
-        &self,
-        bytes: usize,
-        work: impl FnOnce() -> Result<Bytes> + Send + 'static,
-    ) -> Result<Bytes> {
-        let (sender, result) = oneshot::channel();
-        // The caller may have given up.
-        let work = Box::new(move || drop(sender.send(work())));
-        self.rpcs.run_long(&self.peer, bytes as u64, work).await?;
-        let lost = |_| Error::BadReply("a message was not converted".into());
-        result.await.map_err(lost)?
-    }
+/// Runs `work` on so many bytes through [`Rpcs::run_long`], and returns its result.
+pub(crate) async fn run_long<T: Send + 'static>(
+    rpcs: &dyn Rpcs,
+    peer: &PeerInfo,
+    bytes: u64,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> std::result::Result<T, Status> {
+    let (sender, result) = oneshot::channel();
+    // The caller may have given up.
+    let work = Box::new(move || drop(sender.send(work())));
+    rpcs.run_long(peer, bytes, work).await?;
+    (result.await).map_err(|_| internal("a message was not converted"))
 }

@@ -41,6 +41,7 @@ impl Rpcs for ThroughGateway {
         let kind = match stage {
             Stage::Reading => Use::Request,
             Stage::Decoding => Use::Decoded,
+            Stage::Answering => Use::of_answer(bytes),
         };
         let share = self.port.reserve(peer, kind, bytes);
         Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })

@@ -6,14 +6,15 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt, stream};
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::stalled;
+use kvd_api::error::{WireError, stalled};
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
-use kvd_api::unread::PAUSE_MAX;
+use kvd_api::unread::{PAUSE_MAX, keeping, with_deadline};
+use prost::Message;
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -24,7 +25,7 @@ use super::{Api, V2Watching, guard, json};
 use crate::call::{Reserved, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
-use crate::transcoder::{COPIES, SHORT_BYTES};
+use crate::transcoder::{COPIES, LONG_BYTES, SHORT_BYTES, run_long};
 
 const PREFIX: &str = "/v2/keys";
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -57,7 +58,7 @@ pub(super) async fn serve(State(api): State<Arc<Api>>, request: Request) -> Resp
         Ok(reserved) => reserved,
         Err(refusal) => return too_many_requests(refusal.message().to_owned()),
     };
-    let keys_request = read(request).await;
+    let keys_request = read(&api, &peer, request).await;
     // The permission is checked after the body has arrived. The client may take any time for the
     // body, and the permission must hold at the end.
     let passed = guard::admit(&api, &headers).await;
@@ -99,7 +100,7 @@ fn too_many_requests(cause: String) -> Response {
 }
 
 /// Reads a request from its path, query and form.
-async fn read(request: Request) -> Result<KeysRequest, V2Error> {
+async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysRequest, V2Error> {
     let invalid = |cause: String| V2Error {
         code: INVALID_FORM,
         cause: cause.into(),
@@ -126,7 +127,15 @@ async fn read(request: Request) -> Result<KeysRequest, V2Error> {
                     error.to_string()
                 })
             })?;
-        form.parse(&body.to_bytes()).map_err(invalid)?;
+        let body = body.to_bytes();
+        let length = body.len();
+        let parse = move || form.parse(&body).map(|()| form);
+        let parsed = match length <= SHORT_BYTES {
+            true => parse(),
+            false => (run_long(&*api.rpcs, peer, length as u64, parse).await)
+                .unwrap_or_else(|status| Err(status.message().to_owned())),
+        };
+        form = parsed.map_err(invalid)?;
     }
     form.parse(head.uri.query().unwrap_or_default().as_bytes())
         .map_err(invalid)?;
@@ -153,8 +162,10 @@ async fn answer_throttled(
     let response = answer(api, peer, request, passed)
         .await
         .unwrap_or_else(failure);
-    api.tree
-        .charge_answer(peer, as_root, response.body().size_hint().lower());
+    let length = response.headers().get(header::CONTENT_LENGTH);
+    let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
+    let bytes = length.unwrap_or(response.body().size_hint().lower());
+    api.tree.charge_answer(peer, as_root, bytes);
     response
 }
 
@@ -170,16 +181,14 @@ async fn answer(
             path,
             recursive,
             quorum,
-        } => reply(
-            api,
-            &api.tree.get(peer, path, recursive, quorum).await?,
-            false,
-        ),
-        KeysRequest::Write(request, no_value) => reply(
-            api,
-            &api.tree.write(peer, request, as_root).await?,
-            no_value,
-        ),
+        } => {
+            let found = api.tree.get(peer, path, recursive, quorum).await?;
+            reply(api, peer, found, false).await
+        }
+        KeysRequest::Write(request, no_value) => {
+            let written = api.tree.write(peer, request, as_root).await?;
+            reply(api, peer, written, no_value).await
+        }
         KeysRequest::Watch {
             path,
             recursive,
@@ -192,23 +201,55 @@ async fn answer(
     })
 }
 
-fn reply(api: &Api, reply: &V2Reply, no_value: bool) -> Response {
-    match &reply.outcome {
+async fn reply(api: &Api, peer: &PeerInfo, reply: V2Reply, no_value: bool) -> Response {
+    match reply.outcome {
         Some(Outcome::Event(event)) => {
-            let body = Body::from(json::event(event, no_value));
-            let mut response = with_headers(api, body, reply.index);
-            if is_creation(event) {
+            let is_creation = is_creation(&event);
+            let mut response = if event.encoded_len() <= SHORT_BYTES {
+                with_headers(api, json::event(&event, no_value).into(), reply.index)
+            } else {
+                match long_reply(api, peer, event, no_value, reply.index).await {
+                    Ok(response) => response,
+                    Err(refusal) => return too_many_requests(refusal.message().to_owned()),
+                }
+            };
+            if is_creation {
                 *response.status_mut() = StatusCode::CREATED;
             }
             response
         }
-        Some(Outcome::Error(error)) => error::of_keys(error, reply.index),
+        Some(Outcome::Error(error)) => error::of_keys(&error, reply.index),
         None => {
             let cause = Bytes::from_static(b"received response with no Event/Watcher");
             let code = RAFT_INTERNAL;
             error::of_keys(&V2Error { code, cause }, 0)
         }
     }
+}
+
+/// Answers with a long event, within the member's memory and on another thread.
+///
+/// Errors: there is no memory for a read. The event cannot wait for it, because waiting would keep the event.
+async fn long_reply(
+    api: &Api,
+    peer: &PeerInfo,
+    event: V2Event,
+    no_value: bool,
+    index: u64,
+) -> Result<Response, Status> {
+    let (rpcs, bytes) = (Arc::clone(&api.rpcs), event.encoded_len() as u64);
+    let reserved = (rpcs.reserve(peer, Stage::Answering, bytes * COPIES)).now_or_never();
+    if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
+        return Err(WireError::NoMemory.into());
+    }
+    let write = move || keeping(json::event(&event, no_value), reserved);
+    let text = run_long(&*rpcs, peer, bytes, write).await?;
+    let length = HeaderValue::from(text.len());
+    let is_too_long = move |pause| pause >= PAUSE_MAX || rpcs.is_wanted_back(pause);
+    let pieces = with_deadline(stream::iter([Ok(text)]).boxed(), is_too_long, stalled);
+    let mut response = with_headers(api, Body::from_stream(pieces), index);
+    (response.headers_mut()).insert(header::CONTENT_LENGTH, length);
+    Ok(response)
 }
 
 fn is_creation(event: &V2Event) -> bool {
