@@ -140,7 +140,7 @@ tenants:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test control_plane -- --nocapture --ignored fills_its_quota
 
-# Clients hog the memory of three members in nine ways, each alone and all at once. No member may pass its cap.
+# Clients hog the memory of three members in eleven ways, each alone and all at once. No member may pass its cap.
 hogs:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::

@@ -46,8 +46,8 @@ pub struct Options {
 pub struct Throttle {
     /// Bytes of all streams that may wait for their readers before the windows of streams shrink.
     pub unread_max: usize,
-    /// Returns the state of the process's memory.
-    pub pressure: fn() -> Pressure,
+    /// Returns the state of the process's memory, if connections may still add so many bytes.
+    pub pressure: fn(u64) -> Pressure,
 }
 
 /// The state of the process's memory.

@@ -41,15 +41,17 @@ pub fn set_limit(limit: u64) {
 }
 
 /// Compares the memory of the process with its limit. It is short only clearly above the limit, when waiting
-/// has not been enough.
-pub fn pressure() -> Pressure {
+/// has not been enough. Tight memory is also short if it would get there with the bytes that are `expected`.
+pub fn pressure(expected: u64) -> Pressure {
     let Some(limit) = LIMIT.get() else {
         return Pressure::Low;
     };
     match recent_private_bytes() {
-        bytes if bytes > limit.saturating_add(limit / TOLERANCE_PART) => Pressure::Short,
-        bytes if bytes > limit - limit / TIGHT_PART => Pressure::Tight,
-        _ => Pressure::Low,
+        bytes if bytes <= limit - limit / TIGHT_PART => Pressure::Low,
+        bytes if bytes + expected <= limit.saturating_add(limit / TOLERANCE_PART) => {
+            Pressure::Tight
+        }
+        _ => Pressure::Short,
     }
 }
 

@@ -9,17 +9,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, try_join_all};
+use kvd_api::error::watch_paused;
 use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::{http, wait};
 use prost::Message;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::bounds::{client, fill, list, put, txn};
 
@@ -28,6 +31,9 @@ const CAP: u64 = 384 << 20;
 /// Number of connections of each hog, and of streams on each.
 const CONNECTIONS: usize = 40;
 const STREAMS: u32 = 250;
+/// Number of connections of a hog that keeps little on each.
+const MANY_CONNECTIONS: usize = 4_000;
+const FORM: &str = "application/x-www-form-urlencoded";
 /// A key whose value is just too short to need a share of the memory, and a key with a long value.
 const SHORT: (&str, usize) = ("short", 60_000);
 const LONG: (&str, usize) = ("long", 1_000_000);
@@ -49,9 +55,11 @@ enum Hog {
     UnreadWatches,
     UnreadJsonWatches,
     PartialV2Forms,
+    UnreadV2Gets,
+    Connections,
 }
 
-const HOGS: [Hog; 9] = [
+const HOGS: [Hog; 11] = [
     Hog::Puts,
     Hog::PartialPuts,
     Hog::UnreadGets,
@@ -61,6 +69,8 @@ const HOGS: [Hog; 9] = [
     Hog::UnreadWatches,
     Hog::UnreadJsonWatches,
     Hog::PartialV2Forms,
+    Hog::UnreadV2Gets,
+    Hog::Connections,
 ];
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -71,6 +81,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// Returns all that a client sends for [`STREAMS`] calls, whose answers get a window of one byte. Each body
 /// lacks the last `missing` bytes of `message`.
 fn grpc_calls(rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
+    some_grpc_calls(STREAMS, rpc, message, missing)
+}
+
+fn some_grpc_calls(streams: u32, rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
     let path = format!("/etcdserverpb.{rpc}");
     let headers = [
         (":method", "POST"),
@@ -93,7 +107,7 @@ fn grpc_calls(rpc: &str, message: &impl Message, missing: usize) -> Vec<u8> {
     body.truncate(body.len() - missing);
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 1]));
-    for stream in (0..STREAMS).map(|number| 2 * number + 1) {
+    for stream in (0..streams).map(|number| 2 * number + 1) {
         bytes.extend(frame(HEADERS, END_HEADERS, stream, &literals.concat()));
         bytes.extend(frame(
             DATA,
@@ -110,6 +124,12 @@ fn http_request(target: &str, kind: &str, body: &str, missing: usize) -> Vec<u8>
     let length = body.len() + missing;
     let headers = format!("Host: localhost\r\nContent-Type: {kind}\r\nContent-Length: {length}");
     format!("{target} HTTP/1.1\r\n{headers}\r\n\r\n{body}").into()
+}
+
+/// Returns the request for a watch of [`LONG`].
+fn json_watch() -> Vec<u8> {
+    let create = r#"{"create_request": {"key": "bG9uZw==", "prev_kv": true}}"#;
+    http_request("POST /v3/watch", "application/json", create, 0)
 }
 
 fn get(key: &'static str) -> RangeRequest {
@@ -150,19 +170,13 @@ impl Hog {
                 bytes.extend(frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 100]));
                 bytes
             }
-            Hog::UnreadJsonWatches => {
-                let create = r#"{"create_request": {"key": "bG9uZw==", "prev_kv": true}}"#;
-                http_request("POST /v3/watch", "application/json", create, 0)
-            }
+            Hog::UnreadJsonWatches => json_watch(),
             Hog::PartialV2Forms => {
                 let form = format!("value={}", "x".repeat(9_000_000));
-                http_request(
-                    "PUT /v2/keys/a",
-                    "application/x-www-form-urlencoded",
-                    &form,
-                    1,
-                )
+                http_request("PUT /v2/keys/a", FORM, &form, 1)
             }
+            Hog::UnreadV2Gets => http_request("GET /v2/keys/many", FORM, "", 0),
+            Hog::Connections => some_grpc_calls(2, "KV/Range", &get(SHORT.0), 0),
         })
     }
 
@@ -170,7 +184,11 @@ impl Hog {
     async fn start(self, member: &Member, tasks: &mut JoinSet<()>) -> Result<()> {
         let bytes = self.bytes().map(bytes::Bytes::from);
         let flooding = put("noisy", vec![7; 100_000]);
-        for _ in 0..CONNECTIONS {
+        let connections = match self {
+            Hog::Connections => MANY_CONNECTIONS,
+            _ => CONNECTIONS,
+        };
+        for _ in 0..connections {
             if let Some(bytes) = bytes.clone() {
                 let mut socket = TcpStream::connect(member.client_address()).await?;
                 tasks.spawn(async move {
@@ -216,6 +234,11 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
     let (member, mut tasks) = (&cluster.members[0], JoinSet::new());
     let mut kv = client(member).await?;
     fill(&mut kv, 2_500, 8_000).await?;
+    let form = format!("value={}", "x".repeat(LONG.1));
+    for number in 0..12 {
+        let path = format!("/v2/keys/many/{number}");
+        ensure!(http::form(&member.client_address(), "PUT", &path, &form)?.status == 201);
+    }
     let puts = [SHORT, LONG].map(|(key, size)| put(key, vec![7; size]));
     kv.put(puts[0].clone()).await?;
     for hog in hogs {
@@ -245,11 +268,50 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes minutes: make hogs"]
 async fn no_hog_and_no_mix_of_them_passes_the_cap() -> Result<()> {
+    // The usual soft limit is below the number of connections.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            ..limit
+        },
+    )?;
     let mut highest = peak_beside(&HOGS).await?;
     for hog in HOGS {
         highest = peak_beside(&[hog]).await?.max(highest);
     }
     ensure!(highest < CAP, "{} of {} MiB", highest >> 20, CAP >> 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "waits for a deadline of 10 s: make hogs"]
+async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
+    let member = &cluster.members[0];
+    let mut socket = TcpStream::connect(member.client_address()).await?;
+    socket.write_all(&json_watch()).await?;
+    // The first byte comes when the watcher exists.
+    socket.read_u8().await?;
+    let mut kv = client(member).await?;
+    for _ in 0..20 {
+        kv.put(put(LONG.0, vec![7; LONG.1])).await?;
+    }
+    for is_held in [true, false] {
+        wait::until("the memory", Duration::from_secs(60), || async {
+            ensure!((member.metric("kvd_client_memory_bytes")? > 0.0) == is_held);
+            Ok(())
+        })
+        .await?;
+    }
+    let mut text = Vec::new();
+    while !text.ends_with(b"\r\n0\r\n\r\n") {
+        let read = timeout(Duration::from_secs(30), socket.read_buf(&mut text));
+        ensure!(read.await?? > 0, "the answer has no end");
+    }
+    let end = String::from_utf8_lossy(&text[text.len().saturating_sub(400)..]);
+    ensure!(end.contains(watch_paused().message()), "{end}");
     Ok(())
 }
 

@@ -12,8 +12,10 @@ use super::Session;
 use crate::error::Reason;
 use crate::handler::Handler;
 use crate::settings::Pressure;
+use crate::stream::{Request, Stream};
 
-/// The most that a light connection keeps. It is also the least allowance.
+/// The most that a light connection keeps, if none of it waits for the client. It is also the least
+/// allowance, up to [`CROWD_BYTES`].
 const LIGHT: Allowance = Allowance {
     streams: 16,
     bytes: 128 << 10,
@@ -23,6 +25,13 @@ const SHARED: Allowance = Allowance {
     streams: 1024,
     bytes: 8 << 20,
 };
+/// Most bytes of the least allowances together.
+const CROWD_BYTES: usize = 32 << 20;
+/// Memory that a heavy connection may still add after it has begun to lose streams, in bytes. Its last
+/// intake, its least allowance and the gaps between its freed blocks make that.
+const OVERSHOOT_BYTES: u64 = 1 << 20;
+/// Intake after which a heavy connection looks at the memory of the process, in bytes.
+const LOOK_BYTES: usize = 16 << 10;
 /// Most streams in the allowance of one connection.
 const STREAMS_MAX: usize = 256;
 /// Size of an unread answer or a partial message that is never dropped, in bytes.
@@ -49,7 +58,7 @@ impl Allowance {
         let connections = connections.max(1);
         Allowance {
             streams: (SHARED.streams / connections).clamp(LIGHT.streams, STREAMS_MAX),
-            bytes: (SHARED.bytes / connections).max(LIGHT.bytes),
+            bytes: (SHARED.bytes / connections).max(LIGHT.bytes.min(CROWD_BYTES / connections)),
         }
     }
 }
@@ -98,10 +107,11 @@ impl<H: Handler> Session<H> {
     /// Ends streams if the connection is above its allowance. Called after each turn.
     pub(super) fn shed(&mut self) {
         let is_light = self.streams.len() <= LIGHT.streams
-            && self.footprint.kept + self.unread() <= LIGHT.bytes;
+            && self.footprint.kept == 0
+            && self.unread() <= LIGHT.bytes;
         if is_light {
             (self.footprint.heavy, self.footprint.allowance) = (None, None);
-        } else if self.footprint.intake >= LIGHT.bytes || self.footprint.allowance.is_some() {
+        } else if self.footprint.intake >= LOOK_BYTES || self.footprint.allowance.is_some() {
             self.shed_by_pressure();
         }
     }
@@ -120,14 +130,18 @@ impl<H: Handler> Session<H> {
     }
 
     fn shed_by_pressure(&mut self) {
-        self.footprint.intake = 0;
+        let intake = std::mem::take(&mut self.footprint.intake);
         let Some(throttle) = self.options.throttle else {
             return;
         };
         self.footprint.heavy.get_or_insert_with(Heavy::new);
-        let allowance = Allowance::among(HEAVY.load(Ordering::Relaxed));
-        let pressure = (throttle.pressure)();
+        let heavy = HEAVY.load(Ordering::Relaxed);
+        let allowance = Allowance::among(heavy);
+        let pressure = (throttle.pressure)(heavy as u64 * OVERSHOOT_BYTES);
         self.footprint.allowance = (pressure == Pressure::Short).then_some(allowance);
+        if pressure == Pressure::Short && intake > 0 {
+            self.shed_waiting_requests(allowance);
+        }
         let idle_min = match pressure {
             Pressure::Tight if self.footprint.kept > allowance.bytes => STALLED_CHECKS,
             Pressure::Short if self.footprint.kept > allowance.bytes => 0,
@@ -143,13 +157,35 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Returns true if the connection must not open more streams.
-    pub(super) fn has_too_many_streams(&self) -> bool {
+    /// Ends the long requests that wait for their readers, as far as they are above the allowance of streams.
+    /// The client may have opened them while there was memory.
+    fn shed_waiting_requests(&mut self, allowance: Allowance) {
+        if self.streams.len() <= allowance.streams {
+            return;
+        }
+        let is_waiting = |stream: &Stream<H>| match &stream.request {
+            Request::Arriving(inlet) => inlet.unread() > SMALL,
+            _ => false,
+        };
+        let waiting = self.streams.all().filter(|(_, stream)| is_waiting(stream));
+        let mut places: Vec<_> = waiting.map(|(place, it)| (it.id, place)).collect();
+        places.sort_unstable();
+        for (_, place) in places.into_iter().skip(allowance.streams) {
+            self.fail(place, Reason::EnhanceYourCalm);
+        }
+    }
+
+    /// Returns true if the connection must not open more streams. One read may bring thousands of them, so
+    /// this cannot wait for the end of the turn.
+    pub(super) fn has_too_many_streams(&mut self) -> bool {
+        if self.streams.len() > LIGHT.streams && self.footprint.intake >= LOOK_BYTES {
+            self.shed_by_pressure();
+        }
         (self.footprint.allowance).is_some_and(|most| self.streams.len() >= most.streams)
     }
 
     /// Returns true if a request must end of which so many bytes are `unread`. One that has kept to the
-    /// narrow window never must.
+    /// narrow window ends only if too many wait.
     pub(super) fn must_drop_request(&self, unread: usize) -> bool {
         (self.footprint.allowance).is_some_and(|most| {
             unread > self.options.quick_bytes_max + 1 && self.unread() > most.bytes

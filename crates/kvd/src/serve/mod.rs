@@ -14,12 +14,13 @@
 //! another ([`Services`]). Each request carries the facts about its client
 //! ([`PeerInfo`](kvd_api::call::PeerInfo)).
 //!
-//! There are limits for the number of connections ([`limits`]), for those without a request
+//! There are limits for the number of connections ([`limits`], `addresses`), for those without a request
 //! (`pending`), and for times, headers and streams ([`Options`]).
 //!
 //! At a stop, new connections are refused. Open ones finish their requests (`GOAWAY`,
 //! `connection: close`) and are closed at a deadline.
 
+mod addresses;
 pub mod announcement;
 mod body;
 mod client_socket;

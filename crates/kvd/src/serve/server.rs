@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, warn};
 
+use super::addresses::Addresses;
 use super::client_socket::ClientSocket;
 use super::connection::{ListenerContext, Options, run};
 use super::limits::Connections;
@@ -23,6 +24,7 @@ use super::pending::Pending;
 use super::services::{Serve, Services};
 use super::stop::Stop;
 use super::workers::{Runtimes, Workers};
+use crate::memory;
 
 /// Pause after a failed accept, so that a lack of descriptors does not keep a thread busy.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -100,6 +102,7 @@ pub fn start<G: Serve, H: Serve>(
     let connections = TaskTracker::new();
     let options = Arc::new(options);
     let pending = Pending::new(options.pending_max);
+    let clients = Arc::new(Addresses::default());
     let runtimes = workers.runtimes();
     let _entered = runtimes.acceptor().enter();
     let mut acceptors = Vec::new();
@@ -120,6 +123,7 @@ pub fn start<G: Serve, H: Serve>(
             dispatcher: Dispatcher {
                 services: services.clone(),
                 context: Arc::new(context),
+                clients: Arc::clone(&clients),
                 stop: stop.clone(),
                 connections: connections.clone(),
                 runtimes: Arc::clone(&runtimes),
@@ -179,6 +183,7 @@ impl Socket {
 struct Dispatcher<G, H> {
     services: Services<G, H>,
     context: Arc<ListenerContext>,
+    clients: Arc<Addresses>,
     stop: Stop,
     connections: TaskTracker,
     runtimes: Arc<Runtimes>,
@@ -234,9 +239,16 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
 impl<G: Serve, H: Serve> Dispatcher<G, H> {
     /// Serves a connection on one of the threads.
     fn dispatch(&self, accepted: Accepted, permit: OwnedSemaphorePermit) {
+        let address = match &accepted {
+            Accepted::Tcp(_, address) => Some(address.ip()),
+            Accepted::Unix(_) => None,
+        };
+        let stop = self.stop.child();
+        let admitted = self
+            .clients
+            .admit(address, stop.clone(), || memory::pressure(0));
         let services = self.services.clone();
         let context = Arc::clone(&self.context);
-        let stop = self.stop.clone();
         let serve = async move {
             // A stream is registered with the runtime that serves it.
             let log_loss = |error: io::Error| {
@@ -259,7 +271,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
                     Err(error) => log_loss(error),
                 },
             }
-            drop(permit);
+            drop((permit, admitted));
         };
         self.runtimes.serve(self.connections.track_future(serve));
     }

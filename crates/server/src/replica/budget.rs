@@ -35,6 +35,9 @@ const CONNECTION_FACTOR: u64 = 2;
 const CLIENT_FACTOR: u64 = 16;
 /// Most bytes of requests that a connection holds. More would only wait for the log.
 const REQUESTS_MAX: u64 = 32 << 20;
+/// Part of the limit that the requests of a client hold, if that is more. The first of each connection
+/// passes.
+const REQUESTS_PART: u64 = 8;
 /// Largest share of an answer that is a [`Use::Page`], in bytes.
 const PAGE_MAX: u64 = 8 << 20;
 /// Part of the limit that each use may overdraw, and the least number of bytes.
@@ -169,15 +172,17 @@ impl Budget {
             state.idle = resident;
         }
         let own = state.balance(Account::Held(id, kind));
-        if kind == Use::Request && own >= REQUESTS_MAX {
+        let of_client = state.balance(Account::Held(id.whole(), kind));
+        let has_enough = own >= REQUESTS_MAX
+            || (own > 0 && of_client >= REQUESTS_MAX.max(self.limit / REQUESTS_PART));
+        if kind == Use::Request && has_enough {
             return None;
         }
         let taken = resident.max(state.idle + state.shared);
         let client_factor = CLIENT_FACTOR * if own == 0 { 4 } else { 1 };
         let left = self.limit.checked_sub(taken.saturating_add(bytes));
         let fits = left.is_some_and(|left| {
-            own / CONNECTION_FACTOR <= left
-                && state.balance(Account::Held(id.whole(), kind)) / client_factor <= left
+            own / CONNECTION_FACTOR <= left && of_client / client_factor <= left
         });
         if !fits {
             state.lacked_at = Some(Instant::now());
@@ -366,6 +371,16 @@ mod tests {
             held.extend(take_all(&budget, ClientId::of(1, connection), Use::List));
         }
         assert!(budget.take(ClientId::of(2, 0), Use::List, 100).is_some());
+    }
+
+    #[test]
+    fn the_requests_of_a_client_hold_a_part_of_the_limit_and_one_share_for_each_connection() {
+        let budget = Budget::new(2 * REQUESTS_PART * REQUESTS_MAX, || 0);
+        let take =
+            |connection| budget.take(ClientId::of(1, connection), Use::Request, REQUESTS_MAX / 2);
+        let held = [1, 1, 1, 2, 2, 3, 3].map(take);
+        let is_taken = held.each_ref().map(Option::is_some);
+        assert_eq!(is_taken, [true, true, false, true, true, true, false]);
     }
 
     #[test]
