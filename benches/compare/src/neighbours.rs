@@ -37,8 +37,12 @@ const PAUSE: Duration = Duration::from_millis(10);
 const GOAL: (u64, u64) = (3, 25_000);
 /// Number of pairs in a page.
 const PAGE: i64 = 500;
-/// Time for the neighbour to reach its full speed.
+/// Time for the disk to finish the writes of the start. They would raise the p99 alone, and with it the goal.
+const SETTLE: Duration = Duration::from_millis(1_500);
+/// Time for the neighbour to reach its full speed. The quiet client goes on, and only its errors count.
 const RAMP_UP: Duration = Duration::from_millis(500);
+/// The quiet client's key. The user of the loads may write it.
+const QUIET_KEY: &str = "watched/quiet";
 /// Number and size of the values that the neighbour lists.
 const LISTED: (usize, usize) = (6_000, 8_000);
 
@@ -174,6 +178,7 @@ async fn measure_one(
             .set_quota(quota)
             .await?;
     }
+    tokio::time::sleep(SETTLE).await;
     let alone = quiet(&connection, noise, length).await?;
     let (mut loops, (connections, each)) = (JoinSet::new(), noise.loops());
     for _ in 0..connections {
@@ -183,8 +188,11 @@ async fn measure_one(
             loops.spawn(noisy(connection.clone(), noise));
         }
     }
-    tokio::time::sleep(RAMP_UP).await;
-    let beside = quiet(&connection, noise, length).await?;
+    let rising = quiet(&connection, noise, RAMP_UP).await?;
+    let mut beside = quiet(&connection, noise, length).await?;
+    for (phase, earlier) in beside.iter_mut().zip(rising) {
+        phase.errors += earlier.errors;
+    }
     let memory = cluster.memory()?;
     // A neighbour that has ended has not been measured.
     if let Some(ended) = loops.try_join_next() {
@@ -244,8 +252,8 @@ async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Resul
         for (probe, (times, errors)) in noise.probes().iter().zip(&mut tallies) {
             let began = Instant::now();
             let result = match probe {
-                Probe::Put => kv.put(put("quiet", "value".into())).await.map(drop),
-                Probe::Get => kv.range(range("quiet", "")).await.map(drop),
+                Probe::Put => kv.put(put(QUIET_KEY, "value".into())).await.map(drop),
+                Probe::Get => kv.range(range(QUIET_KEY, "")).await.map(drop),
                 Probe::Page => kv.range(page()).await.map(drop),
                 Probe::Login => log_in(connection).await,
             };
@@ -296,7 +304,7 @@ async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
 
 async fn watch_without_reading(connection: Connection) -> Result<()> {
     let create = WatchCreateRequest {
-        key: "quiet".into(),
+        key: QUIET_KEY.into(),
         ..WatchCreateRequest::default()
     };
     let request_union = Some(RequestUnion::CreateRequest(create));
