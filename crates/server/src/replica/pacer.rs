@@ -11,8 +11,8 @@
 //!           slow   slow
 //! ```
 //!
-//! The rate doubles after 177 quick requests, so less than 1 % are slow. A flood that delays no other client
-//! has no limit, and the pacer refuses nothing.
+//! The rate doubles after 177 quick requests, so less than 1 % are slow. Beside a client that seldom asks, it
+//! grows with time instead. A flood that delays no other client has no limit, and the pacer refuses nothing.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -35,6 +35,10 @@ const RATE_MIN: u64 = 4 << 20;
 const RATE_MAX: u64 = 256 << 20;
 /// Part of the rate that each quick request adds.
 const GROWTH_PART: u64 = 256;
+/// Time between two quick requests that doubles the rate.
+const GROWTH_TIME: Duration = Duration::from_secs(4);
+/// Longest wait of a write that is the only one of its connection. Its client has a deadline to keep.
+const SOLE_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a flood or a quiet client is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(5);
 /// Time by which a timer may be late without lowering the rate.
@@ -69,6 +73,13 @@ impl Rates {
         let current = self.limit.filter(|(_, at)| now < *at + FORGET_AFTER);
         current.map(|(rate, _)| rate)
     }
+
+    /// Returns the rate after a quick request.
+    fn grown_rate(&self, now: Instant) -> Option<u64> {
+        let (rate, (_, changed_at)) = (self.rate(now)?, self.limit?);
+        let by_time = rate as f64 * (now - changed_at).div_duration_f64(GROWTH_TIME);
+        Some(rate + (rate / GROWTH_PART).max(by_time as u64))
+    }
 }
 
 fn duration(bytes: u64, rate: u64) -> Duration {
@@ -94,6 +105,10 @@ impl Pacer {
         if !self.count(client, bytes) {
             return;
         }
+        let patience = match self.turns.waiting(client) {
+            0 => SOLE_WAIT,
+            _ => limits::REQUEST_MEMORY_WAIT,
+        };
         let paced = async {
             let _turn = self.turns.take(client, 1, bytes).await;
             if let Some(start) = self.reserve(bytes) {
@@ -101,7 +116,7 @@ impl Pacer {
             }
         };
         // The write goes on in both cases.
-        let _in_time = timeout(limits::REQUEST_MEMORY_WAIT, paced).await;
+        let _in_time = timeout(patience, paced).await;
     }
 
     /// Counts a long write. Returns true if it must be paced.
@@ -145,9 +160,12 @@ impl Pacer {
         if rates.floods(client, now) || self.turns.waiting(client) > 0 {
             return;
         }
+        if is_slow && rates.rate(now).is_none() && self.has_flood.load(Ordering::Relaxed) {
+            tracing::info!("large writes delay other clients: slowing down the large writes");
+        }
         let rate = match is_slow {
             true => Some(RATE_MIN),
-            false => rates.rate(now).map(|rate| rate + rate / GROWTH_PART),
+            false => rates.grown_rate(now),
         };
         rates.limit = rate.filter(|rate| *rate <= RATE_MAX).map(|it| (it, now));
     }
@@ -187,5 +205,17 @@ mod tests {
         tokio::time::sleep(FORGET_AFTER).await;
         pacer.observe(quiet, false);
         assert!(pacer.start().is_none() && pacer.rates.lock().writers.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_health_check_does_not_keep_the_limit_after_one_stall() {
+        let (pacer, quiet) = (Pacer::new(), ClientId::of(1, 2));
+        pacer.observe(quiet, true);
+        assert!(pacer.rates.lock().limit.is_some());
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            pacer.observe(quiet, false);
+        }
+        assert!(pacer.rates.lock().limit.is_none());
     }
 }
