@@ -530,7 +530,11 @@ fn outcome(ending: Option<Ending>, stopped: anyhow::Result<()>) -> anyhow::Resul
     match ending {
         Some(Ending::Damaged(_)) => return Ok(Exit::Restart),
         Some(Ending::Failed(failure)) => anyhow::bail!("{failure}"),
-        Some(Ending::Removed) => info!("the member was removed from the cluster and ends"),
+        Some(Ending::Removed) => info!(
+            remedy = "to join again, it needs an empty data directory and the flags that \
+                      `kvctl member replace` or `kvctl member add` has printed",
+            "the member was removed from the cluster and ends"
+        ),
         None => {}
     }
     stopped.map(|()| Exit::Stop)

@@ -408,6 +408,10 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
         printed.contains("\ninitial-cluster-state: \"existing\"\n"),
         "{printed}"
     );
+    let (is_ok, text) = run(&cluster.members[0], replace)?;
+    ensure!(!is_ok && text.contains("prints its flags again"), "{text}");
+    let unstarted = format!("NAME=http://{}", cluster.members[2].peer_address());
+    diagnosis(&cluster.members[0], &unstarted).await?;
     rejoin(cluster, 2, &printed).await?;
     succeed(&cluster.members[2], "put kept 2")?;
     succeed(&cluster.members[0], "get kept")?;

@@ -20,6 +20,8 @@ use crate::print::Streams;
 /// Time for which a refused change is repeated. Members must have been connected for 5 s before one.
 const PATIENCE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(250);
+const UNSTARTED: &str =
+    "A replaced member has no name until it starts. `kvctl doctor` prints its flags again.\n";
 
 pub(super) async fn replace(
     globals: &Globals,
@@ -31,7 +33,11 @@ pub(super) async fn replace(
     let session = Session::open(globals, to).await?;
     let contacts = roster::contacts(&session.client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
-    let id = id_among(&members, &word)?;
+    let has_unstarted = members.iter().any(|member| member.name.is_empty());
+    let id = id_among(&members, &word).map_err(|failure| match has_unstarted {
+        true => failure.with_more(UNSTARTED),
+        false => failure,
+    })?;
     let old = members.iter().find(|member| member.id == id);
     let old = old.ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
     let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());

@@ -18,7 +18,7 @@ const GRACE: Duration = Duration::from_secs(10);
 /// Seconds that a full backup or a verification may take beyond twice its interval.
 const OVERDUE: u64 = 3600;
 const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. Check credentials, space and network \
-                                 of the destination in --backup-to.";
+                                 of the destination in --backup-to. Mount or create a folder that is missing.";
 
 impl Backup {
     fn restorable(&self, state: &BackupState) -> Condition {

@@ -6,11 +6,14 @@
 
 use std::collections::BTreeSet;
 
+use kvd_api::escape::shell_word;
 use kvd_api::health::{NOT_JOINED, REPAIRING, START_MISSING, forced_start, replacement};
 use kvd_client::Endpoint;
+use kvd_client::pb::Member;
 
 use super::Finding;
 use super::waiting::LET_IT_REPAIR;
+use crate::commands::member::initial_cluster;
 use crate::commands::roster::{Contact, PATIENCE, Presence};
 
 /// Looks up the hosts of the members that do not run.
@@ -52,7 +55,12 @@ fn host(url: &str) -> Option<String> {
 
 /// Adds the members that do not run, and what follows for the quorum.
 pub(super) fn of_members(contacts: &[Contact], has_quorum: bool, findings: &mut Vec<Finding>) {
-    findings.extend(contacts.iter().filter_map(|it| absence(it, has_quorum)));
+    let members = Vec::from_iter(contacts.iter().map(|it| it.member.clone()));
+    findings.extend(
+        contacts
+            .iter()
+            .filter_map(|it| absence(it, &members, has_quorum)),
+    );
     findings.extend(majority(contacts, has_quorum));
     findings.extend(parity(contacts, has_quorum));
 }
@@ -64,14 +72,18 @@ fn is_repairing(contact: &Contact) -> bool {
     }
 }
 
-fn absence(contact: &Contact, has_quorum: bool) -> Option<Finding> {
+fn absence(contact: &Contact, members: &[Member], has_quorum: bool) -> Option<Finding> {
     let (member, name) = (&contact.member, contact.name());
     let (urls, peer_urls) = (member.client_ur_ls.join(", "), member.peer_ur_ls.join(", "));
     let (problem, first_step, with_quorum) = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted => (
             format!("member {name} ({peer_urls}) was added but never started"),
-            "Start it with --initial-cluster-state=existing.".to_owned(),
+            format!(
+                "Start it with --initial-cluster-state=existing and --initial-cluster={}, with its name for \
+                 NAME.",
+                shell_word(initial_cluster(members, member.id, "NAME"))
+            ),
             format!(
                 " If it is not wanted, run `kvctl member remove {:x}`.",
                 member.id
