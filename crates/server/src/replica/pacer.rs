@@ -197,6 +197,7 @@ mod tests {
         pacer.observe(quiet, true);
         assert!(!pacer.count(quiet, 100_000), "one long write is no flood");
         assert_eq!(seconds_of_flood(&pacer, noisy).await, 4);
+        pacer.observe(quiet, true);
         (0..177).for_each(|_| pacer.observe(quiet, false));
         assert_eq!(seconds_of_flood(&pacer, noisy).await, 2);
 
