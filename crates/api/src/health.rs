@@ -24,6 +24,10 @@ pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Oth
                               are wrong. Then run `kvctl alarm disarm`.";
 /// The first step after a quorum loss.
 pub const START_MISSING: &str = "Start the missing members, or repair the network to them: they may be serving clients behind it.";
+/// The remedy for a backup that cannot be written or read.
+pub const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. Check credentials, space \
+                                     and network of the destination in --backup-to. Mount or create a folder \
+                                     that is missing.";
 /// Share of the quota above which a store is nearly full.
 const FULL: f64 = 0.8;
 /// Share of a store's file above which unused space is worth freeing, and the smallest such file.

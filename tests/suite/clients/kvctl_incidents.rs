@@ -247,6 +247,9 @@ async fn the_doctor_is_never_green_about_a_backup_that_cannot_begin() -> Result<
     let (is_ok, text) = run(member, "doctor")?;
     ensure!(!is_ok && !text.contains("nothing was found"), "{text}");
     diagnosis(member, "No such file or directory").await?;
+    let (is_ok, text) = run(member, "backup now")?;
+    let has_remedy = text.contains("create a folder") && !text.contains("rpc error");
+    ensure!(!is_ok && has_remedy, "{text}");
     std::fs::create_dir(&backup)?;
     diagnosis(member, "nothing was found").await.map(drop)
 }

@@ -1,8 +1,9 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
+use kvd_api::health::CHECK_DESTINATION;
 use kvd_backup::time;
-use kvd_client::{Code, Subject};
+use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
 
 use super::{Session, wants_json};
@@ -30,10 +31,15 @@ pub(in super::super) async fn backup(
             progress::during("verifying the backup", patient.verify_backup()).await
         }
     };
-    let report = report.map_err(|error| match error.code() {
-        Some(Code::Unimplemented) => {
-            Failure::error("this member does not know the command: it needs a newer kvd")
-        }
+    let report = report.map_err(|error| match error {
+        Error::Etcd {
+            code: Code::Unimplemented,
+            ..
+        } => Failure::error("this member does not know the command: it needs a newer kvd"),
+        Error::Etcd {
+            code: Code::Internal,
+            message,
+        } => Failure::error(message).with_details(format!("{CHECK_DESTINATION}\n")),
         _ => error.into(),
     })?;
     let status: Value = read_report(&report)?;

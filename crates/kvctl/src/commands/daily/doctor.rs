@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use kvd_api::health::{Condition, State};
+use kvd_api::health::{CHECK_DESTINATION, Condition, State};
 use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
 use serde_json::{Value, json};
@@ -255,7 +255,12 @@ fn of_conditions(members: &[MemberReport], findings: &mut Vec<Finding>) {
         .flat_map(|one| &one.conditions)
         .filter(|it| it.state() == State::Bad)
     {
-        if seen.insert(&condition.cause) {
+        // The members share one backup, but each may fail at another step of it.
+        let fault = match condition.remedy.contains(CHECK_DESTINATION) {
+            true => &condition.name,
+            false => &condition.cause,
+        };
+        if seen.insert(fault) {
             findings.push(Finding {
                 problem: condition.cause.clone(),
                 remedy: format!("{} Runbook: {}", condition.remedy, condition.runbook()),
@@ -380,6 +385,28 @@ mod tests {
             metrics: Metrics(metrics),
             metrics_read: (now, now + Duration::from_millis(200)),
         }
+    }
+
+    #[test]
+    fn a_destination_that_fails_for_each_member_is_one_finding() {
+        let members = ["m0", "m1"].map(|name| MemberReport {
+            conditions: vec![
+                Condition::bad(
+                    "backup_age",
+                    format!("{name} cannot upload"),
+                    CHECK_DESTINATION,
+                ),
+                Condition::bad("leader", format!("{name} has no leader"), ""),
+            ],
+            ..examined(name, String::new())
+        });
+        let mut findings = Vec::new();
+        of_conditions(&members, &mut findings);
+        let problems = Vec::from_iter(findings.into_iter().map(|it| it.problem));
+        assert_eq!(
+            problems,
+            ["m0 cannot upload", "m0 has no leader", "m1 has no leader"]
+        );
     }
 
     #[test]

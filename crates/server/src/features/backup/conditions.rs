@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvd_api::health::Condition;
+use kvd_api::health::{CHECK_DESTINATION, Condition};
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 
@@ -17,8 +17,6 @@ const AGE_MAX: u64 = 300;
 const GRACE: Duration = Duration::from_secs(10);
 /// Seconds that a full backup or a verification may take beyond twice its interval.
 const OVERDUE: u64 = 3600;
-const CHECK_DESTINATION: &str = "`kvctl backup status` tells the last failure. Check credentials, space and network \
-                                 of the destination in --backup-to. Mount or create a folder that is missing.";
 
 impl Backup {
     fn restorable(&self, state: &BackupState) -> Condition {

@@ -191,6 +191,7 @@ fn parity(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
         it.is_running() && !it.member.name.is_empty() && super::receiving(it).is_none()
     };
     let remedy = match has_quorum && contacts.iter().all(is_settled) {
+        true if voters == 2 => "Add a third member, so that one may fail.",
         true => "Add or remove one, so that the number is odd.",
         false => "Wait until all members run and have joined. Only then make the number odd.",
     };
@@ -258,7 +259,8 @@ mod tests {
 
     #[test]
     fn no_member_is_to_be_added_while_one_joins() {
-        assert!(advice("aa", true).contains("Add or remove"));
+        assert!(advice("aa", true).contains("Add a third"));
+        assert!(advice("aaaa", true).contains("Add or remove"));
         assert!(!advice("aaan", true).contains("Add or remove"));
         assert_eq!(advice("aal", true), "");
     }
