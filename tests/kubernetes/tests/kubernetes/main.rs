@@ -48,6 +48,17 @@ fn a_released_cluster_is_updated() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn the_last_pod_brings_the_cluster_back() -> Result<()> {
+    in_cluster("the_last_pod_brings_the_cluster_back", &[], || {
+        let release = Release::build()?;
+        release.install()?;
+        release.scale(3)?;
+        steps::lose_quorum(&release)
+    })
+}
+
 fn commands() -> Result<()> {
     let mut release = names_that_come_late()?;
     std::thread::scope(|threads| {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvd_kubernetes::host::Paused;
+use kvd_kubernetes::host::{Paused, repository};
 use kvd_kubernetes::kube::{call, run, until};
 use kvd_tests::http;
 use serde_json::json;
@@ -24,6 +24,30 @@ pub fn lose_disk(release: &Release, place: usize) -> Result<()> {
     let members = release.members;
     members.kubectl(&format!("delete pvc data-etcd-{place} --wait=false"))?;
     lose_pod(release, place)
+}
+
+/// Two of three disks are lost, and the commands of `docs/incidents.md` keep the data of the third.
+pub fn lose_quorum(release: &Release) -> Result<()> {
+    let members = release.members;
+    let pair = json!({"key": "a2VwdA==", "value": "eWVz"});
+    call(&members.address("etcd-2")?, "/v3/kv/put", &pair)?;
+    members.kubectl("delete pvc data-etcd-0 data-etcd-1 --wait=false")?;
+    members.kubectl("delete pod etcd-0 etcd-1")?;
+    until(DEADLINE, || {
+        members.kubectl("exec etcd-0 --container etcd -- true")?;
+        members.kubectl("exec etcd-1 --container etcd -- true")
+    })?;
+    let script = repository().join("deploy/k8s/recover-quorum.sh");
+    run(&format!("{} etcd-2", script.display()))?;
+    members.converge(3, DEADLINE)?;
+    let read = call(
+        &members.address("etcd-0")?,
+        "/v3/kv/range",
+        &json!({"key": pair["key"]}),
+    )?;
+    ensure!(read["kvs"][0]["value"] == pair["value"], "{read}");
+    // The survivor must not force another cluster at its next start.
+    lose_pod(release, 2)
 }
 
 pub fn lose_all_pods(release: &Release) -> Result<()> {
