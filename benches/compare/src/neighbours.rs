@@ -1,7 +1,8 @@
 //! A quiet client alone, and beside a neighbour that does one thing at full speed.
 //!
-//! Both use the same member, a follower if there is one. Each has connections and threads of its own. The
-//! goal holds if the quiet client has no error, and its p99 is within three times its own alone, or 25 ms.
+//! Both use the same member, a follower if there is one, except in [`Noise::PutsElsewhere`]. Each has
+//! connections and threads of its own. The goal holds if the quiet client has no error, and its p99 is within
+//! three times its own alone, or 25 ms.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -51,6 +52,8 @@ const LISTED: (usize, usize) = (6_000, 8_000);
 enum Noise {
     /// Keeps 1,000 puts of 100 kB in flight.
     Puts,
+    /// Does the same at the leader, which is another member in a cluster.
+    PutsElsewhere,
     /// Lists 48 MB in a loop.
     Lists,
     /// Does the same in a transaction with a put.
@@ -66,8 +69,9 @@ enum Noise {
 }
 
 impl Noise {
-    const ALL: [Noise; 7] = [
+    const ALL: [Noise; 8] = [
         Noise::Puts,
+        Noise::PutsElsewhere,
         Noise::Lists,
         Noise::TxnLists,
         Noise::UnreadLists,
@@ -79,7 +83,7 @@ impl Noise {
     /// Returns the number of connections, and of loops on each.
     fn loops(self) -> (usize, usize) {
         match self {
-            Noise::Puts => (10, 100),
+            Noise::Puts | Noise::PutsElsewhere => (10, 100),
             Noise::Lists | Noise::TxnLists => (1, 1),
             Noise::UnreadLists => (1, 200),
             Noise::Quota => (10, 2),
@@ -183,7 +187,11 @@ async fn measure_one(
     let (mut loops, (connections, each)) = (JoinSet::new(), noise.loops());
     for _ in 0..connections {
         let _entered = threads.enter();
-        let connection = cluster.connect(0).await?;
+        let place = match noise {
+            Noise::PutsElsewhere => start.members - 1,
+            _ => 0,
+        };
+        let connection = cluster.connect(place).await?;
         for _ in 0..each {
             loops.spawn(noisy(connection.clone(), noise));
         }
@@ -284,7 +292,9 @@ async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
     };
     loop {
         let result = match noise {
-            Noise::Puts | Noise::Quota => kv.put(put("noisy", value.clone())).await.map(drop),
+            Noise::Puts | Noise::PutsElsewhere | Noise::Quota => {
+                kv.put(put("noisy", value.clone())).await.map(drop)
+            }
             Noise::Lists => kv.range(range("key/", "key0")).await.map(drop),
             Noise::TxnLists => kv.txn(txn.clone()).await.map(drop),
             Noise::Logins => log_in(&connection).await,

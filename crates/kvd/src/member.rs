@@ -342,6 +342,19 @@ impl V2 for ServedMember {
         })
     }
 
+    fn throttle_answer(
+        &self,
+        peer: &PeerInfo,
+        as_root: bool,
+        bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        let receiver = v2_sender(peer, as_root);
+        Box::pin(async move {
+            let throttled = self.member.throttle_answer(&receiver, bytes, None).await;
+            throttled.map_err(text)
+        })
+    }
+
     fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
         self.member.charge_answer(&v2_sender(peer, as_root), bytes);
     }

@@ -8,6 +8,7 @@ use kvd_api::pb::etcdserverpb::{RangeRequest, SnapshotRequest};
 use kvd_client::{Client, Code, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{http, programs, wait};
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::quotas::{SOON, client, enable_users, fails, kvctl};
@@ -57,6 +58,13 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("set --user=batch --requests=0")?;
     is_refused(batch.value("a/1").await)?;
     is_refused(batch.lease_keep_alive_once(lease).await)?;
+    wait::until("the refused user in `top`", SOON, || async {
+        is_refused(batch.value("a/1").await)?;
+        let text = kvctl(member, "--user=root:pw top --once --interval=100ms")?;
+        ensure!(text.contains("batch"), "{text}");
+        Ok(())
+    })
+    .await?;
     ensure!(fails(member, "--user=batch:wrong get a/1")?.contains(TOO_MANY));
     let waiting = batch.clone();
     let later = tokio::spawn(async move { waiting.watch("a/2", WatchOptions::new()).await });
@@ -120,6 +128,30 @@ async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<(
     limit("set --requests=0")?;
     let refusal = pieces.message().await.err().context("a refusal")?;
     ensure!(refusal.message() == TOO_MANY, "{refusal:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_the_v2_api_gain_nothing_by_running_at_once() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let address = member.client_address();
+    let value = format!("value={}", "x".repeat(1_000_000));
+    ensure!(http::form(&address, "PUT", "/v2/keys/a", &value)?.status == 201);
+    kvctl(member, "limit set --address=127.0.0.1 --bytes=1000")?;
+    let read = || {
+        let address = address.clone();
+        spawn_blocking(move || http::get(&address, "/v2/keys/a?quorum=true"))
+    };
+    let mut statuses = Vec::new();
+    for reply in join_all((0..10).map(|_| read())).await {
+        statuses.push(reply??.status);
+    }
+    statuses.sort_unstable();
+    ensure!(
+        statuses[0] == 200 && statuses[1..] == [429; 9],
+        "{statuses:?}"
+    );
     Ok(())
 }
 

@@ -159,12 +159,18 @@ async fn answer_throttled(
     if let Err(cause) = api.tree.throttle(peer, as_root, bytes as u64).await {
         return too_many_requests(cause);
     }
+    let is_read = matches!(request, KeysRequest::Get { .. });
     let response = answer(api, peer, request, passed)
         .await
         .unwrap_or_else(failure);
     let length = response.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|it| it.to_str().ok()?.parse().ok());
     let bytes = length.unwrap_or(response.body().size_hint().lower());
+    if is_read && bytes > LONG_BYTES as u64 {
+        // Otherwise any number of reads could begin before the first one is charged.
+        let throttled = api.tree.throttle_answer(peer, as_root, bytes).await;
+        return throttled.map_or_else(too_many_requests, |()| response);
+    }
     api.tree.charge_answer(peer, as_root, bytes);
     response
 }

@@ -78,7 +78,17 @@ pub trait V2: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Charges the bytes of an answer to the rate limits of its client.
+    /// Waits until the long answer to a read fits into the rate limits of its client, and charges it.
+    fn throttle_answer(
+        &self,
+        _peer: &PeerInfo,
+        _as_root: bool,
+        _bytes: u64,
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Charges the bytes of any other answer to the rate limits of its client.
     fn charge_answer(&self, _peer: &PeerInfo, _as_root: bool, _bytes: u64) {}
 
     /// The committed log index and the term.

@@ -44,9 +44,7 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
     let mut monitor = Monitor::default();
     loop {
         ticks.tick().await;
-        if !member.is_over_quota() {
-            member.requests.is_overdrawn.store(false, Ordering::Relaxed);
-        }
+        member.end_overdraft_if_within_quota();
         let disks = monitor.check_disks(&member).await;
         let index = monitor.check_index(&member).await;
         let disarmed = monitor.disarm_if_room(&member).await;

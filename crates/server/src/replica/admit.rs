@@ -49,6 +49,11 @@ impl MemberContext {
                 command::Request::DeleteRange(_) | command::Request::Txn(_)
             ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
         let (window, bytes) = (&self.requests.window, request.encoded_len());
+        if bytes > limits::SHORT_REQUEST_BYTES
+            && Box::pin(window.pacer.pace(client, bytes as u64)).await
+        {
+            self.metrics.paced_writes.inc();
+        }
         let turn = window.enter(client, bytes, is_heavy).await?;
         match self.upstream() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
@@ -57,13 +62,10 @@ impl MemberContext {
             _ => {
                 // Large requests are slow by themselves.
                 let is_light = !is_heavy && bytes <= limits::SHORT_ANSWER_BYTES;
-                let started = window.start_timing().filter(|_| is_light);
+                let _timing = is_light.then(|| window.time(|| client));
                 let reply = self
                     .propose_in_turn(caller.clone(), request, Some(turn))
                     .await;
-                if let Some(started) = started {
-                    window.end_timing(client, started);
-                }
                 reply.map_err(|error| self.hide_quota(caller.as_ref(), error))
             }
         }

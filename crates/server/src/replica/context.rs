@@ -99,7 +99,7 @@ pub(crate) struct Requests {
     /// True while writes are refused because the index takes more memory than it may.
     pub(crate) index_is_full: AtomicBool,
     /// True from a write above the quota during a compaction until the store is within its quota again.
-    pub(crate) is_overdrawn: AtomicBool,
+    pub(super) is_overdrawn: AtomicBool,
     status: watch::Receiver<Status>,
     /// The last log index that this member has applied.
     applied: watch::Receiver<u64>,

@@ -88,6 +88,13 @@ impl MemberContext {
             && !self.passes_quota(self.store.size() / OVERDRAFT, cost)
     }
 
+    /// Ends the overdraft if the store is within its quota again.
+    pub(crate) fn end_overdraft_if_within_quota(&self) {
+        if !self.is_over_quota() {
+            self.requests.is_overdrawn.store(false, Ordering::Relaxed);
+        }
+    }
+
     /// Returns false if this member follows or may overdraw, and its data is within the quota once it has
     /// caught up.
     async fn stays_full(&self, cost: u64) -> Result<bool> {

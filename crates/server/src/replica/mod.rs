@@ -19,7 +19,7 @@ pub mod health;
 pub(crate) mod leaderless;
 pub(crate) mod lease_link;
 pub(crate) mod off_thread;
-mod pacer;
+pub(crate) mod pacer;
 pub(crate) mod protocol;
 pub mod scans;
 pub(crate) mod standings;

@@ -13,13 +13,18 @@
 //!
 //! The rate doubles after 177 quick requests, so less than 1 % are slow. Beside a client that seldom asks, it
 //! grows with time instead. A flood that delays no other client has no limit, and the pacer refuses nothing.
+//!
+//! The clients of other members count too. A member with a flood [asks](crate::cluster::delays) for their
+//! delays.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kvd_api::pb::kvdpeerpb::Delays;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::fair::{ClientId, Turns};
@@ -43,11 +48,19 @@ const SOLE_WAIT: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(5);
 /// Time by which a timer may be late without lowering the rate.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
+/// Longest time that one report for another member covers.
+const REPORT_TIME: Duration = Duration::from_millis(100);
+/// Most quick requests of one report that count. They take any rate above [`RATE_MAX`].
+const REPORTED_MAX: u64 = 2_000;
 
 /// The pacer of a member.
 pub(crate) struct Pacer {
-    /// True if a connection floods. Short requests read only this otherwise.
-    has_flood: AtomicBool,
+    /// True if a connection floods, here or at a member that asks. Short requests read only this otherwise.
+    is_timing: AtomicBool,
+    /// Signals the start of a flood to the task that asks the other members.
+    flood_began: Notify,
+    /// Signals a slow request to the reports that are under way.
+    was_slow: Notify,
     /// One paced write at a time waits for the rate.
     turns: Arc<Turns>,
     rates: Mutex<Rates>,
@@ -58,6 +71,12 @@ struct Rates {
     writers: HashMap<ClientId, Instant>,
     /// The last removal of idle `writers`.
     swept_at: Instant,
+    /// True if one of `writers` floods.
+    has_flood: bool,
+    /// True if another member has asked for a report since the last removal.
+    is_asked: bool,
+    /// All timed requests of this member's quiet clients.
+    delays: Delays,
     /// The rate of floods and the time of its last change. `None` for no limit.
     limit: Option<(u64, Instant)>,
     /// The time until which the paced writes use up that rate.
@@ -80,6 +99,18 @@ impl Rates {
         let by_time = rate as f64 * (now - changed_at).div_duration_f64(GROWTH_TIME);
         Some(rate + (rate / GROWTH_PART).max(by_time as u64))
     }
+
+    /// Changes the rate after the request of a quiet client.
+    fn adjust(&mut self, is_slow: bool, now: Instant) {
+        if is_slow && self.has_flood && self.rate(now).is_none() {
+            tracing::info!("large writes delay other clients: slowing down the large writes");
+        }
+        let rate = match is_slow {
+            true => Some(RATE_MIN),
+            false => self.grown_rate(now),
+        };
+        self.limit = rate.filter(|rate| *rate <= RATE_MAX).map(|it| (it, now));
+    }
 }
 
 fn duration(bytes: u64, rate: u64) -> Duration {
@@ -89,21 +120,26 @@ fn duration(bytes: u64, rate: u64) -> Duration {
 impl Pacer {
     pub(super) fn new() -> Pacer {
         Pacer {
-            has_flood: AtomicBool::new(false),
+            is_timing: AtomicBool::new(false),
+            flood_began: Notify::new(),
+            was_slow: Notify::new(),
             turns: Turns::new(1, 1),
             rates: Mutex::new(Rates {
                 writers: HashMap::new(),
                 swept_at: Instant::now(),
+                has_flood: false,
+                is_asked: false,
+                delays: Delays::default(),
                 limit: None,
                 paid_until: Instant::now(),
             }),
         }
     }
 
-    /// Waits until a long write of so many bytes may go on, for a limited time.
-    pub(super) async fn pace(&self, client: ClientId, bytes: u64) {
+    /// Waits until a long write of so many bytes may go on, for a limited time. Returns true if it was paced.
+    pub(super) async fn pace(&self, client: ClientId, bytes: u64) -> bool {
         if !self.count(client, bytes) {
-            return;
+            return false;
         }
         let patience = match self.turns.waiting(client) {
             0 => SOLE_WAIT,
@@ -117,6 +153,7 @@ impl Pacer {
         };
         // The write goes on in both cases.
         let _in_time = timeout(patience, paced).await;
+        true
     }
 
     /// Counts a long write. Returns true if it must be paced.
@@ -126,7 +163,11 @@ impl Pacer {
         let floods = rates.floods(client, now) || self.turns.waiting(client) > 0;
         let paid_until = rates.writers.entry(client).or_insert(now);
         *paid_until = (now.max(*paid_until) + duration(bytes, FREE_RATE)).min(now + FORGET_AFTER);
-        self.has_flood.fetch_or(floods, Ordering::Relaxed);
+        if floods && !rates.has_flood {
+            rates.has_flood = true;
+            self.is_timing.store(true, Ordering::Relaxed);
+            self.flood_began.notify_one();
+        }
         floods && rates.rate(now).is_some()
     }
 
@@ -143,14 +184,15 @@ impl Pacer {
         if now >= rates.swept_at + FREE_BURST {
             rates.swept_at = now;
             rates.writers.retain(|_, paid_until| *paid_until > now);
-            let has_flood = rates.writers.keys().any(|it| rates.floods(*it, now));
-            self.has_flood.store(has_flood, Ordering::Relaxed);
+            rates.has_flood = rates.writers.keys().any(|it| rates.floods(*it, now));
+            let is_timing = std::mem::take(&mut rates.is_asked) || rates.has_flood;
+            self.is_timing.store(is_timing, Ordering::Relaxed);
         }
     }
 
-    /// Returns the current time if requests need to be [observed](Pacer::observe).
-    pub(super) fn start(&self) -> Option<Instant> {
-        self.has_flood.load(Ordering::Relaxed).then(Instant::now)
+    /// Returns true if requests need to be [observed](Pacer::observe).
+    pub(super) fn is_timing(&self) -> bool {
+        self.is_timing.load(Ordering::Relaxed)
     }
 
     /// Notes that a request of `client` has ended, and if it was slow.
@@ -160,14 +202,54 @@ impl Pacer {
         if rates.floods(client, now) || self.turns.waiting(client) > 0 {
             return;
         }
-        if is_slow && rates.rate(now).is_none() && self.has_flood.load(Ordering::Relaxed) {
-            tracing::info!("large writes delay other clients: slowing down the large writes");
+        rates.adjust(is_slow, now);
+        if is_slow {
+            rates.delays.slow += 1;
+            self.was_slow.notify_waiters();
+        } else {
+            rates.delays.quick += 1;
         }
-        let rate = match is_slow {
-            true => Some(RATE_MIN),
-            false => rates.grown_rate(now),
+    }
+
+    /// Returns true if a connection of this member floods.
+    pub(crate) fn has_flood(&self) -> bool {
+        let mut rates = self.rates.lock();
+        self.sweep(&mut rates, Instant::now());
+        rates.has_flood
+    }
+
+    /// Waits until a connection of this member floods.
+    pub(crate) async fn wait_for_flood(&self) {
+        while !self.has_flood() {
+            self.flood_began.notified().await;
+        }
+    }
+
+    /// Counts requests for another member, until one is slow or [`REPORT_TIME`] has passed.
+    pub(crate) async fn report(&self) -> Delays {
+        let was_slow = self.was_slow.notified();
+        let before = {
+            let mut rates = self.rates.lock();
+            rates.is_asked = true;
+            self.is_timing.store(true, Ordering::Relaxed);
+            rates.delays
         };
-        rates.limit = rate.filter(|rate| *rate <= RATE_MAX).map(|it| (it, now));
+        // The counts tell which has happened.
+        let _in_time = timeout(REPORT_TIME, was_slow).await;
+        let after = self.rates.lock().delays;
+        Delays {
+            quick: after.quick - before.quick,
+            slow: after.slow - before.slow,
+        }
+    }
+
+    /// Notes the [report](Pacer::report) of another member.
+    pub(crate) fn observe_report(&self, delays: Delays) {
+        let (mut rates, now) = (self.rates.lock(), Instant::now());
+        match delays.slow {
+            0 => (0..delays.quick.min(REPORTED_MAX)).for_each(|_| rates.adjust(false, now)),
+            _ => rates.adjust(true, now),
+        }
     }
 }
 
@@ -187,9 +269,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_flood_is_paced_only_while_it_delays_another_connection() {
         let (pacer, noisy, quiet) = (Pacer::new(), ClientId::of(1, 1), ClientId::of(1, 2));
-        assert_eq!(pacer.start(), None);
+        assert!(!pacer.is_timing());
         assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
-        assert!(pacer.start().is_some());
+        assert!(pacer.is_timing());
         pacer.observe(noisy, true);
         pacer.observe(quiet, false);
         assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
@@ -205,7 +287,29 @@ mod tests {
         assert_eq!(seconds_of_flood(&pacer, noisy).await, 0);
         tokio::time::sleep(FORGET_AFTER).await;
         pacer.observe(quiet, false);
-        assert!(pacer.start().is_none() && pacer.rates.lock().writers.is_empty());
+        assert!(!pacer.is_timing() && pacer.rates.lock().writers.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_is_paced_for_the_clients_of_another_member() {
+        let (flooded, other) = (Pacer::new(), Pacer::new());
+        let (noisy, quiet) = (ClientId::of(1, 1), ClientId::of(2, 1));
+        assert_eq!(seconds_of_flood(&flooded, noisy).await, 0);
+        flooded.wait_for_flood().await;
+        for (is_slow, requests, seconds) in [(false, 1, 0), (true, 1, 4), (false, 1_100, 0)] {
+            let observing = async {
+                assert!(other.is_timing());
+                (0..requests).for_each(|_| other.observe(quiet, is_slow));
+            };
+            let (delays, ()) = tokio::join!(biased; other.report(), observing);
+            flooded.observe_report(delays);
+            assert_eq!(seconds_of_flood(&flooded, noisy).await, seconds);
+        }
+        for _ in 0..2 {
+            tokio::time::sleep(FORGET_AFTER).await;
+            other.observe(quiet, false);
+        }
+        assert!(!other.is_timing() && !flooded.has_flood());
     }
 
     #[tokio::test(start_paused = true)]

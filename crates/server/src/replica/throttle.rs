@@ -49,9 +49,10 @@ impl Bill {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
-        let (limits, now) = (&self.member.rate_limits, Instant::now());
-        let delay = limits.reserve_answer(&self.sender, bytes, now, delay_max(self.deadline, now));
-        self.member.delay_or_refuse(delay).await?;
+        (self
+            .member
+            .throttle_answer(&self.sender, bytes, self.deadline))
+        .await?;
         self.prepaid.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -95,6 +96,21 @@ impl MemberContext {
     ) -> Result<()> {
         let now = Instant::now();
         let delay = (self.rate_limits).reserve(sender, bytes, now, delay_max(deadline, now));
+        self.delay_or_refuse(delay).await
+    }
+
+    /// Waits until an answer of `bytes` fits into the rate of its receiver, and charges it.
+    ///
+    /// Errors: those of [`MemberContext::throttle`].
+    pub async fn throttle_answer(
+        &self,
+        receiver: &Sender,
+        bytes: u64,
+        deadline: Option<Instant>,
+    ) -> Result<()> {
+        let now = Instant::now();
+        let delay =
+            (self.rate_limits).reserve_answer(receiver, bytes, now, delay_max(deadline, now));
         self.delay_or_refuse(delay).await
     }
 

@@ -39,7 +39,7 @@ const SLOW_ROUND_TRIPS: u64 = 3;
 /// The window of a member.
 pub(crate) struct Window {
     turns: Arc<Turns>,
-    pacer: Pacer,
+    pub(crate) pacer: Pacer,
     /// The size that the fastest proposal asks for.
     bytes: AtomicU64,
     /// The term and the number of voters that the size is for.
@@ -65,9 +65,6 @@ impl Window {
         bytes: usize,
         is_heavy: bool,
     ) -> Result<Turn> {
-        if bytes > limits::SHORT_REQUEST_BYTES {
-            Box::pin(self.pacer.pace(client, bytes as u64)).await;
-        }
         let cost = bytes as u64 + if is_heavy { HEAVY_COST } else { FIXED_COST };
         let weight = cost.min(if is_heavy { HEAVY_COST } else { WEIGHT_MAX });
         if let Some(turn) = self.turns.try_take(client, weight) {
@@ -78,16 +75,13 @@ impl Window {
         Ok(turn.map_err(|_| WireError::NoMemory)?)
     }
 
-    /// Returns the current time if the [pacer](Pacer) wants to know how long requests take.
-    pub(crate) fn start_timing(&self) -> Option<Instant> {
-        self.pacer.start()
-    }
-
-    /// Tells the pacer that a request of `client` has ended.
-    pub(crate) fn end_timing(&self, client: ClientId, started: Instant) {
-        let round_trip = self.bytes.load(Ordering::Relaxed) / BYTES_PER_MICROSECOND;
-        let slow = Duration::from_micros(SLOW_ROUND_TRIPS * round_trip);
-        self.pacer.observe(client, started.elapsed() > slow);
+    /// Begins to time a request of `client`. Returns `None` if the [pacer](Pacer) does not want to know.
+    pub(crate) fn time(&self, client: impl FnOnce() -> ClientId) -> Option<Timing<'_>> {
+        self.pacer.is_timing().then(|| Timing {
+            window: self,
+            client: client(),
+            started: Instant::now(),
+        })
     }
 
     /// Notes the time that a proposal `took`. Another `epoch` forgets all earlier times.
@@ -104,6 +98,21 @@ impl Window {
             self.bytes.store(bytes, Ordering::Relaxed);
             self.turns.resize(bytes);
         }
+    }
+}
+
+/// A request that is timed. Dropping it tells the pacer if it was slow.
+pub(crate) struct Timing<'a> {
+    window: &'a Window,
+    client: ClientId,
+    started: Instant,
+}
+
+impl Drop for Timing<'_> {
+    fn drop(&mut self) {
+        let round_trip = self.window.bytes.load(Ordering::Relaxed) / BYTES_PER_MICROSECOND;
+        let slow = Duration::from_micros(SLOW_ROUND_TRIPS * round_trip);
+        (self.window.pacer).observe(self.client, self.started.elapsed() > slow);
     }
 }
 

@@ -55,18 +55,29 @@ impl Count {
 
     /// Adds the content of the message.
     pub(super) fn note(&mut self, call: &Call, message: &(impl Message + Describe)) {
+        self.note_about(call, || (message.about(), message.encoded_len()));
+    }
+
+    /// Adds the content of a message that a rate limit has refused.
+    pub(super) fn note_throttled(&mut self, call: &Call, about: impl FnOnce() -> About) {
+        // Its bytes have caused no work.
+        self.note_about(call, || (about().brief(), 0));
+    }
+
+    /// Adds what `describe` returns, the content and the size of a message, if a report needs it.
+    fn note_about(&mut self, call: &Call, describe: impl FnOnce() -> (About, usize)) {
         let busiest = &call.member.busiest;
         // A request that is repeated has its visit already.
         if self.visit.is_some() || (self.line.is_none() && !busiest.is_on()) {
             return;
         }
-        let about = message.about();
+        let (about, bytes) = describe();
         if let Some((key, writes)) = about.key().filter(|_| busiest.is_on()) {
             let client = Client {
                 user: call.caller.as_ref().map(|caller| caller.user.clone()),
                 address: call.peer.address.map(|address| address.ip()),
             };
-            let visit = Visit::new(busiest, client, key.clone(), writes, message.encoded_len());
+            let visit = Visit::new(busiest, client, key.clone(), writes, bytes);
             self.visit = Some(Box::new(visit));
         }
         if let Some(line) = &mut self.line {

@@ -213,7 +213,8 @@ impl Opening {
             let admitted = head.admit(&host, peer, &mut count).await;
             let mut call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
             if host.member.rate_limits.is_any() {
-                Box::pin(head.throttle(&call, &[], &mut count)).await?;
+                let throttled = Box::pin(head.throttle(&call, &[], &mut count)).await;
+                throttled.inspect_err(|_| count.note_throttled(&call, || describe(&request)))?;
                 call.bill = count.bill.clone().filter(|_| head.rpc.path != OBSERVE);
             }
             let opening = Box::pin(serve(call, request, &mut count));

@@ -183,19 +183,17 @@ impl Route {
                     Incoming::Reading(reading) => reading.await?,
                 };
                 head.rpc.counters.received(message.len());
-                let mut call = match head.admit(host, peer, &mut count).await {
-                    Ok(call) => call,
-                    Err(refusal) => {
-                        let describe = || {
-                            self.operations(&message)
-                                .map(|_| (handler.describe)(message.clone()))
-                        };
-                        count.note_refused(|| describe().unwrap_or_default());
-                        return Err(refusal);
-                    }
+                let describe = || {
+                    let about = self
+                        .operations(&message)
+                        .map(|_| (handler.describe)(message.clone()));
+                    about.unwrap_or_default()
                 };
+                let admitted = head.admit(host, peer, &mut count).await;
+                let mut call = admitted.inspect_err(|_| count.note_refused(describe))?;
                 if host.member.rate_limits.is_any() {
-                    Box::pin(head.throttle(&call, &message, &mut count)).await?;
+                    let throttled = Box::pin(head.throttle(&call, &message, &mut count)).await;
+                    throttled.inspect_err(|_| count.note_throttled(&call, describe))?;
                     call.bill.clone_from(&count.bill);
                 }
                 let _decoded = match self.operations(&message)? as u64 * limits::TXN_OP_BYTES {

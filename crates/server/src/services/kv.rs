@@ -148,7 +148,7 @@ pub(crate) async fn range_stream(
     let share = reads::reserve(&call, false, chunks).await?;
     let client = call.client();
     let chunks = range_stream::stream(call.member, held, client, share, request);
-    Ok(rate_limit::pace_replies(call.bill, chunks))
+    Ok(rate_limit::throttle_replies(call.bill, chunks))
 }
 
 /// Answers Put.
@@ -356,12 +356,9 @@ async fn prepare_read(
     if member.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
-    let window = &member.requests.window;
-    let started = window.start_timing();
+    let timing = member.requests.window.time(|| call.client());
     member.wait_readable(Freshness::Linearizable).await?;
-    if let Some(started) = started {
-        window.end_timing(call.client(), started);
-    }
+    drop(timing);
     match member.upstream() {
         Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! Sets, deletes and lists rate limits, and paces long answers and the creation of watchers.
+//! Sets, deletes and lists rate limits, and throttles long answers and the creation of watchers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -100,31 +100,31 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
 }
 
 /// Holds back each message of a long answer until the earlier ones fit into the client's rate of bytes.
-pub(super) fn pace_replies<M: Send + 'static>(
+pub(super) fn throttle_replies<M: Send + 'static>(
     bill: Option<Arc<Bill>>,
     replies: Replies<M>,
 ) -> Replies<M> {
     let Some(bill) = bill else {
         return replies;
     };
-    let paced = replies.and_then(move |reply| {
+    let throttled = replies.and_then(move |reply| {
         let bill = Arc::clone(&bill);
         async move {
             bill.wait_until_paid().await?;
             Ok(reply)
         }
     });
-    paced.boxed()
+    throttled.boxed()
 }
 
 /// Holds back each request for a new watcher until it fits into the client's rates. A refusal would make the
 /// client list again. Existing watchers get their events during the wait.
-pub(super) fn pace_watchers(
+pub(super) fn throttle_watchers(
     call: &Call,
     requests: Requests<WatchRequest>,
 ) -> Requests<WatchRequest> {
     let call = call.clone();
-    let paced = requests.and_then(move |request| {
+    let throttled = requests.and_then(move |request| {
         let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
         if !creates || !call.member.rate_limits.is_any() {
             return Either::Left(ready(Ok(request)));
@@ -139,5 +139,5 @@ pub(super) fn pace_watchers(
         };
         Either::Right(waiting.boxed())
     });
-    paced.boxed()
+    throttled.boxed()
 }

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::call::Call;
 use super::leader_check::Replies;
-use super::rate_limit::pace_replies;
+use super::rate_limit::throttle_replies;
 use crate::datadir::snapshot::Export;
 use crate::error::{Error, Result};
 use crate::limits::{SNAPSHOT_CHECK, SNAPSHOT_HOLD, SNAPSHOT_HOLD_WHEN_FULL, SNAPSHOT_STALL};
@@ -65,7 +65,7 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<S
     let failure = failure.flatten_stream().map(|error| Err(error.into()));
     let messages = ReceiverStream::new(receiver).flat_map(stream::iter);
     let replies = messages.map(Ok).chain(failure).boxed();
-    Ok(pace_replies(call.bill, replies))
+    Ok(throttle_replies(call.bill, replies))
 }
 
 fn unfinished(error: JoinError) -> Error {

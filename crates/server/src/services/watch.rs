@@ -64,7 +64,7 @@ pub(crate) async fn watch(
     call: Call,
     requests: Requests<WatchRequest>,
 ) -> Result<Replies<Answer<WatchResponse>>> {
-    let requests = rate_limit::pace_watchers(&call, requests);
+    let requests = rate_limit::throttle_watchers(&call, requests);
     let session = Session::new(call, requests);
     Ok(Box::pin(Responses::Idle(Box::new(session))))
 }
