@@ -117,10 +117,14 @@ pub(crate) enum Command {
     /// Autopilot related commands. Use `kvctl autopilot --help` to see subcommands
     #[command(subcommand, long_about = "Autopilot related commands")]
     Autopilot(AutopilotCommand),
-    /// Backup related commands. Use `kvctl backup --help` to see subcommands
-    #[command(subcommand, long_about = "Backup related commands")]
+    /// Shows, uploads and verifies the continuous backup. Use `kvctl backup --help` to see subcommands
+    #[command(
+        subcommand,
+        long_about = "Shows, uploads and verifies the continuous backup"
+    )]
     Backup(BackupCommand),
-    /// Takes over from another cluster. Use `kvctl follow --help` to see subcommands
+    /// Controls a live migration or a standby, and its cutover. Use `kvctl follow --help` to see
+    /// subcommands
     #[command(subcommand, long_about = FOLLOW_LONG)]
     Follow(FollowCommand),
     /// Limits the keys below a prefix. Use `kvctl quota --help` to see subcommands

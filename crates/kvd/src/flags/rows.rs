@@ -97,8 +97,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "Initial members as name=URL pairs. Empty means this member alone."),
     row(Clustering, "initial-cluster-state", Choice(&["new", "existing", "auto"]), "new",
         Works,
-        "'new' begins a cluster, 'existing' joins one; both are ignored on restarts. 'auto' finds \
-         the members of --discovery-dns, and begins, joins or leaves a cluster without commands."),
+        "'new' bootstraps a cluster, 'existing' joins one; both are ignored on restarts. 'auto' finds \
+         the members of --discovery-dns, and bootstraps, joins or leaves a cluster without commands."),
     row(Clustering, "initial-cluster-token", Text, "etcd-cluster", Works,
         "Token that is part of the cluster's ID, so that clusters cannot mix."),
     row(Clustering, "advertise-client-urls", Urls, "http://localhost:2379", Works,
@@ -212,7 +212,8 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Monitoring, "metrics", Text, "basic", Works,
         "Detail of the metrics: 'extensive' adds gRPC latency histograms."),
     row(Monitoring, "listen-metrics-urls", Urls, "", Works,
-        "List of URLs that serve /metrics, /health, /livez and /readyz only."),
+        "List of URLs that serve /metrics, /health, /livez, /readyz, the health conditions, and the \
+         views Cluster and Metrics of the web UI. They serve no keys."),
     row(Logging, "logger", Text, "zap", Works,
         "Accepted as in etcd: only 'zap'."),
     row(Logging, "log-outputs", List, "default", Works,
@@ -298,18 +299,19 @@ pub(super) const FLAGS: &[Flag] = &[
         "Where --initial-cluster-state auto looks for members: names or HOST:PORT, separated by \
          commas, or file:PATH with one per line."),
     row(Own, "autopilot-bootstrap-expect", Uint, "3", Works,
-        "Number of members that begin a cluster in auto mode."),
+        "Number of members that bootstrap a cluster in auto mode."),
     row(Own, "autopilot-first-ordinal", Uint, "0", Works,
-        "Number of the first member, if names end in numbers."),
+        "Number of the first member, if names end in numbers. Without the flag, it is the lowest \
+         number in --discovery-dns, if there is one."),
     row(Own, "autopilot-stabilization-time", Duration, "10s", Works,
-        "Time that a learner must be healthy before it is promoted, and an unwanted member silent \
+        "Time that a learner must be healthy before it is promoted, and a surplus member silent \
          before it is removed (at least 2s)."),
     row(Own, "autopilot-statefulset", Text, "", Works,
-        "StatefulSet, as NAME or NAMESPACE/NAME, whose replicas are the wanted number of members."),
+        "StatefulSet, as NAME or NAMESPACE/NAME, whose replicas are the desired number of members."),
     row(Own, "autopilot-desired-replicas-file", Text, "", Works,
-        "File with the wanted number of members."),
+        "File with the desired number of members."),
     row(Own, "autopilot-desired-replicas-url", SecretUrl, "", Works,
-        "http://HOST:PORT/PATH that returns the wanted number of members: a number, or a swarm service \
+        "http://HOST:PORT/PATH that returns the desired number of members: a number, or a swarm service \
          in the format of the Docker API."),
     row(Own, "autopilot-find-peers", Bool, "false", Works,
         "Find members by asking all addresses of --discovery-dns, not by the hosts in their peer URLs. \

@@ -1,4 +1,4 @@
-# A continuous backup to a bucket: docs/backup.md. Change the place in backup.yaml. Credentials are variables in
+# A continuous backup to a bucket: docs/backup.md. Change the destination in backup.yaml. Credentials are variables in
 # a Secret, unless the pods have an identity that may use the bucket:
 #
 #   kubectl -n kvd create secret generic etcd-backup \

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Makes the three Secrets of the component tls without cert-manager: one authority, and certificates
+# Makes the three Secrets of the component tls without cert-manager: one CA, and certificates
 # for server, peers and clients.
 #
 #   make-certs.sh DIRECTORY [NAMESPACE]      then: kubectl apply -f DIRECTORY/secrets.yaml
 #
-# Run again on the same directory, it keeps the authority and renews the certificates. Keep ca.key
+# Run again on the same directory, it keeps the CA and renews the certificates. Keep ca.key
 # somewhere safe: it is not in the Secrets. DAYS (365) sets how long certificates are valid.
 set -euo pipefail
 

@@ -10,6 +10,6 @@ peer-transport-security:
   key-file: /etc/kvd-tls/peer/tls.key
   trusted-ca-file: /etc/kvd-tls/peer/ca.crt
   client-cert-auth: true
-  # The authority is this cluster's own. Otherwise the names of a peer's certificate would be looked
+  # The CA is this cluster's own. Otherwise the names of a peer's certificate would be looked
   # up at each of its connections, and peers cut off while names cannot be.
   skip-client-san-verification: true

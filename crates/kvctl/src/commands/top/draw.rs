@@ -92,7 +92,11 @@ fn of_members(members: &[MemberRow]) -> Table<'_> {
             return Row::new(cells).style(bad);
         }
         let store = size(member.store_bytes.unsigned_abs());
-        let quota = size(member.quota_bytes.unsigned_abs());
+        // etcd 3.4 does not tell its quota.
+        let usage = match member.quota_bytes {
+            0 => store,
+            quota => format!("{store} of {}", size(quota.unsigned_abs())),
+        };
         let problem = member.problem.clone().unwrap_or_default();
         let style = if problem.is_empty() {
             Style::new()
@@ -102,7 +106,7 @@ fn of_members(members: &[MemberRow]) -> Table<'_> {
         Row::new([
             member.name.clone(),
             member.role.to_owned(),
-            format!("{store} of {quota}"),
+            usage,
             member.lag.to_string(),
             rate(member.calls),
             rate(member.events),
