@@ -206,7 +206,8 @@ fn run_and_kill(rng: &mut StdRng, dir: &Path, engine: EngineKind) -> u64 {
         .expect("opened");
     let until = Instant::now() + Duration::from_micros(rng.random_range(0..600_000));
     let take = |(index, purgeable): (u64, u64), flushed: &mut u64| {
-        assert!(purgeable < index, "the log is kept one flush behind");
+        // Equal if a compaction or a rewrite has committed the same position again.
+        assert!(purgeable <= index, "the log is kept until it is flushed");
         *flushed = index;
     };
     while let Ok(numbers) = receive.recv_timeout(until.saturating_duration_since(Instant::now())) {
