@@ -255,6 +255,22 @@ async fn the_doctor_is_never_green_about_a_backup_that_cannot_begin() -> Result<
 }
 
 #[tokio::test]
+async fn the_doctor_is_not_green_after_a_backup_command_has_failed() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let backup = folder.path().join("backup");
+    std::fs::create_dir(&backup)?;
+    let flag = format!("--backup-to=file://{}", backup.display());
+    let cluster = Cluster::start(1, &[&flag]).await?;
+    let member = &cluster.members[0];
+    wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
+    std::fs::rename(&backup, folder.path().join("moved"))?;
+    ensure!(!run(member, "backup verify")?.0);
+    let (is_ok, text) = run(member, "doctor")?;
+    ensure!(!is_ok && text.contains("cannot be restored"), "{text}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Result<()> {
     let mut half = Cluster::prepare(2, &[])?;
     let initial_cluster = half.initial_cluster().to_owned();

@@ -139,7 +139,8 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
             started.iter().all(|member| member.id != id),
             "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
              --data-dir is empty; give the data directory that it was started with, or run \
-             {}, and start the member with the flags that it prints",
+             {}, and start the member with the flags that it prints. That needs a quorum: without \
+             one, run `kvctl doctor`",
             replace_command("", id)
         );
         if let Some(own_id) =

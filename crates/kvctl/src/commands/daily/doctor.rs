@@ -168,7 +168,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let questions = contacts.iter().map(|it| ask(client, it, &members, began));
     let measuring = flood::measure(client, &contacts);
-    let (reports, load, (of_limits, limit_notes)) =
+    let (reports, load, (of_limits, limit_notes, rate_limits)) =
         tokio::join!(join_all(questions), measuring, limits::examine(client));
     let reports: Vec<MemberReport> = reports.into_iter().flatten().collect();
     // etcd 3.4 lists the members without asking a majority.
@@ -180,7 +180,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     of_clocks(&reports, &mut findings);
     of_timers(&reports, &mut findings);
     of_cluster(&reports, &mut findings);
-    flood::of_load(&load, &mut findings, &mut notes);
+    flood::of_load(&load, &rate_limits, &mut findings, &mut notes);
     findings.extend(of_limits);
     notes.extend(limit_notes);
     Ok(Examination {

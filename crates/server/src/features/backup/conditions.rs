@@ -25,6 +25,9 @@ impl Backup {
         let failure = self.status.failure().map(|it| it.to_string());
         let cause = match (self.status.verdict(state), failure) {
             (Verdict::Restorable, _) => return Condition::good(NAME),
+            (Verdict::Unknown, _) if self.status.is_audit_due() => {
+                return Condition::unknown(NAME, "the destination is being checked");
+            }
             (Verdict::Unknown, None) => {
                 return Condition::unknown(NAME, "the destination was not checked so far");
             }

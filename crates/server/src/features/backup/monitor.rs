@@ -101,7 +101,7 @@ impl<'a> Monitor<'a> {
         if self.epoch.as_ref() != Some(&epoch) {
             self.failed_repairs += u32::from(self.suspicion.take().is_some());
             self.epoch = Some(epoch.clone());
-        } else if Instant::now() < self.next {
+        } else if Instant::now() < self.next && !self.uploader.backup.status.is_audit_due() {
             return;
         }
         // A newer head could be listed late each time.

@@ -69,7 +69,7 @@ impl Backup {
         );
     }
 
-    /// Runs `work` on the threads of the task, so that it ends with the task.
+    /// Runs `work` on the threads of the task, so that it ends with the task. A failure starts an audit.
     async fn on_threads<F>(&self, work: impl FnOnce(Arc<Uploader>) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>> + Send + 'static,
@@ -87,7 +87,8 @@ impl Backup {
         let done = runtime
             .spawn(stop.run_until_cancelled_owned(work(uploader)))
             .await;
-        done.ok().flatten().ok_or_else(stopped)?
+        let done = done.ok().flatten().ok_or_else(stopped)?;
+        done.inspect_err(|_| self.status.request_audit())
     }
 }
 

@@ -1,7 +1,7 @@
 //! The facts about the backup that only this member knows: its last audit, and its last failure.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
@@ -44,7 +44,7 @@ pub(super) struct Finding {
 /// The answer to the question if the last upload can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// No audit has looked at this history.
+    /// No audit has looked at this history, or none since a command has failed.
     Unknown,
     Restorable,
     /// It cannot be restored, or the destination cannot be read.
@@ -82,6 +82,8 @@ pub(super) struct Status {
     pub(super) predecessors: Mutex<Vec<(String, String)>>,
     /// The last audit, and the time since which audits have had this verdict.
     finding: Mutex<Option<(Finding, Instant)>>,
+    /// True from the failure of an operator's command until the next audit.
+    is_audit_due: AtomicBool,
 }
 
 impl Default for Status {
@@ -93,6 +95,7 @@ impl Default for Status {
             stuck: AtomicU64::new(0),
             predecessors: Mutex::default(),
             finding: Mutex::default(),
+            is_audit_due: AtomicBool::new(false),
         }
     }
 }
@@ -169,6 +172,15 @@ impl Status {
         self.failure.lock().clone()
     }
 
+    /// Asks for an audit now, because the last one may no longer hold.
+    pub(super) fn request_audit(&self) {
+        self.is_audit_due.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_audit_due(&self) -> bool {
+        self.is_audit_due.load(Ordering::Relaxed)
+    }
+
     /// Notes the outcome of an audit.
     pub(super) fn note_audit(&self, finding: Finding) {
         let mut last = self.finding.lock();
@@ -182,6 +194,7 @@ impl Status {
             .take()
             .filter(|(last, _)| last.problem().is_some() == finding.problem().is_some());
         *last = Some((finding, same.map_or_else(Instant::now, |(_, since)| since)));
+        self.is_audit_due.store(false, Ordering::Relaxed);
     }
 
     /// Tells if the backup that `state` describes can be restored.
@@ -196,6 +209,7 @@ impl Status {
                     cause,
                     since: *since,
                 },
+                None if self.is_audit_due() => Verdict::Unknown,
                 None => Verdict::Restorable,
             },
             None if state.number > 0 => Verdict::Unknown,

@@ -1,12 +1,13 @@
 //! Finds a client that takes most of the load.
 //!
 //! The only client of a cluster always has all of its load. So a large share is a finding only at a high
-//! rate, and a note at a lower one.
+//! rate, and a note at a lower one. It is also a note if the client has the advised rate limit or a lower
+//! one.
 
 use std::time::Duration;
 
 use kvd_api::escape::shell_word;
-use kvd_client::Client;
+use kvd_client::{Client, RateLimit};
 
 use super::Finding;
 use crate::commands::daily::limit::operator_caveat;
@@ -22,6 +23,8 @@ const MOST: f64 = 0.6;
 const FLOOD: (f64, f64) = (500.0, (4 << 20) as f64);
 /// The same for a note.
 const BUSY: (f64, f64) = (20.0, (256 << 10) as f64);
+/// The rate limit that is advised: requests and bytes in a second.
+const ADVISED: (u64, u64) = (100, 1_000_000);
 
 pub(super) async fn measure(client: &Client, contacts: &[Contact]) -> Load {
     // The first question begins the count.
@@ -30,7 +33,33 @@ pub(super) async fn measure(client: &Client, contacts: &[Contact]) -> Load {
     Load::of(client, contacts).await
 }
 
-pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<String>) {
+/// Returns the flags for the rates of a client that has these limits, or `None` if they are low enough.
+fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Option<String> {
+    let requests = limits
+        .clone()
+        .filter_map(|it| it.requests)
+        .min()
+        .unwrap_or(u64::MAX);
+    let bytes = limits.filter_map(|it| it.bytes).min().unwrap_or(u64::MAX);
+    if requests == 0 || bytes == 0 || requests <= ADVISED.0 && bytes <= ADVISED.1 {
+        return None;
+    }
+    let bytes = match bytes < ADVISED.1 {
+        true => bytes.to_string(),
+        false => "1MB".to_owned(),
+    };
+    Some(format!(
+        "--requests={} --bytes={bytes}",
+        requests.min(ADVISED.0)
+    ))
+}
+
+pub(super) fn of_load(
+    load: &Load,
+    limits: &[RateLimit],
+    findings: &mut Vec<Finding>,
+    notes: &mut Vec<String>,
+) {
     let exceeds = |row: &LoadRow, (calls, bytes)| row.calls() > calls || row.bytes > bytes;
     let dominant = |rows: &[LoadRow]| {
         let mut largest = rows.iter().take_while(|row| row.share > MOST);
@@ -39,6 +68,10 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
             .cloned()
     };
     let (user, address) = (dominant(&load.users), dominant(&load.addresses));
+    let is_named =
+        |row: &Option<LoadRow>, name: &str| row.as_ref().is_some_and(|it| it.name == name);
+    let applies = |it: &&RateLimit| is_named(&user, &it.user) || is_named(&address, &it.address);
+    let rates = advised_rates(limits.iter().filter(applies));
     // Many clients share the user root, and so does the operator.
     let (flag, caveat) = match (&user, &address) {
         (Some(user), _) if user.name != "root" || address.is_none() => (
@@ -70,22 +103,44 @@ pub(super) fn of_load(load: &Load, findings: &mut Vec<Finding>, notes: &mut Vec<
         size(row.bytes as u64),
         prefix.unwrap_or_default()
     );
-    match exceeds(&row, FLOOD) {
-        true => findings.push(Finding {
+    match rates {
+        None => notes.push(format!(
+            "{problem}. It has a rate limit, and {:.0} of these calls fail: fix or stop the client",
+            row.errors
+        )),
+        Some(rates) if exceeds(&row, FLOOD) => findings.push(Finding {
             problem,
             remedy: format!(
                 "`kvctl top --once` shows the other clients. If this load is not expected, slow the client \
-                 down with `kvctl limit set {flag} --requests=100 --bytes=1MB`. `kvctl limit delete {flag}` \
+                 down with `kvctl limit set {flag} {rates}`. `kvctl limit delete {flag}` \
                  undoes that.{caveat}"
             ),
         }),
-        false => notes.push(problem),
+        Some(_) => notes.push(problem),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_advice_never_raises_a_limit() {
+        for (requests, bytes, expected) in [
+            (None, None, Some("--requests=100 --bytes=1MB")),
+            (Some(5000), Some(900), Some("--requests=100 --bytes=900")),
+            (Some(10), None, Some("--requests=10 --bytes=1MB")),
+            (Some(100), Some(1_000_000), None),
+            (Some(0), None, None),
+        ] {
+            let limit = RateLimit {
+                requests,
+                bytes,
+                ..RateLimit::default()
+            };
+            assert_eq!(advised_rates([limit].iter()).as_deref(), expected);
+        }
+    }
 
     #[test]
     fn a_large_share_is_a_finding_at_a_high_rate_and_a_note_at_a_lower_one() {
@@ -106,7 +161,7 @@ mod tests {
                 ..Load::default()
             };
             let (mut findings, mut notes) = (Vec::new(), Vec::new());
-            of_load(&load, &mut findings, &mut notes);
+            of_load(&load, &[], &mut findings, &mut notes);
             assert_eq!((findings.len(), notes.len()), expected, "{share} {reads}");
         }
     }

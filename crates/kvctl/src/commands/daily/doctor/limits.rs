@@ -2,7 +2,7 @@
 
 use kvd_api::escape::shell_word;
 use kvd_api::quota::{Level, Resource};
-use kvd_client::{Client, Code, QuotaUsage};
+use kvd_client::{Client, Code, QuotaUsage, RateLimit};
 
 use super::Finding;
 use crate::commands::daily::{counted, key_text, limit, quota};
@@ -10,8 +10,8 @@ use crate::commands::daily::{counted, key_text, limit, quota};
 /// Usage in percent from which a quota is a finding.
 const NEARLY_FULL: u64 = 90;
 
-/// Returns findings and notes.
-pub(super) async fn examine(client: &Client) -> (Vec<Finding>, Vec<String>) {
+/// Returns findings, notes and the rate limits.
+pub(super) async fn examine(client: &Client) -> (Vec<Finding>, Vec<String>, Vec<RateLimit>) {
     let (quotas, limits) = tokio::join!(quota::visible(client), client.rate_limit_list(true));
     let (mut findings, mut notes) = (Vec::new(), Vec::new());
     match quotas {
@@ -24,7 +24,7 @@ pub(super) async fn examine(client: &Client) -> (Vec<Finding>, Vec<String>) {
         }
         Err(error) => notes.push(format!("quotas were not checked: {error}")),
     }
-    match limits {
+    match &limits {
         Ok(limits) => {
             let note = |it| format!("rate limit of {}", limit::describe(it));
             notes.extend(limits.iter().map(note));
@@ -37,7 +37,7 @@ pub(super) async fn examine(client: &Client) -> (Vec<Finding>, Vec<String>) {
             ) => {}
         Err(error) => notes.push(format!("rate limits were not checked: {error}")),
     }
-    (findings, notes)
+    (findings, notes, limits.unwrap_or_default())
 }
 
 fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
