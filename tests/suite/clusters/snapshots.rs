@@ -273,7 +273,7 @@ async fn load(member: &Member, keys: u64, value_bytes: usize) -> Result<()> {
 /// Reports the memory and time that a large store costs on both sides. `KVD_KEYS` and
 /// `KVD_VALUE_BYTES` set its size. `KVD_BIN` and `KVCTL_BIN` name the binaries of a release build.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes and gigabytes; its figures stand in docs/benchmarks.md"]
+#[ignore = "takes minutes and gigabytes: run it with --ignored"]
 async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     let number = |name: &str, default: u64| -> Result<u64> {
         Ok(std::env::var(name).map_or(Ok(default), |text| text.parse())?)
