@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::io::Read;
 use std::time::{Duration, Instant};
 
 use prometheus::{Counter, IntGauge, Registry};
@@ -38,9 +39,8 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current numbers. A number that cannot be read is 0.
     pub fn read() -> ProcessStats {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        let uptime = fs::read_to_string("/proc/stat").unwrap_or_default();
+        let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
+        let uptime = read("/proc/stat");
         // The listing itself takes one descriptor.
         let open_fds = fs::read_dir("/proc/self/fd").map_or(0, |dir| dir.count().saturating_sub(1));
         ProcessStats {
@@ -58,7 +58,6 @@ impl ProcessStats {
 
 /// Reads the CPU time of this process in seconds, and its resident memory in bytes.
 pub(super) fn usage() -> (f64, u64) {
-    let read = |path| fs::read_to_string(path).unwrap_or_default();
     let resident_bytes = kilobytes(&read("/proc/self/status"), "VmRSS:");
     (cpu_seconds(&read("/proc/self/stat")), resident_bytes)
 }
@@ -80,8 +79,15 @@ pub fn recent_private_bytes() -> u64 {
 }
 
 fn private_bytes() -> u64 {
-    let status = fs::read_to_string("/proc/self/status");
-    kilobytes(&status.unwrap_or_default(), "RssAnon:")
+    kilobytes(&read("/proc/self/status"), "RssAnon:")
+}
+
+/// Returns a file of `/proc`, or nothing if it cannot be read. Such a file has no length, so
+/// [`fs::read_to_string`] would read it in many short pieces.
+fn read(path: &str) -> String {
+    let mut text = String::with_capacity(4096);
+    let read = fs::File::open(path).and_then(|mut file| file.read_to_string(&mut text));
+    read.map(|_| text).unwrap_or_default()
 }
 
 /// Reads a line such as `VmRSS:  1234 kB`. Returns the value in bytes.
