@@ -85,10 +85,14 @@ impl Fetch for Records {
     }
 
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
-        if revisions.len() <= CACHED_MAX {
-            return revisions.iter().map(|one| self.get(*one)).collect();
+        if revisions.len() > CACHED_MAX {
+            return self.get_all(revisions);
         }
-        self.get_all(revisions)
+        let mut records = Vec::with_capacity(revisions.len());
+        for revision in revisions {
+            records.push(self.get(*revision)?);
+        }
+        Ok(records)
     }
 }
 
@@ -240,15 +244,10 @@ pub(crate) fn fetch(
     Visited { count, current }: Visited,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let encoded_pairs = records.all(&revisions)?;
-    let mut kvs = Vec::with_capacity(revisions.len());
-    for (revision, kv) in revisions.into_iter().zip(encoded_pairs) {
-        match kv {
-            Some(kv) => kvs.push(kv),
-            None => return Ok(Err(revision)),
-        }
-    }
-    Ok(Ok(RangeResult {
+    // Collecting reuses the memory of the records' vector.
+    let encoded_pairs = records.all(&revisions)?.into_iter().zip(revisions);
+    let kvs: Attempt<_> = encoded_pairs.map(|(kv, at)| kv.ok_or(at)).collect();
+    Ok(kvs.map(|kvs| RangeResult {
         kvs,
         count,
         revision: current,
