@@ -28,7 +28,7 @@ use crate::segments::{SegmentSize, Segments};
 /// The records that are copied and synced at once. A long sync would delay those of the log.
 const STEP: Page = Page {
     pairs: 8192,
-    bytes: 2 << 20,
+    bytes: 1 << 20,
 };
 /// Time until a rewrite is tried again after it has failed.
 const RETRY: Duration = Duration::from_secs(5);

@@ -51,6 +51,9 @@ pub(crate) const RECORDS_MAX: u64 = 32_768;
 const KEY_BYTES_MAX: usize = 16 << 20;
 /// Number of bytes after which records are passed to the file.
 const WRITE_BYTES: usize = 256 << 10;
+/// Number of bytes after which an append syncs the file. A sync of the log waits behind all bytes that a sync
+/// here passes to the disk, so they must be few.
+const SYNC_BYTES: usize = 512 << 10;
 
 /// All segments of a generation. One thread appends, one rewrites, and any number read.
 pub(crate) struct Segments {
@@ -65,7 +68,7 @@ pub(crate) struct Segments {
 #[derive(Default)]
 struct Appender {
     keys: KeyList,
-    has_unsynced_bytes: bool,
+    unsynced_bytes: usize,
     has_unsynced_name: bool,
 }
 
@@ -146,6 +149,9 @@ impl Segments {
                 self.seal_open(&mut appender)?;
             }
         }
+        if appender.unsynced_bytes >= SYNC_BYTES {
+            self.sync_open(&mut appender)?;
+        }
         Ok(())
     }
 
@@ -157,6 +163,7 @@ impl Segments {
             Some(open) => open,
             None => Segment::new(self.folder.create_file()?, records[0].0.revision()),
         };
+        let start = added.end;
         let written = self.write_records(&mut added, &mut appender.keys, records);
         if written.is_err() && is_new {
             // The list does not have the file, so `discard` would leave it.
@@ -165,7 +172,7 @@ impl Segments {
         written?;
         let count = added.slots.len();
         appender.has_unsynced_name |= is_new;
-        appender.has_unsynced_bytes |= count > 0;
+        appender.unsynced_bytes += (added.end - start) as usize;
         self.list.write().extend(added);
         Ok(count)
     }
@@ -226,7 +233,7 @@ impl Segments {
         };
         let footer = open.write_footer(&std::mem::take(&mut appender.keys))?;
         open.file.sync()?;
-        appender.has_unsynced_bytes = false;
+        appender.unsynced_bytes = 0;
         if let Some(open) = self.list.write().segments.last_mut() {
             open.set_sealed(footer);
         }
@@ -236,14 +243,20 @@ impl Segments {
     /// Makes all records and the names of their files durable.
     pub(crate) fn sync(&self) -> Result<()> {
         let mut appender = self.appender.lock();
-        let open = self.list.read().open().map(|open| open.file.clone());
-        if let Some(file) = open.filter(|_| appender.has_unsynced_bytes) {
-            file.sync()?;
-        }
+        self.sync_open(&mut appender)?;
         if appender.has_unsynced_name {
             self.folder.sync()?;
         }
-        (appender.has_unsynced_bytes, appender.has_unsynced_name) = (false, false);
+        appender.has_unsynced_name = false;
+        Ok(())
+    }
+
+    fn sync_open(&self, appender: &mut Appender) -> Result<()> {
+        let open = self.list.read().open().map(|open| open.file.clone());
+        if let Some(file) = open.filter(|_| appender.unsynced_bytes > 0) {
+            file.sync()?;
+        }
+        appender.unsynced_bytes = 0;
         Ok(())
     }
 

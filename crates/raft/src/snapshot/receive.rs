@@ -33,6 +33,8 @@ const PART: &str = "part";
 const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
 /// Time between two checks if a transfer is still of use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Bytes between two syncs of the file. One sync at the end would keep the disk from all logs for seconds.
+const SYNC_BYTES: u64 = 2 << 20;
 
 /// The file of a snapshot. Dropping this deletes it.
 #[derive(Debug)]
@@ -233,7 +235,10 @@ impl Download {
         if offset != bytes {
             return Err(peer_malformed("a part of the snapshot is out of place"));
         }
-        let written = partial.file.write_all(chunk);
+        let mut written = partial.file.write_all(chunk);
+        if bytes / SYNC_BYTES < end / SYNC_BYTES {
+            written = written.and_then(|()| partial.file.sync_data());
+        }
         written.map_err(|error| unwritable(partial.name.path(), error))?;
         partial.crc = crc32c::crc32c_append(partial.crc, chunk);
         *slot = Some(partial);

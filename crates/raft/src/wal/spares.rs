@@ -1,6 +1,6 @@
 //! Keeps the next segment ready, on its own thread, so that the writer does not have to wait.
 //!
-//! A new file is reserved, filled with zeros and synced slowly. Syncs of a file whose blocks have
+//! A new file is reserved, and then slowly filled with zeros. Syncs of a file whose blocks have
 //! been written before need no journal commit. A purged segment is renamed to a spare instead,
 //! which costs only one sync of the directory. The writer takes a spare if one is ready and never
 //! waits for it.
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -21,13 +21,10 @@ use super::options::Options;
 use super::segment::{Segment, Spare, is_spare, reserve_spare, spare_name};
 use crate::disk::{Disk, RealDisk};
 
-/// Size of the pieces in which a file is filled with zeros. After each piece comes a pause, so that
-/// the writer has the disk most of the time.
-const ZERO_BYTES: usize = 1 << 20;
-const ZERO_PAUSE: Duration = Duration::from_millis(4);
-
-/// Bytes of zeros between two syncs. It is small, so that each sync is short.
-const SYNC_BYTES: u64 = 8 << 20;
+/// Bytes of zeros that are written and synced at once. A sync of the writer waits behind them.
+const ZERO_BYTES: u64 = 256 << 10;
+/// Length of the pause after each piece, relative to the time that the piece took.
+const PAUSE_FACTOR: u32 = 5;
 
 /// Maximum number of spares. Further purged segments are removed.
 const SPARES_MAX: usize = 2;
@@ -99,12 +96,14 @@ impl Spares {
         let (requests, inbox) = mpsc::channel();
         let worker = Worker {
             pool: pool.clone(),
+            inbox,
+            next_request: None,
             next_name: 1,
             retired: VecDeque::new(),
         };
         let thread = std::thread::Builder::new()
             .name("wal-spares".into())
-            .spawn(move || worker.run(&inbox))
+            .spawn(move || worker.run())
             .map_err(|error| Error::io("start a thread for", dir, error))?;
         Ok(Spares {
             requests: Some(requests),
@@ -158,14 +157,17 @@ impl Drop for Spares {
 
 struct Worker {
     pool: Arc<SparePool>,
+    inbox: mpsc::Receiver<Request>,
+    /// A request that has arrived during a pause.
+    next_request: Option<Request>,
     next_name: u64,
     /// Purged segments that still have their names, oldest first.
     retired: VecDeque<Arc<Segment>>,
 }
 
 impl Worker {
-    fn run(mut self, inbox: &mpsc::Receiver<Request>) {
-        while let Ok(request) = inbox.recv() {
+    fn run(mut self) {
+        while let Some(request) = self.next_request.take().or_else(|| self.inbox.recv().ok()) {
             let done = match request {
                 Request::Prepare => self.prepare(),
                 Request::Retire(segments) => {
@@ -220,22 +222,23 @@ impl Worker {
         Ok(())
     }
 
-    /// Fills a spare with zeros and syncs it. Stops early if the log is being closed.
-    fn zero(&self, spare: &Spare) -> Result<()> {
+    /// Fills a spare with zeros. The zeros only make later syncs quicker, so it ends early for another
+    /// request, or if the log is being closed or space is tight.
+    fn zero(&mut self, spare: &Spare) -> Result<()> {
         let bytes = self.pool.segment_bytes;
-        let zeros = vec![0; ZERO_BYTES.min(bytes as usize)];
-        let mut at = 0;
-        while at < bytes && !self.stopping() {
-            let length = zeros.len().min((bytes - at) as usize);
-            let written = spare.file.write_at(&zeros[..length], at);
+        let zeros = vec![0; ZERO_BYTES.min(bytes) as usize];
+        for at in (0..bytes).step_by(ZERO_BYTES as usize) {
+            let (started, end) = (Instant::now(), bytes.min(at + ZERO_BYTES));
+            let written = spare.file.write_at(&zeros[..(end - at) as usize], at);
             written.map_err(|error| Error::io("zero a segment", &spare.path, error))?;
-            at += length as u64;
-            if at.is_multiple_of(SYNC_BYTES) || at == bytes {
-                let synced = spare.file.sync_data();
-                synced.map_err(|error| Error::io("sync a segment", &spare.path, error))?;
+            let synced = spare.file.sync_data();
+            synced.map_err(|error| Error::io("sync a segment", &spare.path, error))?;
+            if end < bytes {
+                let pause = started.elapsed() * PAUSE_FACTOR;
+                self.next_request = self.inbox.recv_timeout(pause).ok();
             }
-            if at < bytes {
-                std::thread::sleep(ZERO_PAUSE);
+            if self.next_request.is_some() || self.stopping() || self.space_is_tight() {
+                break;
             }
         }
         Ok(())

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvd_raft::disk::{Disk, Fault, FaultPoint, SimDisk};
@@ -273,4 +274,31 @@ fn a_disk_that_fills_while_a_spare_is_made_stops_nothing() {
         append(&wal, 1, index, 60).expect("durable");
     }
     assert_eq!(wal.fault(), None);
+}
+
+#[test]
+fn a_spare_that_is_half_filled_with_zeros_keeps_its_entries_through_power_cuts() {
+    const ENTRY_BYTES: usize = 700 << 10;
+    let with_long_segments = |disk: &SimDisk| Options {
+        segment_bytes: 1 << 20,
+        ..options(disk)
+    };
+    let disk = SimDisk::new();
+    // The pauses between the zeros then outlast an append, which asks for the next spare.
+    disk.inject(FaultPoint::Sync, 0, Fault::Stall(Duration::from_millis(10)));
+    let wal = Wal::open(with_long_segments(&disk)).expect("a fresh log");
+    let mut acknowledged_at = Vec::new();
+    for index in 0..5 {
+        append(&wal, 1, index, ENTRY_BYTES).expect("durable");
+        acknowledged_at.push(disk.event_count());
+    }
+    let (entries, ..) = content(&wal);
+    drop(wal);
+    for events in acknowledged_at[0]..=disk.event_count() {
+        let image = disk.crash_image(events, events as u64);
+        let (kept, ..) = content(&Wal::open(with_long_segments(&image)).expect("a log"));
+        let acknowledged = acknowledged_at.partition_point(|at| *at <= events);
+        assert!(kept.len() >= acknowledged, "cut after {events} events");
+        assert!(entries.starts_with(&kept), "cut after {events} events");
+    }
 }
