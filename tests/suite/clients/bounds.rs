@@ -415,7 +415,7 @@ async fn a_flood_is_slowed_for_a_client_of_another_member() -> Result<()> {
     let (noisy, quiet) = (client(flooded).await?, client(other).await?);
     let flood = async {
         loop {
-            noisy.clone().put(put("noisy", vec![7; 100_000])).await?;
+            noisy.clone().put(put("noisy", vec![7; 1_400_000])).await?;
         }
     };
     let slowed = wait::until("a paced write", PATIENCE, || async {

@@ -1,11 +1,14 @@
 //! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
 
+use std::time::Duration;
+
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::context::MemberContext;
+use super::pacer::FREE_BYTES;
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
 use crate::limits;
@@ -19,8 +22,22 @@ impl MemberContext {
     ///
     /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
     /// [`MemberContext::propose`] and of the upstream.
-    pub async fn submit(
+    pub fn submit(
         &self,
+        client: ClientId,
+        caller: Option<Caller>,
+        request: command::Request,
+        form: Result<(), WireError>,
+    ) -> impl Future<Output = Result<Reply>> {
+        self.submit_within(None, client, caller, request, form)
+    }
+
+    /// Submits a command that may be long. Pacing takes at most half of the `time_limit` of its call.
+    ///
+    /// Errors: those of [`MemberContext::submit`].
+    pub(crate) async fn submit_within(
+        &self,
+        time_limit: Option<Duration>,
         client: ClientId,
         caller: Option<Caller>,
         request: command::Request,
@@ -49,8 +66,8 @@ impl MemberContext {
                 command::Request::DeleteRange(_) | command::Request::Txn(_)
             ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
         let (window, bytes) = (&self.requests.window, request.encoded_len());
-        if bytes > limits::SHORT_REQUEST_BYTES
-            && Box::pin(window.pacer.pace(client, bytes as u64)).await
+        let counted_bytes = bytes.saturating_sub(FREE_BYTES) as u64;
+        if counted_bytes > 0 && Box::pin(window.pacer.pace(client, counted_bytes, time_limit)).await
         {
             self.metrics.paced_writes.inc();
         }

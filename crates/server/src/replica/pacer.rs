@@ -14,6 +14,9 @@
 //! The rate doubles after 177 quick requests, so less than 1 % are slow. Beside a client that seldom asks, it
 //! grows with time instead. A flood that delays no other client has no limit, and the pacer refuses nothing.
 //!
+//! Only the bytes of a write above [`FREE_BYTES`] count. A connection floods if it passes [`FREE_RATE`]. The
+//! other connections of a client flood if they pass [`CLIENT_FREE_RATE`] together, so more gain nothing.
+//!
 //! The clients of other members count too. A member with a flood [asks](crate::cluster::delays) for their
 //! delays.
 
@@ -28,12 +31,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::fair::{ClientId, Turns};
-use crate::limits;
 
-/// Bytes of long writes a second that a connection may send without being a flood.
-const FREE_RATE: u64 = 256 << 10;
-/// Time by which a connection may be ahead of that rate.
+/// Bytes of each write that do not count. So most objects of Kubernetes are never paced.
+pub(super) const FREE_BYTES: usize = 8 << 10;
+/// Bytes a second that a connection may send without being a flood.
+const FREE_RATE: u64 = 1 << 20;
+/// The same for all such connections of a client together.
+const CLIENT_FREE_RATE: u64 = 2 * FREE_RATE;
+/// Time by which a connection or a client may be ahead of its rate.
 const FREE_BURST: Duration = Duration::from_secs(1);
+/// Most time by which it counts as ahead. So the start of a flood soon stops counting for its client.
+const DEBT_MAX: Duration = Duration::from_secs(2);
 /// Lowest rate of all floods together, in bytes a second.
 const RATE_MIN: u64 = 4 << 20;
 /// Rate above which there is no limit.
@@ -42,12 +50,10 @@ const RATE_MAX: u64 = 256 << 20;
 const GROWTH_PART: u64 = 256;
 /// Time between two quick requests that doubles the rate.
 const GROWTH_TIME: Duration = Duration::from_secs(4);
-/// Longest wait of a write that is the only one of its connection. Its client has a deadline to keep.
-const SOLE_WAIT: Duration = Duration::from_secs(1);
 /// Time after which a flood or a quiet client is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(5);
-/// Time by which a timer may be late without lowering the rate.
-const TIMER_SLACK: Duration = Duration::from_millis(5);
+/// Time for which unused rate is kept. It covers late timers and short bursts.
+const SLACK: Duration = Duration::from_millis(50);
 /// Longest time that one report for another member covers.
 const REPORT_TIME: Duration = Duration::from_millis(100);
 /// Most quick requests of one report that count. They take any rate above [`RATE_MAX`].
@@ -67,8 +73,8 @@ pub(crate) struct Pacer {
 }
 
 struct Rates {
-    /// For each connection, the time until which its long writes use up [`FREE_RATE`].
-    writers: HashMap<ClientId, Instant>,
+    /// The connections with long writes, and their [clients](ClientId::whole).
+    writers: HashMap<ClientId, Writer>,
     /// The last removal of idle `writers`.
     swept_at: Instant,
     /// True if one of `writers` floods.
@@ -83,9 +89,39 @@ struct Rates {
     paid_until: Instant,
 }
 
+/// The long writes of a connection or a client.
+struct Writer {
+    /// The time until which they use up its free rate.
+    paid_until: Instant,
+    /// The time of the last one that was part of a flood.
+    flooded_at: Option<Instant>,
+}
+
+impl Writer {
+    fn has_flooded(&self, now: Instant) -> bool {
+        self.flooded_at.is_some_and(|at| now < at + FORGET_AFTER)
+    }
+}
+
 impl Rates {
+    fn is_over_free_rate(&self, writer: ClientId, now: Instant) -> bool {
+        (self.writers.get(&writer)).is_some_and(|it| it.paid_until > now + FREE_BURST)
+    }
+
+    /// Returns true if a connection is part of a flood, so that its own delays must not count.
     fn floods(&self, client: ClientId, now: Instant) -> bool {
-        (self.writers.get(&client)).is_some_and(|paid_until| *paid_until > now + FREE_BURST)
+        let is_of_flood = || self.is_over_free_rate(client.whole(), now);
+        (self.writers.get(&client)).is_some_and(|it| it.has_flooded(now) || is_of_flood())
+    }
+
+    /// Charges `time` to the free rate of a connection or a client.
+    fn charge(&mut self, writer: ClientId, time: Duration, now: Instant) -> &mut Writer {
+        let writer = self.writers.entry(writer).or_insert(Writer {
+            paid_until: now,
+            flooded_at: None,
+        });
+        writer.paid_until = (now.max(writer.paid_until) + time).min(now + DEBT_MAX);
+        writer
     }
 
     fn rate(&self, now: Instant) -> Option<u64> {
@@ -136,15 +172,17 @@ impl Pacer {
         }
     }
 
-    /// Waits until a long write of so many bytes may go on, for a limited time. Returns true if it was paced.
-    pub(super) async fn pace(&self, client: ClientId, bytes: u64) -> bool {
+    /// Waits until a write with so many `bytes` above [`FREE_BYTES`] may go on, but at most for half of the
+    /// `time_limit` of its call. Returns true if it was paced.
+    pub(super) async fn pace(
+        &self,
+        client: ClientId,
+        bytes: u64,
+        time_limit: Option<Duration>,
+    ) -> bool {
         if !self.count(client, bytes) {
             return false;
         }
-        let patience = match self.turns.waiting(client) {
-            0 => SOLE_WAIT,
-            _ => limits::REQUEST_MEMORY_WAIT,
-        };
         let paced = async {
             let _turn = self.turns.take(client, 1, bytes).await;
             if let Some(start) = self.reserve(bytes) {
@@ -152,7 +190,7 @@ impl Pacer {
             }
         };
         // The write goes on in both cases.
-        let _in_time = timeout(patience, paced).await;
+        let _in_time = timeout(time_limit.unwrap_or(Duration::MAX) / 2, paced).await;
         true
     }
 
@@ -160,9 +198,16 @@ impl Pacer {
     fn count(&self, client: ClientId, bytes: u64) -> bool {
         let (mut rates, now) = (self.rates.lock(), Instant::now());
         self.sweep(&mut rates, now);
-        let floods = rates.floods(client, now) || self.turns.waiting(client) > 0;
-        let paid_until = rates.writers.entry(client).or_insert(now);
-        *paid_until = (now.max(*paid_until) + duration(bytes, FREE_RATE)).min(now + FORGET_AFTER);
+        let floods_alone = rates.is_over_free_rate(client, now) || self.turns.waiting(client) > 0;
+        let floods = floods_alone || rates.is_over_free_rate(client.whole(), now);
+        let connection = rates.charge(client, duration(bytes, FREE_RATE), now);
+        if floods {
+            connection.flooded_at = Some(now);
+        }
+        // A connection that floods alone leaves the client's free rate to the others.
+        if !floods_alone {
+            rates.charge(client.whole(), duration(bytes, CLIENT_FREE_RATE), now);
+        }
         if floods && !rates.has_flood {
             rates.has_flood = true;
             self.is_timing.store(true, Ordering::Relaxed);
@@ -175,7 +220,7 @@ impl Pacer {
     fn reserve(&self, bytes: u64) -> Option<Instant> {
         let (mut rates, now) = (self.rates.lock(), Instant::now());
         let (rate, start) = (rates.rate(now)?, rates.paid_until);
-        rates.paid_until = (start + TIMER_SLACK).max(now) + duration(bytes, rate) - TIMER_SLACK;
+        rates.paid_until = (start + SLACK).max(now) + duration(bytes, rate) - SLACK;
         Some(start).filter(|start| *start > now)
     }
 
@@ -183,8 +228,8 @@ impl Pacer {
     fn sweep(&self, rates: &mut Rates, now: Instant) {
         if now >= rates.swept_at + FREE_BURST {
             rates.swept_at = now;
-            rates.writers.retain(|_, paid_until| *paid_until > now);
-            rates.has_flood = rates.writers.keys().any(|it| rates.floods(*it, now));
+            (rates.writers).retain(|_, it| it.paid_until + FREE_BURST > now || it.has_flooded(now));
+            rates.has_flood = rates.writers.values().any(|it| it.has_flooded(now));
             let is_timing = std::mem::take(&mut rates.is_asked) || rates.has_flood;
             self.is_timing.store(is_timing, Ordering::Relaxed);
         }
@@ -261,7 +306,7 @@ mod tests {
     async fn seconds_of_flood(pacer: &Pacer, client: ClientId) -> u64 {
         let started = Instant::now();
         for _ in 0..18 {
-            pacer.pace(client, RATE_MIN / 4).await;
+            pacer.pace(client, RATE_MIN / 4, None).await;
         }
         started.elapsed().as_secs()
     }
@@ -310,6 +355,55 @@ mod tests {
             other.observe(quiet, false);
         }
         assert!(!other.is_timing() && !flooded.has_flood());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_gains_nothing_by_new_connections() {
+        let (pacer, started) = (Pacer::new(), Instant::now());
+        for connection in 0..20 {
+            pacer.observe(ClientId::of(2, 0), true);
+            let noisy = ClientId::of(1, connection);
+            pacer.pace(noisy, RATE_MIN / 4, None).await;
+        }
+        assert_eq!(started.elapsed().as_secs(), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_loader_with_many_connections_does_not_slow_itself_down() {
+        let pacer = Pacer::new();
+        let connections = || (0..16).map(|connection| ClientId::of(1, connection));
+        for _ in 0..100 {
+            for loader in connections().cycle().take(128) {
+                assert!(!pacer.pace(loader, 22_000, None).await);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            connections().for_each(|loader| pacer.observe(loader, true));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_modest_writer_passes_a_flood_of_its_own_address() {
+        let (pacer, noisy, modest) = (Pacer::new(), ClientId::of(1, 1), ClientId::of(1, 2));
+        pacer.observe(modest, true);
+        assert_eq!(seconds_of_flood(&pacer, noisy).await, 3);
+        for _ in 0..50 {
+            pacer.observe(modest, true);
+            pacer.pace(noisy, RATE_MIN / 4, None).await;
+            assert!(!pacer.pace(modest, 100_000, None).await);
+        }
+        assert!(pacer.pace(noisy, RATE_MIN / 4, None).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paced_write_keeps_half_of_its_time_limit() {
+        let (pacer, noisy, quiet) = (Pacer::new(), ClientId::of(1, 1), ClientId::of(2, 1));
+        pacer.observe(quiet, true);
+        let started = Instant::now();
+        for _ in 0..3 {
+            let time_limit = Some(Duration::from_secs(4));
+            pacer.pace(noisy, 10 * RATE_MIN, time_limit).await;
+        }
+        assert_eq!(started.elapsed().as_secs(), 2);
     }
 
     #[tokio::test(start_paused = true)]

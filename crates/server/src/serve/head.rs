@@ -50,7 +50,7 @@ pub(super) struct Head {
     pub(super) rpc: Arc<Rpc>,
     pub(super) token: Option<Arc<str>>,
     /// Time for the answer. `None` also if it cannot be read, because most clients give up by themselves.
-    timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
     pub(super) wants_leader: bool,
     /// The ID of the migration whose cluster makes the call.
     pub(super) migration_id: Option<u64>,

@@ -160,8 +160,9 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Answer<PutRes
         Some(read) => Box::pin(reserve_before(&call, &request, vec![read])).await?,
         None => None,
     };
-    let (client, Call { member, caller, .. }) = (call.client(), call);
-    match member.submit(client, caller, request, form).await?.applied {
+    let (client, time_limit, Call { member, caller, .. }) = (call.client(), call.time_limit, call);
+    let submitted = member.submit_within(time_limit, client, caller, request, form);
+    match submitted.await?.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
             Ok(Answer::new(response, share))
@@ -210,7 +211,8 @@ async fn write(
         true => Box::pin(reserve_before(call, &request, reads)).await?,
         false => None,
     };
-    let submitted = (call.member).submit(call.client(), call.caller.clone(), request, form);
+    let (client, caller) = (call.client(), call.caller.clone());
+    let submitted = (call.member).submit_within(call.time_limit, client, caller, request, form);
     Ok(match submitted.await?.applied {
         Applied::Unread(applied, deferred) => (*applied, deferred, share),
         applied => (applied, Vec::new(), share),
