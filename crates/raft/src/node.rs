@@ -250,6 +250,17 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
+    /// Ends the transfers that are reading a snapshot, so that the store can compact. They begin again.
+    pub fn cancel_transfers(&self) {
+        let transfers = self.parts.context.peers.transfers();
+        transfers.cancelled.notify_waiters();
+    }
+
+    /// Returns the free bytes that this member needs, if it has just refused a snapshot for lack of room.
+    pub fn room_for_snapshot(&self) -> Option<u64> {
+        self.parts.snapshots.wanted_room()
+    }
+
     /// Returns the last log index that a member is known to have. Returns `None` unless this member
     /// leads.
     pub fn matched_index(&self, id: u64) -> Option<u64> {

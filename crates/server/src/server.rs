@@ -143,8 +143,8 @@ impl Server {
                     tracing::warn!(
                         %error,
                         leader = format!("{:x}", self.member.leader()),
-                        "cannot publish this member yet: no quorum of the members answers; \
-                         check that the others run and that --initial-cluster names them"
+                        "cannot publish this member yet: no quorum of the members answers, or it has not \
+                         caught up; check that the others run and that --initial-cluster names them"
                     );
                 }
                 Err(error) => {

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{
+    CompactionRequest, MemberAddRequest, MemberPromoteRequest, PutRequest, RangeRequest,
+};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
@@ -147,6 +149,54 @@ async fn a_transfer_resumes_when_its_connection_breaks() -> Result<()> {
     Ok(())
 }
 
+/// The receiver is paused, so its transfer would hold back the sender's compactions for 90 s.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
+    const QUOTA: i64 = 25_000_000;
+    let quota = format!("--quota-backend-bytes={QUOTA}");
+    let cluster = Cluster::start(3, &[&SHORT_LOG[..], &[&quota]].concat()).await?;
+    for number in 0..20 {
+        put(&cluster.members[0], number).await?;
+    }
+    cluster.equal_hashes(AGREE).await?;
+    let leader = cluster.leader().await?;
+    let (sender, receiver) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    let transfers = || sender.log().matches("sending a snapshot\"").count();
+    let earlier = transfers();
+    receiver.signal(Signal::STOP)?;
+    wait::until("a transfer", AGREE, || async {
+        sender.cut_log(AGREE).await?;
+        ensure!(transfers() > earlier, "{}", sender.log());
+        Ok(())
+    })
+    .await?;
+
+    // The store reaches 44 MB of the 50 that it may take.
+    for _ in 0..24 {
+        put(sender, 0).await?;
+        let header = sender.status().await?.header.context("a header")?;
+        let request = CompactionRequest {
+            revision: header.revision,
+            physical: false,
+        };
+        sender.kv().await?.compact(request).await?;
+    }
+    wait::until("the space returns", AGREE, || async {
+        let (log, size) = (sender.log(), sender.status().await?.db_size_in_use);
+        ensure!(
+            log.contains("cancelled the transfer") && size < QUOTA,
+            "{size} bytes: {log}"
+        );
+        Ok(())
+    })
+    .await?;
+    receiver.signal(Signal::CONT)?;
+    // At the compacted revision, a member that has compacted answers with that compaction's hash.
+    put(sender, 0).await?;
+    cluster.equal_hashes(AGREE).await?;
+    has(receiver, 19).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs tmpfs"]
 async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() -> Result<()> {
@@ -169,6 +219,18 @@ async fn a_receiver_whose_disk_is_full_says_so_and_gets_it_when_there_is_room() 
         Ok(())
     })
     .await?;
+    for (asked, cause) in [(leader, "m0 cannot catch up"), (0, "its disk lacks room")] {
+        wait::until("doctor finds the disk", AGREE, || async {
+            let doctor = cluster.members[asked].kvctl(&["doctor"])?;
+            let findings = String::from_utf8(doctor.stdout)?;
+            ensure!(
+                !doctor.status.success() && findings.contains(cause),
+                "{findings}"
+            );
+            Ok(())
+        })
+        .await?;
+    }
     // The other members continue.
     put(&cluster.members[leader], 100).await?;
     ensure!(

@@ -33,6 +33,8 @@ const PART: &str = "part";
 const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
 /// Time between two checks if a transfer is still of use.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which a refusal for lack of room is reported. The leader tries again much sooner.
+const REFUSAL_KEPT: Duration = Duration::from_secs(30);
 /// Bytes between two syncs of the file. One sync at the end would keep the disk from all logs for seconds.
 const SYNC_BYTES: u64 = 2 << 20;
 
@@ -62,6 +64,8 @@ impl Drop for ReceivedFile {
 pub(crate) struct Receiver {
     dir: PathBuf,
     latest: Mutex<Weak<Download>>,
+    /// The time and the wanted bytes of the last snapshot, if the disk had no room for it.
+    refusal: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Receiver {
@@ -81,6 +85,7 @@ impl Receiver {
         Ok(Receiver {
             dir,
             latest: Mutex::default(),
+            refusal: Mutex::default(),
         })
     }
 
@@ -93,6 +98,7 @@ impl Receiver {
         };
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let wanted = bytes.saturating_mul(2);
+        *self.refusal.lock() = (free < wanted).then(|| (Instant::now(), wanted));
         if free >= wanted {
             return Ok(());
         }
@@ -106,6 +112,12 @@ impl Receiver {
         Err(format!(
             "snapshot: the disk needs {wanted} free bytes and has {free}"
         ))
+    }
+
+    /// See [`Node::room_for_snapshot`](crate::Node::room_for_snapshot).
+    pub(crate) fn wanted_room(&self) -> Option<u64> {
+        let (at, wanted) = (*self.refusal.lock())?;
+        (at.elapsed() < REFUSAL_KEPT).then_some(wanted)
     }
 
     /// Returns the bytes that have arrived of a transfer, or `None` if it cannot be resumed.

@@ -6,11 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use kvd_api::error::internal;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -64,7 +66,11 @@ pub(crate) async fn send(
         sent_bytes: 0,
         transfer: Arc::default(),
     };
-    let reply = upload.run().await;
+    let reply = tokio::select! {
+        biased;
+        reply = upload.run() => reply,
+        status = cancellation(peer, &reading) => Err(status),
+    };
     let read = reading
         .await
         .unwrap_or_else(|error| Err(Fault::new(error.to_string())));
@@ -78,6 +84,21 @@ pub(crate) async fn send(
             Err(NetworkError::new(&fault).into())
         }
         (Err(status), Ok(())) => Err(unreachable(&status)),
+    }
+}
+
+/// Waits until the transfer is [cancelled](crate::Node::cancel_transfers) while it is `reading` the snapshot.
+async fn cancellation<T>(peer: &Peer, reading: &JoinHandle<T>) -> Status {
+    loop {
+        peer.transfers.cancelled.notified().await;
+        if !reading.is_finished() {
+            tracing::warn!(
+                peer = format!("{:x}", peer.id),
+                "cancelled the transfer of a snapshot, because the store is full and a compaction waits for \
+                 it. It begins again. If that repeats, raise --quota-backend-bytes or remove the member"
+            );
+            return internal("snapshot: the sender has cancelled it");
+        }
     }
 }
 

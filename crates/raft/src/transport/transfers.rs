@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 /// Time for which the log is kept after a transfer, and after each step of a member that catches up. Source:
 /// etcd `releaseDelayAfterSnapshot`.
@@ -15,7 +16,11 @@ const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// Counts transfers.
 #[derive(Debug, Default)]
-pub(crate) struct Transfers(Mutex<TransferCounts>);
+pub(crate) struct Transfers {
+    counts: Mutex<TransferCounts>,
+    /// Signals the senders that they must release their snapshots.
+    pub(crate) cancelled: Notify,
+}
 
 #[derive(Debug, Default)]
 struct TransferCounts {
@@ -31,7 +36,7 @@ pub(crate) struct Transfer(Arc<Transfers>);
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        self.0.0.lock().under_way -= 1;
+        self.0.counts.lock().under_way -= 1;
     }
 }
 
@@ -39,18 +44,18 @@ impl Transfers {
     /// Begins a transfer. Call this when the peer takes the first bytes, because the log is not
     /// kept for an unreachable peer.
     pub(crate) fn begin(self: &Arc<Self>) -> Transfer {
-        self.0.lock().under_way += 1;
+        self.counts.lock().under_way += 1;
         Transfer(self.clone())
     }
 
     /// Notes that the peer has installed a snapshot.
     pub(crate) fn installed(&self) {
-        self.0.lock().last_progress = Some(Instant::now());
+        self.counts.lock().last_progress = Some(Instant::now());
     }
 
     /// Keeps the log longer after an installation if `progress`, of the members that lag, has grown.
     pub(crate) fn note_laggards(&self, progress: u64) {
-        let mut counts = self.0.lock();
+        let mut counts = self.counts.lock();
         if std::mem::replace(&mut counts.laggards, progress) < progress {
             let recent = counts
                 .last_progress
@@ -65,7 +70,7 @@ impl Transfers {
     }
 
     fn need_log_at(&self, now: Instant) -> bool {
-        let counts = self.0.lock();
+        let counts = self.counts.lock();
         let recent = |at| now.saturating_duration_since(at) < RELEASE_DELAY;
         counts.under_way > 0 || counts.last_progress.is_some_and(recent)
     }

@@ -45,6 +45,7 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
     loop {
         ticks.tick().await;
         member.end_overdraft_if_within_quota();
+        monitor.free_compaction(&member);
         let disks = monitor.check_disks(&member).await;
         let index = monitor.check_index(&member).await;
         let disarmed = monitor.disarm_if_room(&member).await;
@@ -64,9 +65,20 @@ struct Monitor {
     /// A compacted revision, and the bytes of deleted keys that do not count until the next one.
     excused: (i64, u64),
     room_since: Option<Instant>,
+    /// The last compacted revision for which transfers were cancelled.
+    cancelled_for: i64,
 }
 
 impl Monitor {
+    /// Cancels the transfers that hold back an urgent compaction. Those that begin later do not hold it back.
+    fn free_compaction(&mut self, member: &MemberContext) {
+        let compacted = member.store.compacted_revision();
+        if self.cancelled_for != compacted && member.needs_compaction_now() {
+            self.cancelled_for = compacted;
+            member.node.cancel_transfers();
+        }
+    }
+
     async fn check_disks(&mut self, member: &MemberContext) -> Result<()> {
         let Some(room) = member.space.measure(member.store.waiting_bytes()) else {
             member.space.hold();

@@ -8,6 +8,7 @@
 //!
 //! No member raises it for history that a compaction is about to remove. A compaction may wait long for a
 //! snapshot or a full backup to be read, so the store may take [`OVERDRAFT`] times its quota until it ends.
+//! Transfers to other members give way before that is used up.
 //!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
@@ -31,6 +32,8 @@ use crate::error::Result;
 const COMPACTION_CHECK: Duration = Duration::from_millis(20);
 /// Size of a store that waits for a compaction, relative to its quota.
 const OVERDRAFT: u64 = 2;
+/// Part of the overdraft at which it is nearly used up.
+const OVERDRAFT_PERCENT: u64 = 85;
 
 /// The resource that is used up.
 pub(crate) enum Full {
@@ -86,6 +89,13 @@ impl MemberContext {
         }
         is_overdrawn.load(Ordering::Relaxed)
             && !self.passes_quota(self.store.size() / OVERDRAFT, cost)
+    }
+
+    /// Returns true if a compaction is under way, and writes have stopped or soon will without it.
+    pub(crate) fn needs_compaction_now(&self) -> bool {
+        let size = self.store.size() * 100 / (OVERDRAFT * OVERDRAFT_PERCENT);
+        (self.passes_quota(size, 0) || self.alarms.is_active(AlarmType::Nospace))
+            && self.store.is_compacting()
     }
 
     /// Ends the overdraft if the store is within its quota again.

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use kvd_api::amounts::counted;
+use kvd_api::amounts::{counted, size};
 use kvd_api::health::{Condition, Figures, WATCH_LAG, check_remedy};
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use parking_lot::RwLock;
@@ -99,6 +99,15 @@ impl MemberContext {
 
     fn disk_space(&self) -> Condition {
         let name = &self.config.name;
+        if let Some(wanted) = self.node.room_for_snapshot().map(size) {
+            return Condition::bad(
+                "disk_space",
+                format!(
+                    "{name} cannot catch up: its disk needs {wanted} free to receive the store"
+                ),
+                "Free some space on it, or enlarge it.",
+            );
+        }
         match self.space.is_nearly_full() {
             Ok(is_full) => Condition::checked(
                 "disk_space",

@@ -25,6 +25,15 @@ impl Metrics {
         self.samples(name).fold(0.0, |sum, (_, value)| sum + value)
     }
 
+    /// Returns true if a health condition is bad.
+    pub(super) fn is_bad(&self, condition: &str) -> bool {
+        self.samples("kvd_health_condition").any(|(labels, value)| {
+            value > 0.0
+                && value_of(labels, "condition") == Some(condition)
+                && value_of(labels, "state") == Some("bad")
+        })
+    }
+
     /// Returns each value of a metric with one of its labels.
     pub(super) fn each<'m>(
         &'m self,

@@ -58,6 +58,10 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
 async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
     let (cause, steps) = match metrics.sum("etcd_server_has_leader") > 0.0 {
+        true if metrics.is_bad("disk_space") => (
+            "its disk lacks room",
+            "Free some space on it, or enlarge it. Its log names the disk.",
+        ),
         true => (
             "it catches up with the leader",
             "It needs no command. Its log shows the progress.",
