@@ -38,7 +38,7 @@ package:
 test:
 	$(CARGO) test --workspace --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"' $(TEST_ARGS)
 
-# What `.ci/run` checks but the foreign clients.
+# What `.ci/run` checks first.
 verify: tidy
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets -- -D warnings

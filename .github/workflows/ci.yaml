@@ -24,4 +24,4 @@ jobs:
           # .ci/released builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: .ci/run
+      - run: .ci/run --all

@@ -7,7 +7,7 @@ use rand::{Rng, SeedableRng};
 use crate::release::{DEADLINE, Release};
 use crate::steps;
 
-/// Number of steps in CI.
+/// Default number of steps.
 const STEPS: u64 = 2;
 
 /// Makes `KVD_KUBERNETES_STEPS` steps with three members. `KVD_SEED` repeats them.
