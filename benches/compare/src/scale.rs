@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use rustix::process::Signal;
 use serde::Serialize;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{interval, sleep};
 
 use crate::servers::{Cluster, Kind, Start};
 
@@ -276,8 +276,8 @@ impl Run {
         let writer = async |number: u32| -> Result<()> {
             let mut random = SmallRng::seed_from_u64(number.into());
             sleep(Duration::from_secs(1) * number / PUTS_PER_SECOND).await;
+            // After a stall it catches up, so that a slow server gets no lighter load.
             let mut ticks = interval(Duration::from_secs(1) * WRITERS / PUTS_PER_SECOND);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             loop {
                 ticks.tick().await;
                 let ((key, value), sent) = (choose(&mut random), Instant::now());
