@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_gateway::V2;
+use kvd_server::TasksService;
 use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::lease::LessorService;
 use kvd_server::cluster::members::{MembersService, StandingService};
@@ -17,7 +18,6 @@ use kvd_server::serve::ClientPort;
 use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::telemetry::traces::Tracer;
 use kvd_server::{Config, Ending, Server, limits as server_limits};
-use kvd_server::{PacingService, TasksService};
 use tonic::service::Routes;
 use tracing::{info, warn};
 
@@ -360,7 +360,6 @@ impl Run<'_> {
                 .add_service(LessorService::server(Arc::clone(server.member())))
                 .add_service(IntegrityService::server(Arc::clone(server.member())))
                 .add_service(StandingService::server(Arc::clone(server.member())))
-                .add_service(PacingService::server(Arc::clone(server.member())))
                 .add_service(TasksService::server(Arc::clone(server.member())))
                 .prepare(),
             http: kvd_gateway::peer_router(member)

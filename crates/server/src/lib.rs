@@ -52,7 +52,6 @@ mod tasks;
 pub mod telemetry;
 pub use kvd_api::urls;
 
-pub use cluster::delays::PacingService;
 pub use config::Config;
 pub use error::{Error, Result};
 pub use server::Server;

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::cluster::damage::{self, Monitor};
 use crate::cluster::lease::expiry_loop;
 use crate::cluster::removal::{outdated, removed};
-use crate::cluster::{compactor, corruption, delays, no_space, protocol};
+use crate::cluster::{compactor, corruption, no_space, protocol};
 use crate::datadir::damage::{Damage, DamageKind};
 use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
@@ -48,7 +48,6 @@ pub(crate) fn start(
         ("lease expiry", expiry_loop::run(member()).boxed()),
         ("compaction", compactor::run(member()).boxed()),
         ("disk space", no_space::run(member()).boxed()),
-        ("delays", delays::run(member()).boxed()),
         ("corruption check", corruption::periodic(member()).boxed()),
         ("compaction check", corruption::compaction(member()).boxed()),
         (

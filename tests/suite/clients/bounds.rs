@@ -24,7 +24,6 @@ use kvd_tests::member::Member;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
-use rustix::process::Signal;
 use tonic::Streaming;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Channel;
@@ -404,35 +403,4 @@ async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()>
         Ok(())
     })
     .await
-}
-
-/// The leader is paused during each request of the quiet client, so they are slow on any machine.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_flood_is_slowed_for_a_client_of_another_member() -> Result<()> {
-    let cluster = Cluster::start(3, &[]).await?;
-    let leader = cluster.leader().await?;
-    let (flooded, other) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
-    let (noisy, quiet) = (client(flooded).await?, client(other).await?);
-    let flood = async {
-        loop {
-            noisy.clone().put(put("noisy", vec![7; 1_400_000])).await?;
-        }
-    };
-    let slowed = wait::until("a paced write", PATIENCE, || async {
-        let mut quiet = quiet.clone();
-        flooded.signal(Signal::STOP)?;
-        let resuming = async {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            flooded.signal(Signal::CONT)
-        };
-        let (written, resumed) = tokio::join!(quiet.put(put("quiet", "")), resuming);
-        resumed?;
-        written?;
-        ensure!(flooded.metric("kvd_paced_writes_total")? > 0.0);
-        Ok(())
-    });
-    tokio::select! {
-        failed = flood => failed,
-        slowed = slowed => slowed,
-    }
 }

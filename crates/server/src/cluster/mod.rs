@@ -1,10 +1,9 @@
-//! Work that concerns the whole cluster: members, leases, compaction, corruption, damage, space, the
-//! delays of clients and the protocol level.
+//! Work that concerns the whole cluster: members, leases, compaction, corruption, damage, space
+//! and the protocol level.
 
 pub mod compactor;
 pub mod corruption;
 pub mod damage;
-pub(crate) mod delays;
 pub mod lease;
 pub mod members;
 pub(crate) mod no_space;

@@ -1,17 +1,13 @@
 //! Admits the commands of clients: checks permission, quota and alarms, by the command's row.
 
-use std::time::Duration;
-
 use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::context::MemberContext;
-use super::pacer::FREE_BYTES;
 use crate::error::{Error, Result};
 use crate::fair::ClientId;
-use crate::limits;
 use crate::state::apply::commands::{self, Scope};
 use crate::state::apply::{Reply, Work};
 use crate::state::auth::{Caller, View};
@@ -22,22 +18,8 @@ impl MemberContext {
     ///
     /// Errors: in etcd's order, those of `form`, the permission, the quota and the alarms; those of
     /// [`MemberContext::propose`] and of the upstream.
-    pub fn submit(
+    pub async fn submit(
         &self,
-        client: ClientId,
-        caller: Option<Caller>,
-        request: command::Request,
-        form: Result<(), WireError>,
-    ) -> impl Future<Output = Result<Reply>> {
-        self.submit_within(None, client, caller, request, form)
-    }
-
-    /// Submits a command that may be long. Pacing takes at most half of the `time_limit` of its call.
-    ///
-    /// Errors: those of [`MemberContext::submit`].
-    pub(crate) async fn submit_within(
-        &self,
-        time_limit: Option<Duration>,
         client: ClientId,
         caller: Option<Caller>,
         request: command::Request,
@@ -65,21 +47,15 @@ impl MemberContext {
                 request,
                 command::Request::DeleteRange(_) | command::Request::Txn(_)
             ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
-        let (window, bytes) = (&self.requests.window, request.encoded_len());
-        let counted_bytes = bytes.saturating_sub(FREE_BYTES) as u64;
-        if counted_bytes > 0 && Box::pin(window.pacer.pace(client, counted_bytes, time_limit)).await
-        {
-            self.metrics.paced_writes.inc();
-        }
-        let turn = window.enter(client, bytes, is_heavy).await?;
+        let window = &self.requests.window;
+        let turn = window
+            .enter(client, request.encoded_len(), is_heavy)
+            .await?;
         match self.upstream() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }
             _ => {
-                // Large requests are slow by themselves.
-                let is_light = !is_heavy && bytes <= limits::SHORT_ANSWER_BYTES;
-                let _timing = is_light.then(|| window.time(|| client));
                 let reply = self
                     .propose_in_turn(caller.clone(), request, Some(turn))
                     .await;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! write:  admit ──► upstream, if another cluster owns the data
-//!           └─────► pacer ──► window ──► protocol ──► context: propose ──► waiters
+//!           └─────► window ──► protocol ──► context: propose ──► waiters
 //! read:   upstream, or else the read barrier ──► the store, perhaps off_thread within the budget
 //! ```
 //!
@@ -19,7 +19,6 @@ pub mod health;
 pub(crate) mod leaderless;
 pub(crate) mod lease_link;
 pub(crate) mod off_thread;
-pub(crate) mod pacer;
 pub(crate) mod protocol;
 pub mod scans;
 pub(crate) mod standings;

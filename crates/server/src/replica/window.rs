@@ -12,9 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvd_api::error::WireError;
-use tokio::time::Instant;
 
-use super::pacer::Pacer;
 use crate::error::Result;
 use crate::fair::{ClientId, Turn, Turns};
 use crate::limits;
@@ -33,13 +31,10 @@ const FIXED_COST: u64 = 256;
 const HEAVY_COST: u64 = WINDOW_MIN;
 /// Most that any other proposal takes of the window. So one can be sent while another is synced.
 const WEIGHT_MAX: u64 = WINDOW_MIN * 3 / 4;
-/// Number of round trips of the window after which a request is slow.
-const SLOW_ROUND_TRIPS: u64 = 3;
 
 /// The window of a member.
 pub(crate) struct Window {
     turns: Arc<Turns>,
-    pub(crate) pacer: Pacer,
     /// The size that the fastest proposal asks for.
     bytes: AtomicU64,
     /// The term and the number of voters that the size is for.
@@ -50,7 +45,6 @@ impl Window {
     pub(super) fn new() -> Window {
         Window {
             turns: Turns::new(WINDOW_MIN, ALONE_FACTOR),
-            pacer: Pacer::new(),
             bytes: AtomicU64::new(WINDOW_MIN),
             epoch: AtomicU64::new(0),
         }
@@ -75,15 +69,6 @@ impl Window {
         Ok(turn.map_err(|_| WireError::NoMemory)?)
     }
 
-    /// Begins to time a request of `client`. Returns `None` if the [pacer](Pacer) does not want to know.
-    pub(crate) fn time(&self, client: impl FnOnce() -> ClientId) -> Option<Timing<'_>> {
-        self.pacer.is_timing().then(|| Timing {
-            window: self,
-            client: client(),
-            started: Instant::now(),
-        })
-    }
-
     /// Notes the time that a proposal `took`. Another `epoch` forgets all earlier times.
     pub(super) fn observe(&self, epoch: u64, took: Duration) {
         let is_known = self.epoch.load(Ordering::Relaxed) == epoch;
@@ -98,21 +83,6 @@ impl Window {
             self.bytes.store(bytes, Ordering::Relaxed);
             self.turns.resize(bytes);
         }
-    }
-}
-
-/// A request that is timed. Dropping it tells the pacer if it was slow.
-pub(crate) struct Timing<'a> {
-    window: &'a Window,
-    client: ClientId,
-    started: Instant,
-}
-
-impl Drop for Timing<'_> {
-    fn drop(&mut self) {
-        let round_trip = self.window.bytes.load(Ordering::Relaxed) / BYTES_PER_MICROSECOND;
-        let slow = Duration::from_micros(SLOW_ROUND_TRIPS * round_trip);
-        (self.window.pacer).observe(self.client, self.started.elapsed() > slow);
     }
 }
 

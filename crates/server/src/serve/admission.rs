@@ -78,7 +78,6 @@ impl Head {
             credentials,
             peer,
             wants_leader: self.wants_leader,
-            time_limit: self.timeout,
             rule,
             auth_revision: 0,
             retries_left: limits::AUTH_RETRIES_MAX,

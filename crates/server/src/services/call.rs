@@ -5,7 +5,6 @@
 //! [repeats](Call::recover) the request, so the client only gets an error if its token or permission is gone.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
@@ -38,8 +37,6 @@ pub struct Call {
     pub peer: PeerInfo,
     /// True if the client wants an error while there is no leader.
     pub wants_leader: bool,
-    /// The time that the client gives the call, if it has told one.
-    pub time_limit: Option<Duration>,
     /// The permission that the RPC needs.
     pub rule: Rule,
     /// The auth revision before the caller was identified.

@@ -160,8 +160,9 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Answer<PutRes
         Some(read) => Box::pin(reserve_before(&call, &request, vec![read])).await?,
         None => None,
     };
-    let (client, time_limit, Call { member, caller, .. }) = (call.client(), call.time_limit, call);
-    let submitted = member.submit_within(time_limit, client, caller, request, form);
+    let client = call.client();
+    let Call { member, caller, .. } = call;
+    let submitted = member.submit(client, caller, request, form);
     match submitted.await?.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
@@ -212,7 +213,7 @@ async fn write(
         false => None,
     };
     let (client, caller) = (call.client(), call.caller.clone());
-    let submitted = (call.member).submit_within(call.time_limit, client, caller, request, form);
+    let submitted = call.member.submit(client, caller, request, form);
     Ok(match submitted.await?.applied {
         Applied::Unread(applied, deferred) => (*applied, deferred, share),
         applied => (applied, Vec::new(), share),
@@ -358,9 +359,7 @@ async fn prepare_read(
     if member.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
-    let timing = member.requests.window.time(|| call.client());
     member.wait_readable(Freshness::Linearizable).await?;
-    drop(timing);
     match member.upstream() {
         Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,
         None => Ok(()),

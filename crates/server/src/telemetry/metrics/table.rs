@@ -313,7 +313,7 @@ metrics! {
     rate_limit_delays: IntCounter = "kvd_rate_limit_delays_total";
     /// Requests that a rate limit has refused.
     rate_limit_refusals: IntCounter = "kvd_rate_limit_refusals_total";
-    /// Large writes that were slowed down, because their flood delayed other clients.
+    /// Always 0. Only a rate limit slows writes down.
     paced_writes: IntCounter = "kvd_paced_writes_total";
     /// Restarts of a feature's task after it panicked or ended.
     task_restarts: IntCounterVec = "kvd_task_restarts_total" ["task"];
