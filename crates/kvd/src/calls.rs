@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
-use kvd_server::replica::budget::Use;
+use kvd_server::admission::budget::Use;
 use kvd_server::serve::ClientPort;
 use tonic::Status;
 

@@ -34,11 +34,11 @@
 //! replica::waiters::Waiters ── wakes the waiting service
 //! ```
 
+pub mod admission;
 pub mod cluster;
 pub mod config;
 pub mod datadir;
 pub mod error;
-pub mod fair;
 pub mod features;
 pub mod limits;
 mod open;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use kvd_raft::Node;
 use tokio::sync::watch;
 
+use crate::admission::budget::Budget;
 use crate::config::Config;
 use crate::datadir::damage::Damage;
 use crate::datadir::identity::{self, Identity};
@@ -14,7 +15,6 @@ use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
 use crate::limits;
-use crate::replica::budget::Budget;
 use crate::replica::context::{MemberContext, Requests};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;

@@ -15,8 +15,8 @@ use kvd_api::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserG
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::secret::Secret;
 
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 use crate::state::auth::{ROOT_ROLE, ROOT_USER};

@@ -6,8 +6,8 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::context::MemberContext;
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::state::apply::commands::{self, Scope};
 use crate::state::apply::{Reply, Work};
 use crate::state::auth::{Caller, View};

@@ -5,8 +5,8 @@ use kvd_api::folders::{FolderQuery, Folders};
 use super::context::MemberContext;
 use super::off_thread::read_off_thread;
 use super::upstream::Freshness;
+use crate::admission::ClientId;
 use crate::error::Result;
-use crate::fair::ClientId;
 use crate::state::apply::v2;
 
 /// Counts keys by folder. It includes everything that was acknowledged before the call. The caller checks the

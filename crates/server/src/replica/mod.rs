@@ -9,7 +9,6 @@
 //! Features plug in through two traits, [`upstream::Upstream`] and [`health::Reporter`].
 
 mod admit;
-pub mod budget;
 pub(crate) mod clock;
 pub mod context;
 pub mod folders;
@@ -26,4 +25,3 @@ pub(crate) mod status;
 pub mod throttle;
 pub(crate) mod upstream;
 pub mod waiters;
-mod window;

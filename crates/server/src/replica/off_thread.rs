@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
-use crate::fair::{ClientId, Turns};
 use crate::limits;
 
 /// Niceness of the threads for long reads. They get a third of the time of another busy thread.

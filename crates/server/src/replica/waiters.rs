@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+use crate::admission::Turn;
 use crate::error::{Error, Result};
-use crate::fair::Turn;
 use crate::state::apply::{Answers, Reply};
 
 /// Number of shards, so that handlers on different cores seldom wait for each other.
@@ -223,7 +223,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_proposal_keeps_its_turn_until_its_result() {
-        use crate::fair::{ClientId, Turns};
+        use crate::admission::{ClientId, Turns};
         let (waiters, turns) = (Arc::new(Waiters::default()), Turns::new(1, 1));
         let client = ClientId::default();
         let (id, mut waiting) = waiters.register();

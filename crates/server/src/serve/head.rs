@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codec::CompressionEncoding;
 
-use crate::fair::ClientId;
+use crate::admission::ClientId;
 use crate::features::{Features, migration};
 use crate::replica::context::MemberContext;
 use crate::services::leader_check;

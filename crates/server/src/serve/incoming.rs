@@ -17,9 +17,9 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::head::Head;
-use crate::fair::ClientId;
+use crate::admission::ClientId;
+use crate::admission::budget::{Budget, Share, Use};
 use crate::limits::SHORT_REQUEST_BYTES;
-use crate::replica::budget::{Budget, Share, Use};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;

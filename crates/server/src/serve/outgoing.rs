@@ -21,9 +21,9 @@ use kvd_api::unread;
 use prost::Message;
 use tonic::Status;
 
-use crate::fair::ClientId;
+use crate::admission::ClientId;
+use crate::admission::budget::Budget;
 use crate::limits::SHORT_REQUEST_BYTES;
-use crate::replica::budget::Budget;
 use crate::replica::off_thread::in_turn;
 use crate::services::long::Answer;
 

@@ -22,10 +22,10 @@ use super::head::{Head, Host};
 use super::rpcs::Rpcs;
 use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
+use crate::admission::ClientId;
+use crate::admission::budget::{Share, Use};
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::features::Features;
-use crate::replica::budget::{Share, Use};
 use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
@@ -102,7 +102,7 @@ impl ClientPort {
 
     /// Waits for memory for a request that the client at `peer` sends through the gateway.
     ///
-    /// Errors: those of [`Budget::share`](crate::replica::budget::Budget::share).
+    /// Errors: those of [`Budget::share`](crate::admission::budget::Budget::share).
     pub fn reserve(
         &self,
         peer: &PeerInfo,

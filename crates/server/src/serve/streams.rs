@@ -22,7 +22,7 @@ use super::head::{Head, Host};
 use super::incoming;
 use super::outgoing::Framed;
 use super::unary::{only, whole};
-use crate::fair::ClientId;
+use crate::admission::ClientId;
 use crate::limits;
 use crate::replica::off_thread::in_turn;
 use crate::services::call::{Call, Requests};

@@ -16,8 +16,8 @@ use kvd_api::pb::etcdserverpb::*;
 use kvd_api::pb::kvdcommandpb::{Authenticate, command};
 
 use super::call::Call;
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::{ChangedBy, Routed};
 use crate::state::apply::{Applied, Reply};

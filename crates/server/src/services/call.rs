@@ -11,8 +11,8 @@ use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
 use tonic::Status;
 
+use crate::admission::ClientId;
 use crate::error::Result;
-use crate::fair::ClientId;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
 use crate::replica::throttle::Bill;

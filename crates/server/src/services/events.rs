@@ -16,10 +16,10 @@ use super::call::Call;
 use super::fragments::fragments;
 use super::long::{Answer, Pieces, begin_field, cuts, field_length};
 use super::previous::PreviousPairs;
+use crate::admission::ClientId;
+use crate::admission::budget::Use;
 use crate::error::Result;
-use crate::fair::ClientId;
 use crate::limits;
-use crate::replica::budget::Use;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
 

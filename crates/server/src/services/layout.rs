@@ -21,10 +21,10 @@ use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use prost::Message;
 
 use super::long::{Pieces, begin_field, cuts, field_length, hold_for_a_while};
+use crate::admission::ClientId;
+use crate::admission::budget::Share;
 use crate::error::Result;
-use crate::fair::ClientId;
 use crate::limits;
-use crate::replica::budget::Share;
 use crate::replica::off_thread::in_turn;
 use crate::state::apply::{self, Deferred};
 

@@ -23,9 +23,9 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use tokio::sync::oneshot;
 
+use crate::admission::budget::Share;
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::replica::budget::Share;
 
 /// An answer of any length.
 pub(crate) enum Answer<M> {

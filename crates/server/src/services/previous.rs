@@ -13,10 +13,10 @@ use kvd_mvcc::{Hold, LongRange, Store};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::admission::ClientId;
+use crate::admission::budget::{Budget, Share, Use};
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::limits;
-use crate::replica::budget::{Budget, Share, Use};
 use crate::replica::off_thread::in_turn;
 
 /// Time between two looks for a compaction.

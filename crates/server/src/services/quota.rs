@@ -5,8 +5,8 @@ use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage,
 use kvd_mvcc::Usage;
 
 use super::call::Call;
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::state::apply::{self, Applied, v2};
 

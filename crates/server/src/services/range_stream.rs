@@ -20,9 +20,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::leader_check::Replies;
+use crate::admission::ClientId;
+use crate::admission::budget::Share;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
-use crate::replica::budget::Share;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply;

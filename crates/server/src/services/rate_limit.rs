@@ -14,8 +14,8 @@ use prost::Message;
 
 use super::call::{Call, Requests};
 use super::leader_check::Replies;
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::replica::throttle::Bill;
 use crate::state::apply::Applied;

@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use super::call::Call;
 use super::layout::{AHEAD, Layout};
 use super::long::Answer;
+use crate::admission::budget::{Share, Use};
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::replica::budget::{Share, Use};
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply::{self, Deferred, Work};
 

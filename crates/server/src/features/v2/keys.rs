@@ -10,8 +10,8 @@ use kvd_api::pb::kvdcommandpb::{V2Error, V2Reply, V2Request, command};
 use kvd_mvcc::Store;
 
 use super::watch::{self, Watch, Wish};
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::fair::ClientId;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
 use crate::state::apply::v2::{self, Refusal};

@@ -26,8 +26,8 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
+use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
-use crate::fair::{ClientId, Turns};
 
 /// Default of `--bcrypt-cost`, as in etcd.
 pub const COST: u32 = 10;

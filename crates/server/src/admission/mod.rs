@@ -10,9 +10,11 @@
 //!   10.0.0.7 ─ connection ─ ▪ ▪ ──────┴─► Turns: so many places or bytes at once
 //! ```
 
+pub mod budget;
 mod client;
 mod queue;
 mod turns;
+pub(crate) mod window;
 
 pub use client::ClientId;
 pub use turns::{Turn, Turns};

@@ -1,7 +1,7 @@
 //! Limits the proposals that a member has in flight, so that clients take turns before the log.
 //!
 //! The log is first come, first served. So each member lets only a short window of bytes into it, and keeps
-//! the rest in a [fair queue](crate::fair). Followers do the same before they forward. A quiet client thus
+//! the rest in a [fair queue](crate::admission). Followers do the same before they forward. A quiet client thus
 //! waits for one window of each member, however much others have sent.
 //!
 //! The window must cover a round trip, or it would limit the throughput. So it grows with the shortest time
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use kvd_api::error::WireError;
 
+use crate::admission::{ClientId, Turn, Turns};
 use crate::error::Result;
-use crate::fair::{ClientId, Turn, Turns};
 use crate::limits;
 
 /// Smallest window, in bytes.
@@ -42,7 +42,7 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(super) fn new() -> Window {
+    pub(crate) fn new() -> Window {
         Window {
             turns: Turns::new(WINDOW_MIN, ALONE_FACTOR),
             bytes: AtomicU64::new(WINDOW_MIN),
@@ -53,7 +53,7 @@ impl Window {
     /// Waits for the turn of a proposal of so many bytes.
     ///
     /// Errors: [`WireError::NoMemory`], which says "too many requests", if the turn does not come in time.
-    pub(super) async fn enter(
+    pub(crate) async fn enter(
         &self,
         client: ClientId,
         bytes: usize,
@@ -70,7 +70,7 @@ impl Window {
     }
 
     /// Notes the time that a proposal `took`. Another `epoch` forgets all earlier times.
-    pub(super) fn observe(&self, epoch: u64, took: Duration) {
+    pub(crate) fn observe(&self, epoch: u64, took: Duration) {
         let is_known = self.epoch.load(Ordering::Relaxed) == epoch;
         let before = self.bytes.load(Ordering::Relaxed);
         if is_known && before == WINDOW_MIN {

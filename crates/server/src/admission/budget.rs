@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
+use crate::admission::ClientId;
 use crate::error::Result;
-use crate::fair::ClientId;
 use crate::limits;
 
 /// Time after which the memory is read again, because the allocator returns it late.
