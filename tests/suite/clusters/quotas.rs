@@ -165,7 +165,8 @@ async fn full_history_stops_a_flood_but_not_a_leader_until_a_compaction() -> Res
     client.txn(flood()).await?;
     // The history from before the quota counts.
     kvctl(member, "quota set a/ --bytes=1MB --history-bytes=30kB")?;
-    ensure!(refusal(client.run(put("a/0", 5000)).await)?.ends_with(" of 30 kB of history"));
+    let reason = refusal(client.run(put("a/0", 5000)).await)?;
+    ensure!(reason.contains(" of 30 kB of history; run `kvctl compaction now`"));
     refusal(client.run(put("a/new", 10)).await)?;
     let mut passed = 0;
     while client.txn(flood()).await.is_ok() {
@@ -364,5 +365,17 @@ async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
         String::from_utf8_lossy(&output.stdout).contains(", 2 keys,"),
         "{output:?}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_of_history_warns_unless_the_member_compacts_by_time() -> Result<()> {
+    for (mode, must_warn) in [("revision", true), ("periodic", false)] {
+        let mode = format!("--auto-compaction-mode={mode}");
+        let cluster = Cluster::start(1, &[&mode, "--auto-compaction-retention=1"]).await?;
+        let output = run(&cluster.members[0], "quota set a/ --bytes=1MB")?;
+        let warns = String::from_utf8_lossy(&output.stderr).contains("does not compact by time");
+        ensure!(output.status.success() && warns == must_warn, "{output:?}");
+    }
     Ok(())
 }

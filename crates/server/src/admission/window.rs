@@ -1,7 +1,7 @@
 //! Limits the proposals that a member has in flight, so that clients take turns before the log.
 //!
 //! The log is first come, first served. So each member lets only a short window of bytes into it, and keeps
-//! the rest in a [fair queue](crate::admission). Followers do the same before they forward. A quiet client thus
+//! the rest in a [fair queue](super). Followers do the same before they forward. A quiet client thus
 //! waits for one window of each member, however much others have sent.
 //!
 //! The window must cover a round trip, or it would limit the throughput. So it grows with the shortest time

@@ -6,6 +6,7 @@ use kvd_mvcc::Usage;
 
 use super::call::Call;
 use crate::admission::ClientId;
+use crate::config::AutoCompaction;
 use crate::error::{Error, Result};
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::state::apply::{self, Applied, v2};
@@ -51,11 +52,22 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
         Error::Refused("kvd: the quota was set, but another client has deleted it".into())
     })?;
     Ok(QuotaUsage {
+        warning: warning(&quota, &member.config.auto_compaction).to_owned(),
         quota: Some(quota),
         bytes,
         keys,
         history_bytes,
     })
+}
+
+/// Warns if a full history may stay full. Compaction by revision does not advance while writes are refused.
+fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
+    let limits_history = quota.history_bytes.is_some() && !quota.warn_only;
+    if !limits_history || matches!(compaction, AutoCompaction::Periodic(_)) {
+        return "";
+    }
+    "a full history refuses puts until a compaction, and this member does not compact by time: start all \
+     members with --auto-compaction-mode=periodic --auto-compaction-retention=5m, unless a client compacts"
 }
 
 /// Answers DeleteQuota.

@@ -32,7 +32,11 @@ pub(in super::super) async fn quota(
             }
             let client = Session::open(globals, to).await?.client;
             let client = client.with_timeout(globals.given_command_timeout().unwrap_or(PATIENCE));
-            vec![client.quota_set(quota).await.map_err(needs_newer)?]
+            let usage = client.quota_set(quota).await.map_err(needs_newer)?;
+            if !usage.warning.is_empty() {
+                notify(to, &format!("warning: {}", usage.warning))?;
+            }
+            vec![usage]
         }
         QuotaCommand::List(_) => {
             let client = Session::open(globals, to).await?.client;

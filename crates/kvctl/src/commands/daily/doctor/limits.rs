@@ -67,7 +67,9 @@ fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
         false => "writes are refused at the limit",
     };
     let free = match tight.resource {
-        Resource::History => "Compact more often (kvd --auto-compaction-retention)".to_owned(),
+        Resource::History => "Run `kvctl compaction now` and compact by time (kvd \
+            --auto-compaction-mode=periodic --auto-compaction-retention=5m)"
+            .to_owned(),
         Resource::Bytes | Resource::Keys => {
             format!("Delete keys (`kvctl tree --by=size -- {prefix}` shows the largest)")
         }

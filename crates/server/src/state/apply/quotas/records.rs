@@ -31,6 +31,7 @@ pub(crate) fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
                 bytes,
                 keys,
                 history_bytes,
+                warning: String::new(),
             });
         }
     }

@@ -64,7 +64,10 @@ pub(in crate::state::apply) fn admit(
             Err(level) if quota.warn_only => warnings.push(reason(level)),
             Err(level) => {
                 metrics.quota_refusals.inc();
-                let reason = reason(level);
+                let mut reason = reason(level);
+                if level.resource == Resource::History {
+                    reason.push_str("; run `kvctl compaction now`, or raise --history-bytes");
+                }
                 return Err(Failure::Answer(Error::OverQuota { prefix, reason }));
             }
         }
