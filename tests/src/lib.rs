@@ -12,6 +12,7 @@
 //! - [`hosts`]: hosts with names and addresses of their own on this machine.
 //! - [`programs`]: etcd, and released versions.
 //! - [`cluster`]: several members, and the data that they must agree on.
+//! - [`production`]: three members with mTLS, authentication, a backup and traffic.
 //! - [`browser`]: Chromium without a window, driven by WebDriver.
 //! - [`wait`]: conditions with a deadline, instead of sleeps.
 //! - [`http`]: a minimal HTTP/1.1 client that shows the bytes that a server sends.
@@ -33,6 +34,7 @@ pub mod pki;
 pub mod ports;
 pub mod printed;
 pub mod process;
+pub mod production;
 pub mod programs;
 pub mod relay;
 pub mod secure;

@@ -18,6 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::http;
 use crate::ports::Port;
+use crate::secure::Identity;
 use crate::wait;
 
 /// The line that a member logs when it is ready for clients.
@@ -83,6 +84,8 @@ pub struct Member {
     program: Option<PathBuf>,
     client_scheme: &'static str,
     peer_scheme: &'static str,
+    /// The certificate with which [`Member::channel`] connects.
+    identity: Option<Identity>,
     child: Option<Child>,
     starts: usize,
 }
@@ -104,6 +107,7 @@ impl Member {
             program: None,
             client_scheme: "http",
             peer_scheme: "http",
+            identity: None,
             child: None,
             starts: 0,
         })
@@ -153,6 +157,11 @@ impl Member {
         let scheme = |tls| if tls { "https" } else { "http" };
         self.client_scheme = scheme(client);
         self.peer_scheme = scheme(peer);
+    }
+
+    /// Makes the gRPC clients of this member use TLS.
+    pub fn set_identity(&mut self, identity: Identity) {
+        self.identity = Some(identity);
     }
 
     /// Adds arguments for later starts.
@@ -324,6 +333,9 @@ impl Member {
     ///
     /// Errors: when the connection is refused.
     pub async fn channel(&self) -> Result<Channel> {
+        if let Some(identity) = &self.identity {
+            return identity.channel(&self.client_address()).await;
+        }
         let endpoint = Endpoint::from_shared(self.client_url())?
             .connect_timeout(Duration::from_secs(1))
             .tcp_nodelay(true);

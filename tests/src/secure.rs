@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::pki::Issued;
 
 /// The authorities that the client trusts, and the certificate that it shows.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Identity {
     config: Arc<ClientConfig>,
 }

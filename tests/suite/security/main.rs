@@ -3,6 +3,7 @@
 
 mod auth;
 mod certs;
+mod production;
 mod secrets;
 mod tls;
 mod tls_ports;
