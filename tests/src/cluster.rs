@@ -149,6 +149,20 @@ impl Cluster {
         .await
     }
 
+    /// Makes a member the leader.
+    ///
+    /// Errors: when it does not lead in time.
+    pub async fn move_leader(&self, index: usize) -> Result<()> {
+        wait::until("the new leader", READY_DEADLINE, || async {
+            let header = self.members[index].status().await?.header;
+            let id = format!("{:x}", header.context("a header")?.member_id);
+            let moved = self.members[self.leader().await?].kvctl(&["move-leader", &id])?;
+            ensure!(self.leader().await? == index, "{moved:?}");
+            Ok(())
+        })
+        .await
+    }
+
     /// Waits until all running members have applied the same revision and have the same hash there.
     /// Returns that hash.
     ///

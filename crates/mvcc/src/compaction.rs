@@ -29,11 +29,27 @@ use crate::digest::Summary;
 use crate::edits::WAIT_MAX;
 use crate::error::{Error, Result, catch_panic};
 use crate::hash::Hasher;
-use crate::jobs::{self, FINISHED, HOLD_POLL, Job, WAITING, encode_revision};
+use crate::index::Kept;
+use crate::jobs::{self, FINISHED, HOLD_POLL, Job, REPLACED, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
 use crate::records::{CompactionChanges, TableChange};
 use crate::revision::{RevKey, Revision};
+use crate::store::Store;
+
+impl Store {
+    /// Returns true if a compaction has ever kept a replaced key: one that the compacted revision had
+    /// deleted and put again. The compactions of etcd and of kvd up to 0.2.0 lose such a key.
+    pub fn has_kept_replaced_key(&self) -> bool {
+        self.table_get(Table::Meta, REPLACED).is_some()
+    }
+
+    /// The same, but also true while a compaction runs that may find such a key.
+    pub fn may_keep_replaced_key(&self) -> bool {
+        let finished = self.table_get(Table::Meta, FINISHED);
+        finished != self.table_get(Table::Meta, jobs::SCHEDULED) || self.has_kept_replaced_key()
+    }
+}
 
 /// Starts the thread that runs the jobs in the queue.
 pub(crate) fn spawn(parts: Arc<StoreParts>) -> Result<JoinHandle<()>> {
@@ -71,10 +87,13 @@ pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
 fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
-    note_waiting(parts, awaited);
+    note(parts, WAITING, awaited);
     let Some(kept) = compact_index(parts, job.revision) else {
         return Ok(false);
     };
+    if kept.has_replaced_key {
+        note(parts, REPLACED, Some(job.revision));
+    }
     let tell = |step| {
         if let Some(on_compaction) = &parts.options.on_compaction {
             on_compaction(step);
@@ -84,7 +103,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     if !wait_for_backup(parts, job.revision) {
         return Ok(false);
     }
-    let mut hasher = Hasher::new(job.previous, job.revision, &kept);
+    let mut hasher = Hasher::new(job.previous, job.revision, &kept.revisions);
     let mut from = Revision::default();
     let mut removed = 0;
     loop {
@@ -95,7 +114,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         let limit = parts.options.compaction_batch_limit.max(1);
         let last = Revision::new(job.revision, i64::MAX);
         let page = parts.records.summaries(from, last);
-        let (deletes, next) = sift(page, &kept, limit, &mut hasher);
+        let (deletes, next) = sift(page, &kept.revisions, limit, &mut hasher);
         // Only removing is worth a pause.
         let is_pause_due = (removed + deletes.len()) / limit > removed / limit;
         removed += deletes.len();
@@ -113,7 +132,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
             return Ok(false);
         }
     }
-    let hash = hasher.finish(parts.index.current());
+    let hash = hasher.finish(parts.index.current(), kept.has_keys);
     if job.previous_finished {
         parts.hashes.store(hash);
     }
@@ -122,7 +141,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     tracing::info!(
         revision = job.revision,
         removed,
-        kept = kept.len(),
+        kept = kept.revisions.len(),
         hash = hash.hash,
         ?took,
         "finished compaction"
@@ -154,7 +173,7 @@ fn sift(
 
 /// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if
 /// the job was interrupted.
-fn compact_index(parts: &StoreParts, revision: i64) -> Option<Vec<Revision>> {
+fn compact_index(parts: &StoreParts, revision: i64) -> Option<Kept> {
     while parts.index.holds.has_below(revision) {
         if parts.queue.pause(HOLD_POLL) {
             return None;
@@ -186,13 +205,13 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
         }
     }
     parts.edits.begin_removal(revision);
-    note_waiting(parts, None);
+    note(parts, WAITING, None);
     true
 }
 
-/// Writes that a compaction to `revision` waits for the backup, or that none does.
-fn note_waiting(parts: &StoreParts, revision: Option<i64>) {
-    let (key, value) = (Bytes::from_static(WAITING), revision.map(encode_revision));
+/// Sets the entry `name` of [`Table::Meta`] to a revision, or removes it.
+fn note(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
+    let (key, value) = (Bytes::from_static(name), revision.map(encode_revision));
     if parts.ledger.get(Table::Meta, &key) == value {
         return;
     }

@@ -36,6 +36,8 @@ pub struct HashKv {
     pub revision: i64,
     /// The store's current revision at the time of the request.
     pub current_revision: i64,
+    /// True if a key exists at the hashed revision, and that revision has not deleted it before.
+    pub has_keys: bool,
 }
 
 /// A hash in progress. Records must be added in order.
@@ -76,12 +78,13 @@ impl<'a> Hasher<'a> {
     }
 
     /// Returns the hash of all added records.
-    pub(crate) fn finish(self, current_revision: i64) -> HashKv {
+    pub(crate) fn finish(self, current_revision: i64, has_keys: bool) -> HashKv {
         HashKv {
             hash: self.hash,
             compact_revision: self.compacted,
             revision: self.revision,
             current_revision,
+            has_keys,
         }
     }
 }

@@ -25,6 +25,7 @@ pub fn hash_files(dir: &Path, revision: i64) -> Result<HashKv> {
     let compacted =
         jobs::stored_revision(&tables, FINISHED)?.max(jobs::stored_revision(&tables, SCHEDULED)?);
     let kept = kept(&generation.segments, revision)?;
+    let has_keys = !kept.is_empty();
     let mut hasher = Hasher::new(compacted.unwrap_or(-1), revision, &kept);
     let mut next = Some(Revision::default());
     while let Some(from) = next {
@@ -37,7 +38,7 @@ pub fn hash_files(dir: &Path, revision: i64) -> Result<HashKv> {
         }
     }
     generation.engine.close()?;
-    Ok(hasher.finish(revision))
+    Ok(hasher.finish(revision, has_keys))
 }
 
 /// Returns the last revision of each key that exists at `revision`, in order.

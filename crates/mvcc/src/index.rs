@@ -102,6 +102,17 @@ pub(crate) struct Visited {
     pub(crate) current: i64,
 }
 
+/// The result of a compaction of the index.
+#[derive(Debug, Default)]
+pub(crate) struct Kept {
+    /// The remaining revisions at or below the compacted one, in order.
+    pub(crate) revisions: Vec<Revision>,
+    /// See [`HashKv::has_keys`](crate::HashKv::has_keys).
+    pub(crate) has_keys: bool,
+    /// True if the compacted revision has deleted a key and put it again.
+    pub(crate) has_replaced_key: bool,
+}
+
 /// A key's state before a change.
 pub(crate) type Previous = Option<(KeyState, i64)>;
 
@@ -435,10 +446,9 @@ impl Index {
     }
 
     /// Removes revisions that are not visible at `at` or above. `at` must already be the compacted
-    /// revision. Returns the remaining revisions at or below `at`, in order. Returns `None` if
-    /// `stop` returned true between two slices.
-    pub(crate) fn compact(&self, at: i64, stop: impl Fn() -> bool) -> Option<Vec<Revision>> {
-        let mut revisions = Vec::new();
+    /// revision. Returns `None` if `stop` returned true between two slices.
+    pub(crate) fn compact(&self, at: i64, stop: impl Fn() -> bool) -> Option<Kept> {
+        let mut kept = Kept::default();
         let mut resume: Option<Key> = None;
         loop {
             if stop() {
@@ -446,7 +456,10 @@ impl Index {
             }
             let mut state = self.state.write();
             let slice = state.keys.retain(resume.as_deref(), SLICE / 4, |entry| {
-                revisions.extend(entry.compact(at));
+                let is_hashed = entry.keep(at).is_some();
+                kept.has_keys |= is_hashed;
+                kept.has_replaced_key |= !is_hashed && entry.get(at).is_some();
+                kept.revisions.extend(entry.compact(at));
                 !entry.is_empty()
             });
             if slice.is_none() {
@@ -454,8 +467,8 @@ impl Index {
             }
             resume = slice;
         }
-        revisions.sort_unstable();
-        Some(revisions)
+        kept.revisions.sort_unstable();
+        Some(kept)
     }
 
     /// Returns the revisions at or below `at` that count in a hash at `at`, in order. No compaction

@@ -19,6 +19,8 @@ pub(crate) const FINISHED: &[u8] = b"finishedCompactRev";
 /// Key in [`Table::Meta`] while a compaction waits for the backup: its revision. It has
 /// removed no records so far.
 pub(crate) const WAITING: &[u8] = b"waitingCompactRev";
+/// Key in [`Table::Meta`]: the last compaction whose revision had deleted a key and put it again.
+pub(crate) const REPLACED: &[u8] = b"replacedCompactRev";
 
 /// Interval at which a job checks if it is still held back.
 pub(crate) const HOLD_POLL: Duration = Duration::from_millis(10);

@@ -206,13 +206,14 @@ impl Store {
         }
         let revision = if revision == 0 { current } else { revision };
         let keep = parts.index.keep(revision);
+        let has_keys = !keep.is_empty();
         drop(gate);
         let mut hasher = Hasher::new(compacted, revision, &keep);
         let last = Revision::new(revision, i64::MAX);
         parts
             .records
             .each_summary(last, |record| hasher.write(record));
-        Ok(hasher.finish(current))
+        Ok(hasher.finish(current, has_keys))
     }
 
     /// Returns the hashes that the last compactions computed, ordered by revision.

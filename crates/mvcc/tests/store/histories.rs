@@ -117,6 +117,11 @@ impl Model {
             .collect()
     }
 
+    /// Returns the puts that are visible at `at`.
+    fn hashed(&self, at: i64) -> BTreeSet<usize> {
+        self.newest(at, |change| change.put.is_some())
+    }
+
     fn hash(&self, compacted: i64, revision: i64, keep: &BTreeSet<usize>) -> HashKv {
         let mut hash = crc32c::crc32c(b"key");
         for place in &self.present {
@@ -144,6 +149,7 @@ impl Model {
             compact_revision: compacted,
             revision,
             current_revision: self.current,
+            has_keys: !self.hashed(revision).is_empty(),
         }
     }
 
@@ -169,7 +175,7 @@ impl Model {
         } else {
             revision
         };
-        let keep = self.newest(revision, |change| change.put.is_some());
+        let keep = self.hashed(revision);
         self.hash(self.compacted, revision, &keep)
     }
 

@@ -24,7 +24,7 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
         "starting initial corruption check"
     );
     let hash_here = hash(member, 0).await?;
-    let peers = peers::hashes(member, hash_here.revision).await?;
+    let peers = peers::hashes(member, &hash_here).await?;
     let differing = differing(&hash_here, &peers);
     if differing.is_empty() {
         tracing::info!(
@@ -67,7 +67,7 @@ pub async fn periodic(member: Arc<MemberContext>) {
 
 async fn check_all(member: &MemberContext) -> Result<()> {
     let first = hash(member, 0).await?;
-    let peers = peers::hashes(member, first.revision).await?;
+    let peers = peers::hashes(member, &first).await?;
     member.read_barrier().await?;
     let then = hash(member, 0).await?;
     let changed = then.revision == first.revision
@@ -111,7 +111,7 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
     let mut hashes = member.store.compaction_hashes();
     hashes.retain(|hash| hash.revision > *checked);
     for hash_here in hashes.iter().rev() {
-        let peers = peers::hashes(member, hash_here.revision).await?;
+        let peers = peers::hashes(member, hash_here).await?;
         if peers.is_empty() {
             continue;
         }

@@ -18,8 +18,9 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 
-/// Asks all other members for their hash at `revision`, in parallel.
-pub(super) async fn hashes(member: &MemberContext, revision: i64) -> Result<Vec<PeerHash>> {
+/// Asks all other members for their hash at the revision of `own_hash`, in parallel.
+pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<Vec<PeerHash>> {
+    let revision = own_hash.revision;
     let members = apply::members(&member.store)?;
     let others = members
         .into_iter()
@@ -28,7 +29,7 @@ pub(super) async fn hashes(member: &MemberContext, revision: i64) -> Result<Vec<
     let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
     let limit = member.request_timeout() + hashing;
     let asking = others.map(|id| async move {
-        let answer = tokio::time::timeout(limit, ask(member, id, revision))
+        let answer = tokio::time::timeout(limit, ask(member, id, own_hash))
             .await
             .unwrap_or_else(|_| {
                 let why = "no answer in time".to_owned();
@@ -47,14 +48,15 @@ pub(super) async fn hashes(member: &MemberContext, revision: i64) -> Result<Vec<
     Ok(futures_util::future::join_all(asking).await)
 }
 
-async fn ask(member: &MemberContext, to: u64, revision: i64) -> Result<HashKv, Refusal> {
+async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashKv, Refusal> {
     let peer = member
         .node
         .peer(to)
         .ok_or_else(|| Refusal::Silent("not known as a peer".to_owned()))?;
     let request = HashKvPeerRequest {
         address: Some(member.address(to)),
-        revision,
+        revision: own_hash.revision,
+        reads_has_keys: true,
     };
     let reply = IntegrityClient::new(peer.channel())
         .hash_kv(request)
@@ -62,15 +64,35 @@ async fn ask(member: &MemberContext, to: u64, revision: i64) -> Result<HashKv, R
         .map_err(|status| Refusal::Silent(status.message().to_owned()))?
         .into_inner();
     match reply.outcome() {
+        HashOutcome::HashMade
+            if reply.hash != own_hash.hash && may_differ(member, own_hash, &reply) =>
+        {
+            Err(Refusal::Incomparable)
+        }
         HashOutcome::HashMade => Ok(HashKv {
             hash: reply.hash,
             compact_revision: reply.compact_revision,
             revision: reply.hash_revision,
             current_revision: reply.current_revision,
+            has_keys: reply.has_keys.unwrap_or(true),
         }),
         HashOutcome::HashCompacted => Err(Refusal::Compacted),
         HashOutcome::HashFuture => Err(Refusal::Future),
     }
+}
+
+/// Returns true if a difference between `hash` and a peer's is no reason for an alarm.
+fn may_differ(member: &MemberContext, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
+    let Some(peer_has_keys) = peer.has_keys else {
+        return may_differ_from_older(member, hash);
+    };
+    (hash.compact_revision > 0 && !hash.has_keys && !peer_has_keys)
+        || peer.has_kept_replaced_key != member.store.has_kept_replaced_key()
+}
+
+/// The same for a peer of 0.2.0 or earlier.
+fn may_differ_from_older(member: &MemberContext, hash: &HashKv) -> bool {
+    hash.compact_revision > 0 && (!hash.has_keys || member.store.may_keep_replaced_key())
 }
 
 /// Answers requests of other members for the hash, the digest and the store of this one.
@@ -112,7 +134,11 @@ impl Integrity for IntegrityService {
         &self,
         request: Request<HashKvPeerRequest>,
     ) -> Result<Response<HashKvPeerReply>, Status> {
-        let HashKvPeerRequest { address, revision } = request.into_inner();
+        let HashKvPeerRequest {
+            address,
+            revision,
+            reads_has_keys,
+        } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
         let hashed = self.member.scans.hashes.run(&self.member.store, hash).await;
@@ -121,12 +147,17 @@ impl Integrity for IntegrityService {
             ..HashKvPeerReply::default()
         };
         Ok(Response::new(match hashed {
+            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member, &hash) => {
+                refused(HashOutcome::HashCompacted)
+            }
             Ok(hash) => HashKvPeerReply {
                 outcome: HashOutcome::HashMade.into(),
                 hash: hash.hash,
                 compact_revision: hash.compact_revision,
                 hash_revision: hash.revision,
                 current_revision: hash.current_revision,
+                has_keys: Some(hash.has_keys),
+                has_kept_replaced_key: self.member.store.has_kept_replaced_key(),
             },
             Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => {
                 refused(HashOutcome::HashCompacted)

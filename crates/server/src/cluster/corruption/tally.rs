@@ -20,6 +20,8 @@ pub(super) enum Refusal {
     Compacted,
     /// The peer has not reached the revision.
     Future,
+    /// The hashes differ, but those of healthy members can.
+    Incomparable,
     /// The peer did not answer.
     Silent(String),
 }

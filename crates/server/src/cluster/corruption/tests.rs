@@ -8,6 +8,7 @@ fn hash(hash: u32, compact_revision: i64, current_revision: i64) -> HashKv {
         compact_revision,
         revision: 10,
         current_revision,
+        has_keys: true,
     }
 }
 

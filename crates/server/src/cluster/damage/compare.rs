@@ -8,6 +8,9 @@
 //! | fewer votes than another | stops and repairs itself |
 //! | more votes than any other | goes on |
 //! | as many votes as another | hands out no data, checks its files, and raises CORRUPT if all pass |
+//!
+//! Releases up to 0.2.0 lose a [replaced key](kvd_mvcc::Store::has_kept_replaced_key). So their members
+//! abstain once another member has kept one, and that member wins a tie against one that was upgraded later.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,6 +63,8 @@ struct Vote {
     digest: StoreDigest,
     is_learner: bool,
     is_checked: bool,
+    /// `None` for a member of 0.2.0.
+    has_kept_replaced_key: Option<bool>,
 }
 
 /// Compares until this member is outvoted or fails its own check, and returns that finding.
@@ -143,13 +148,19 @@ async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
         return Ok(Verdict::Unknown);
     };
     let asking = others.iter().map(|other| ask(member, other, index));
-    let (reply, votes) = tokio::join!(
+    let (reply, mut votes) = tokio::join!(
         answer(member, index),
         futures_util::future::join_all(asking)
     );
     let Some(own) = vote(own, reply?) else {
         return Ok(Verdict::Unknown);
     };
+    let mut kept = votes.iter().flatten().map(|it| it.has_kept_replaced_key);
+    if member.store.may_keep_replaced_key() || kept.any(|it| it == Some(true)) {
+        for vote in &mut votes {
+            vote.take_if(|it| it.has_kept_replaced_key.is_none());
+        }
+    }
     let verdict = verdict(own, &votes);
     if verdict == Verdict::Minority {
         tracing::error!(index, ?own, others = ?votes, "this member's digest is in the minority");
@@ -170,6 +181,7 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
         digest: reply.digest?,
         is_learner: member.is_learner,
         is_checked: reply.is_checked,
+        has_kept_replaced_key: reply.has_kept_replaced_key,
     })
 }
 
@@ -201,6 +213,7 @@ pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestR
     Ok(DigestReply {
         digest: digest.map(encode),
         is_checked: member.is_checked_in_tie.load(Ordering::Relaxed),
+        has_kept_replaced_key: Some(member.store.has_kept_replaced_key()),
     })
 }
 
@@ -208,10 +221,11 @@ pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestR
 fn verdict(own: Vote, others: &[Option<Vote>]) -> Verdict {
     let votes = || others.iter().flatten();
     let weight = |digest: StoreDigest| {
-        let same = votes().chain([&own]).filter(|vote| vote.digest == digest);
+        let mut same = votes().chain([&own]).filter(|vote| vote.digest == digest);
         (
             same.clone().filter(|vote| !vote.is_learner).count(),
-            same.count(),
+            same.clone().count(),
+            same.any(|vote| vote.has_kept_replaced_key == Some(true)),
         )
     };
     let rivals = votes().filter(|vote| vote.digest != own.digest);
@@ -233,6 +247,7 @@ mod tests {
     use super::*;
 
     /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
+    /// `K` has kept a replaced key.
     fn judge(members: &str) -> Verdict {
         let vote = |letter: char| {
             (letter != '-').then(|| Vote {
@@ -242,6 +257,7 @@ mod tests {
                 },
                 is_learner: letter.is_lowercase(),
                 is_checked: true,
+                has_kept_replaced_key: Some(letter == 'K'),
             })
         };
         let votes: Vec<_> = members.chars().map(vote).collect();
@@ -259,6 +275,8 @@ mod tests {
             ("AAB", Verdict::Majority),
             ("AB-", tie),
             ("ABC", tie),
+            ("AK-", Verdict::Minority),
+            ("AAK", Verdict::Majority),
             ("AABB-", tie),
             ("ABB--", Verdict::Minority),
             ("aB", Verdict::Minority),

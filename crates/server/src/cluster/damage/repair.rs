@@ -99,7 +99,7 @@ impl<'a> Repair<'a> {
         let mut logged: Option<Instant> = None;
         loop {
             let (started, mut failures) = (Instant::now(), Vec::new());
-            for peer in spare::peers(self.config) {
+            for peer in self.sources() {
                 self.check_tries()?;
                 match self.replace_from(&peer).await {
                     Ok(()) => return Ok(()),
@@ -121,6 +121,16 @@ impl<'a> Repair<'a> {
             // A transfer that fails late must not keep the other member busy.
             sleep(RETRY.max(started.elapsed() / 2)).await;
         }
+    }
+
+    /// Returns the other members. Each repair begins with another one, because the store of the last source
+    /// may have been wrong.
+    fn sources(&self) -> Vec<Peer> {
+        let mut peers = spare::peers(self.config);
+        let repairs = damage::Checks::load(self.config).repairs as usize;
+        let first = repairs % peers.len().max(1);
+        peers.rotate_left(first);
+        peers
     }
 
     fn check_tries(&self) -> Result<()> {
