@@ -5,10 +5,11 @@
 //! order:
 //!
 //! - every revision above the compacted one, up to the hashed one, and
-//! - those at or below the compacted revision that are visible at the hashed revision.
+//! - those at or below the compacted revision that are visible at the hashed revision. If no key is,
+//!   etcd counts all records that the compaction has left: those visible at the compacted revision.
 //!
 //! Tombstones of the compacted revision itself are left out, because some releases of etcd removed
-//! them. The progress of the compaction does not affect the hash.
+//! them. The progress of a compaction or a flush does not affect the hash.
 //!
 //! The hash is [combined](crate::crc) from the records' own checksums, so it reads no values. Finding damage
 //! on the disk is the job of the [scrub](crate::scrub).
@@ -66,9 +67,7 @@ impl<'a> Hasher<'a> {
         if revision.main > self.revision {
             return;
         }
-        // An empty list means that no compaction is known, as in etcd.
-        let is_old = revision.main <= self.compacted && !self.keep.is_empty();
-        if is_old && self.keep.binary_search(&revision).is_err() {
+        if revision.main <= self.compacted && self.keep.binary_search(&revision).is_err() {
             return;
         }
         if revision.main == self.compacted && record.key.is_tombstone() {

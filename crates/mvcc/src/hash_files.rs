@@ -24,9 +24,13 @@ pub fn hash_files(dir: &Path, revision: i64) -> Result<HashKv> {
     let (generation, tables) = open_files(&mut directory, condition, &options)?;
     let compacted =
         jobs::stored_revision(&tables, FINISHED)?.max(jobs::stored_revision(&tables, SCHEDULED)?);
-    let kept = kept(&generation.segments, revision)?;
-    let has_keys = !kept.is_empty();
-    let mut hasher = Hasher::new(compacted.unwrap_or(-1), revision, &kept);
+    let compacted = compacted.unwrap_or(-1);
+    let mut keep = kept(&generation.segments, revision)?;
+    let has_keys = !keep.is_empty();
+    if !has_keys {
+        keep = kept(&generation.segments, compacted)?;
+    }
+    let mut hasher = Hasher::new(compacted, revision, &keep);
     let mut next = Some(Revision::default());
     while let Some(from) = next {
         let page = generation

@@ -205,8 +205,11 @@ impl Store {
             });
         }
         let revision = if revision == 0 { current } else { revision };
-        let keep = parts.index.keep(revision);
+        let mut keep = parts.index.keep(revision);
         let has_keys = !keep.is_empty();
+        if !has_keys {
+            keep = parts.index.keep(compacted);
+        }
         drop(gate);
         let mut hasher = Hasher::new(compacted, revision, &keep);
         let last = Revision::new(revision, i64::MAX);

@@ -14,6 +14,7 @@ mod follow_closed;
 mod follow_faults;
 mod follow_guards;
 mod follow_users;
+mod hashes;
 mod hosts;
 mod ipv6;
 mod maintenance;

@@ -422,8 +422,6 @@ impl History {
         let revision = self.rng.random_range(0..self.model.current + 1);
         let store = self.store();
         store.wait_compacted(self.model.compacted);
-        // Finishes the deletions.
-        store.flush()?;
         match store.hash_kv(revision) {
             Err(Error::Compacted { .. }) => {
                 assert!(revision > 0 && revision < self.model.compacted);

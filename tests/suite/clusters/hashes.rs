@@ -1,0 +1,101 @@
+//! Healthy members without keys pass the checks for corruption during compactions.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+use kvd_client::Client;
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{programs, wait};
+
+const SOON: Duration = Duration::from_secs(60);
+const CHECKED: &str = "finished peer corruption check";
+
+/// Puts a key twice, deletes it, and compacts all but the last `kept` revisions.
+async fn empty_and_compact(cluster: &Cluster, kept: i64) -> Result<()> {
+    let client = Client::builder(cluster.client_urls()).request_timeout(SOON);
+    let client = client.build()?;
+    client.set("key", "1").await?;
+    client.set("key", "2").await?;
+    let mut kv = cluster.members[0].kv().await?;
+    let delete = DeleteRangeRequest {
+        key: "key".into(),
+        ..DeleteRangeRequest::default()
+    };
+    let header = kv.delete_range(delete).await?.into_inner().header;
+    let revision = header.unwrap_or_default().revision - kept;
+    kv.compact(CompactionRequest {
+        revision,
+        physical: false,
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_hash_has_no_compacted_record_before_the_flush() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let expected = cluster.members[0].hash_kv(0).await?.hash;
+    for _ in 0..10 {
+        empty_and_compact(&cluster, 0).await?;
+        ensure!(cluster.members[0].hash_kv(0).await?.hash == expected);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_leader_raises_no_alarm_about_a_released_member_without_keys() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &["--election-timeout=5000"])?;
+    // A released leader also compares its hash with its own earlier one, which no peer can prevent.
+    cluster.members[0].add_arguments(&["--corrupt-check-time=10ms"]);
+    cluster.members[2].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.start_all().await?;
+    cluster.move_leader(0).await?;
+    let leader = &cluster.members[0];
+    for _ in 0..20 {
+        empty_and_compact(&cluster, 1).await?;
+        let checks = leader.log().matches(CHECKED).count();
+        wait::until("a check", SOON, || async {
+            let log = leader.log();
+            assert!(!log.contains("raising CORRUPT"), "{log}");
+            ensure!(log.matches(CHECKED).count() > checks + 1);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_released_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
+    let mut cluster = Cluster::prepare(2, &["--election-timeout=5000"])?;
+    cluster.members[1].add_arguments(&["--corrupt-check-time=50ms"]);
+    cluster.members[1].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.start_all().await?;
+    cluster.move_leader(0).await?;
+    empty_and_compact(&cluster, 1).await?;
+    let expected = cluster.members[0].hash_kv(0).await?.hash;
+    wait::until("the flush", SOON, || async {
+        ensure!(cluster.members[1].hash_kv(0).await?.hash == expected);
+        Ok(())
+    })
+    .await?;
+    cluster.move_leader(1).await?;
+    let client = Client::builder(cluster.client_urls()).build()?;
+    for peers in [0, 1] {
+        wait::until("a check", SOON, || async {
+            let log = cluster.members[1].log();
+            let line = log.lines().rfind(|line| line.contains(CHECKED));
+            ensure!(
+                line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))),
+                "{line:?}"
+            );
+            Ok(())
+        })
+        .await?;
+        client.set("key", "value").await?;
+    }
+    Ok(())
+}
