@@ -45,9 +45,11 @@ pub fn hash_files(dir: &Path, revision: i64) -> Result<HashKv> {
     Ok(hasher.finish(revision, has_keys))
 }
 
-/// Returns the last revision of each key that exists at `revision`, in order.
+/// Returns the last revision of each key that exists at `revision`, in order. As in the index, a key that
+/// `revision` has deleted and put again does not count.
 fn kept(segments: &Segments, revision: i64) -> Result<Vec<Revision>> {
     let (mut kept, mut key, mut is_kept) = (Vec::new(), Vec::new(), false);
+    let mut is_deleted = false;
     segments.each_key(|change| {
         let changed = change.summary.key;
         if changed.revision().main > revision {
@@ -56,8 +58,10 @@ fn kept(segments: &Segments, revision: i64) -> Result<Vec<Revision>> {
         if is_kept && key == change.key {
             kept.pop();
         }
+        is_deleted &= key == change.key;
+        is_deleted |= changed.is_tombstone() && changed.revision().main == revision;
         change.key.clone_into(&mut key);
-        is_kept = !changed.is_tombstone();
+        is_kept = !changed.is_tombstone() && !is_deleted;
         kept.extend(is_kept.then(|| changed.revision()));
     })?;
     kept.sort_unstable();
@@ -85,6 +89,7 @@ mod tests {
                         .expect("put"),
                 ),
             }
+            txn.delete_range(b"other", b"", false).expect("delete");
             txn.put("other".into(), "x".into(), 0).expect("put");
             txn.end();
             if index % 100 == 60 {
@@ -96,7 +101,7 @@ mod tests {
             });
         }
         let revision = store.current_revision();
-        let hashes = [revision - 10, revision].map(|at| store.hash_history(at).expect("hash"));
+        let hashes = [240, revision - 10, revision].map(|at| store.hash_history(at).expect("hash"));
         store.close();
         drop(writer);
         for expected in hashes {

@@ -459,7 +459,7 @@ impl Index {
                 let is_hashed = entry.keep(at).is_some();
                 kept.has_keys |= is_hashed;
                 kept.has_replaced_key |= !is_hashed && entry.get(at).is_some();
-                kept.revisions.extend(entry.compact(at));
+                entry.compact(at, &mut kept.revisions);
                 !entry.is_empty()
             });
             if slice.is_none() {

@@ -16,6 +16,9 @@
 //! compact(6): {}                                 no revision is left, so the key is removed
 //! ```
 //!
+//! A transaction can delete a key and put it again: `{1.0, 2.0(t)} {2.1}`. Differs from etcd: `compact(2)`
+//! keeps the put as well as the tombstone.
+//!
 //! In most stores, most keys have one live revision. They need only a 32-byte [`Head`]. All others
 //! have a [`History`] on the heap.
 
@@ -223,14 +226,14 @@ impl History {
         )
     }
 
-    fn compact(&mut self, at: i64) -> Option<Revision> {
+    fn compact(&mut self, at: i64) {
         let (index, position) = self.first_kept(at);
         self.ended.drain(..index);
         let generation = self.ended.first_mut().unwrap_or(&mut self.open);
-        let position = position?;
-        generation.changes.drain(..position);
-        generation.changes.shrink_to_fit();
-        generation.changes.first().map(Change::revision)
+        if let Some(position) = position {
+            generation.changes.drain(..position);
+            generation.changes.shrink_to_fit();
+        }
     }
 }
 
@@ -429,29 +432,31 @@ impl KeyIndex {
         }
     }
 
-    /// Removes revisions that are not visible at `at` or above. Returns the remaining revision at
-    /// or below `at`, which may be a tombstone.
-    pub(crate) fn compact(&mut self, at: i64) -> Option<Revision> {
+    /// Removes revisions that are not visible at `at` or above. Adds all remaining revisions at
+    /// or below `at` to `kept`, so that each revision in the index keeps its record.
+    pub(crate) fn compact(&mut self, at: i64, kept: &mut Vec<Revision>) {
         let history = match self {
             KeyIndex::Head(head) => {
                 let revision = head.key_state().modified;
-                return (revision.main <= at).then_some(revision);
+                return kept.extend((revision.main <= at).then_some(revision));
             }
             KeyIndex::History(history) => history,
         };
-        let revisions = history.compact(at);
+        history.compact(at);
+        let generations = history.ended.iter().chain([&history.open]);
+        let changes = generations.flat_map(|generation| &generation.changes);
+        kept.extend(changes.take_while(|it| it.main <= at).map(Change::revision));
         if history.ended.is_empty()
             && history.open.changes.len() == 1
             && let Some(head) = Head::new(history.open.key_state(0), history.lease)
         {
             *self = KeyIndex::Head(head);
         }
-        revisions
     }
 
     /// Returns the revision at or below `at` that counts in a hash at `at`. Unlike
     /// [`Self::compact`] it leaves out a tombstone at `at` itself, as etcd does to agree with its
-    /// older releases.
+    /// older releases. Like etcd, it also leaves out a put at `at` that follows this tombstone.
     pub(crate) fn keep(&self, at: i64) -> Option<Revision> {
         let history = match self {
             KeyIndex::Head(head) => {

@@ -113,7 +113,14 @@ impl goldenscript::Runner for Runner {
                 writeln!(output, "keeps {}", show_or(kept, |kept| kept.to_string()))?;
             }
             "compact" => {
-                let kept = self.key.as_mut().and_then(|key| key.compact(revision.main));
+                let mut kept = Vec::new();
+                if let Some(key) = &mut self.key {
+                    key.compact(revision.main, &mut kept);
+                }
+                let kept = kept
+                    .iter()
+                    .map(Revision::to_string)
+                    .reduce(|a, b| format!("{a}, {b}"));
                 writeln!(output, "keeps {}", show_or(kept, |kept| kept.to_string()))?;
                 self.key.take_if(|key| key.is_empty());
             }
@@ -149,6 +156,8 @@ fn large_numbers_need_a_history() {
     };
     let mut key = KeyIndex::new(key_state, 7);
     assert_eq!(key.latest(), Some((key_state, 7)));
-    assert_eq!(key.compact(9), Some(Revision::new(9, 0)));
+    let mut kept = Vec::new();
+    key.compact(9, &mut kept);
+    assert_eq!(kept, [Revision::new(9, 0)]);
     assert_eq!(key.get(9), Some(key_state));
 }

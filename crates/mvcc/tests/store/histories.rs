@@ -48,7 +48,7 @@ struct Model {
     log: Vec<Change>,
     current: i64,
     compacted: i64,
-    /// The changes that compactions have kept, by their index in the log.
+    /// The changes that etcd's compactions have kept, by their index in the log.
     present: BTreeSet<usize>,
     /// The hashes of compactions, by revision.
     hashes: BTreeMap<i64, HashKv>,
@@ -117,14 +117,20 @@ impl Model {
             .collect()
     }
 
-    /// Returns the puts that are visible at `at`.
+    /// Returns the puts that are visible at `at`. etcd's hash leaves out keys that `at` has deleted before.
     fn hashed(&self, at: i64) -> BTreeSet<usize> {
-        self.newest(at, |change| change.put.is_some())
+        self.newest(at, |change| {
+            let mut same = self
+                .log
+                .iter()
+                .filter(|it| it.key == change.key && it.main == at);
+            change.put.is_some() && same.all(|it| it.put.is_some())
+        })
     }
 
     fn hash(&self, compacted: i64, revision: i64, keep: &BTreeSet<usize>) -> HashKv {
         let mut hash = crc32c::crc32c(b"key");
-        for place in &self.present {
+        for place in self.present.union(keep) {
             let change = &self.log[*place];
             let dropped = change.main <= compacted && !keep.is_empty() && !keep.contains(place);
             let skipped = change.main == compacted && change.put.is_none();
@@ -188,7 +194,9 @@ impl Model {
         while self.hashes.len() > 10 {
             self.hashes.pop_first();
         }
+        let kept = self.hashed(revision);
         let log = &self.log;
+        self.present.extend(&kept);
         self.present
             .retain(|place| log[*place].main > revision || kept.contains(place));
         self.compacted = revision;
@@ -302,7 +310,6 @@ impl History {
         let mut txn = writer.txn();
         let main = model.current + 1;
         assert_eq!(txn.main(), main);
-        let mut deleted = Vec::new();
         let mut sub = 0;
         if let Some((key, end)) = deletes {
             let before = model.range(key, end, main);
@@ -315,8 +322,7 @@ impl History {
                 .map(|kv| (kv.key.clone(), kv.lease))
                 .collect();
             assert_eq!(txn.detached(), leased);
-            deleted = before.into_iter().map(|kv| kv.key).collect();
-            for key in &deleted {
+            for KeyValue { key, .. } in &before {
                 let key = KEYS
                     .iter()
                     .find(|name| name.as_bytes() == key)
@@ -326,10 +332,6 @@ impl History {
             }
         }
         for (key, value, lease) in puts {
-            // No client can put a key that it deletes in the same transaction.
-            if deleted.iter().any(|deleted| deleted == key) {
-                continue;
-            }
             put(&mut txn, model, main, sub, key, Bytes::from(value), lease)?;
             sub += 1;
         }

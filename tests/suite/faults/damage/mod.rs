@@ -3,6 +3,7 @@
 mod random;
 mod refusals;
 mod repairs;
+mod replaced;
 mod stores;
 
 use std::path::PathBuf;
