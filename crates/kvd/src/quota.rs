@@ -1,10 +1,11 @@
-//! `--quota-backend-bytes=auto`: takes the quota from the disk and the memory, at each start.
+//! `--quota-backend-bytes=auto`: takes the quota from the sizes of the disk and the memory.
+//!
+//! Free space does not count, because it changes while the member runs. The reserve guards it.
 
-use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use kvd_mvcc::DiskSpace;
 use kvd_server::Config;
 
 use crate::memory::STORE_TO_INDEX;
@@ -40,25 +41,11 @@ fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
     (by_disk.min(by_memory) / MIB).max(1) * MIB
 }
 
-/// Returns the bytes that `data_dir` may take: its own and the free ones. It need not exist.
+/// Returns the size of the file system of `data_dir`, which need not exist.
 fn disk_bytes(data_dir: &Path) -> io::Result<u64> {
     let existing = data_dir.ancestors().find(|dir| dir.exists());
-    let existing = existing.unwrap_or(Path::new("."));
-    let file_system = rustix::fs::statvfs(existing)?;
-    let free = file_system.f_bavail.saturating_mul(file_system.f_frsize);
-    let own = used_bytes(&data_dir.join("member"), fs::metadata(existing)?.dev());
-    Ok(free.saturating_add(own))
-}
-
-/// Returns the bytes that the files below `dir` take on `device`. Files that cannot be read do not count.
-fn used_bytes(dir: &Path, device: u64) -> u64 {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let bytes = entries.map(|entry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => used_bytes(&entry.path(), device),
-        Ok(metadata) if metadata.dev() == device => metadata.blocks() * 512,
-        _ => 0,
-    });
-    bytes.sum()
+    let size = DiskSpace::of(existing.unwrap_or(Path::new(".")))?.size;
+    size.ok_or_else(|| io::Error::other("the file system reports no size"))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::disk_space::DiskSpace;
 use crate::error::{Error, Result};
 use crate::options::EngineKind;
 
@@ -394,8 +395,7 @@ pub(crate) fn engine_files(dir: &Path) -> Result<Vec<PathBuf>> {
 
 /// Returns the number of bytes that are free on the disk of `path`.
 pub(crate) fn free_bytes(path: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(path).map_err(|error| Error::io(path, error.into()))?;
-    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Ok(DiskSpace::of(path).map_err(io_at(path))?.free)
 }
 
 fn lock(path: &Path) -> Result<File> {

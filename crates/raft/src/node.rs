@@ -87,7 +87,10 @@ impl Node {
         bootstrap: Option<Vec<Member>>,
     ) -> Result<Node> {
         options.validate()?;
-        let snapshots = Arc::new(Receiver::open(options.snapshot_dir.clone())?);
+        let snapshots = Arc::new(Receiver::open(
+            options.snapshot_dir.clone(),
+            options.free_bytes,
+        )?);
         let stalled = Arc::new(watch::Sender::new(false));
         let position = state_machine.position();
         let mut log = open_log(&options, position, bootstrap.as_deref(), &stalled).await?;

@@ -2,7 +2,7 @@
 //! with reasons.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -31,6 +31,8 @@ pub struct Options {
     pub has_begun: bool,
     /// Folder for received snapshots until they are installed. Leftovers are removed at the start.
     pub snapshot_dir: PathBuf,
+    /// Returns the free bytes on the disk of a folder, or `None` if it cannot be measured.
+    pub free_bytes: fn(&Path) -> Option<u64>,
     /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Election timeout. A follower that hears nothing from the leader for this long, or up to

@@ -230,6 +230,7 @@ fn raft_options(
         vote_copy: config.member_dir().join(log_location::VOTE_COPY),
         has_begun: log_location::has_begun(config),
         snapshot_dir: config.member_dir().join("snap"),
+        free_bytes: |dir| Some(kvd_mvcc::DiskSpace::of(dir).ok()?.free),
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,
         pre_vote: config.pre_vote,

@@ -172,6 +172,35 @@ async fn the_automatic_quota_follows_the_disk_and_the_memory() -> Result<()> {
         ensure!(mebibytes.contains(&quota), "{quota} MiB");
         put(&cluster.members[0], "a", 1_000_000).await?;
         cluster.members[0].kill()?;
+        let foreign = cluster.members[0].data_dir().join("foreign");
+        std::fs::write(foreign, vec![1; 16 << 20])?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs tmpfs"]
+async fn a_file_system_without_a_size_is_not_full() -> Result<()> {
+    let flags = [
+        "--quota-backend-bytes=auto",
+        "--snapshot-count=10",
+        "--snapshot-catchup-entries=5",
+    ];
+    let mut cluster = Cluster::prepare(3, &flags)?;
+    let _disk = Tmpfs::mount(&cluster.members[2].data_dir(), 0)?;
+    cluster.start_all().await?;
+    ensure!(cluster.members[2].status().await?.db_size_quota == 2 << 30);
+    cluster.members[2].terminate(SOON).await?;
+    let leader = &cluster.members[cluster.leader().await?];
+    for _ in 0..30 {
+        put(leader, "a", 10_000).await?;
+    }
+    leader.cut_log(SOON).await?;
+    cluster.restart(2).await?;
+    cluster.equal_hashes(SOON).await?;
+    for command in [&["compaction", "--physical", "30"][..], &["defrag"]] {
+        let output = cluster.members[2].kvctl(command)?;
+        ensure!(output.status.success(), "{output:?}");
     }
     Ok(())
 }

@@ -63,6 +63,7 @@ impl Drop for ReceivedFile {
 /// Receives snapshots into a folder, one at a time.
 pub(crate) struct Receiver {
     dir: PathBuf,
+    free_bytes: fn(&Path) -> Option<u64>,
     latest: Mutex<Weak<Download>>,
     /// The time and the wanted bytes of the last snapshot, if the disk had no room for it.
     refusal: Mutex<Option<(Instant, u64)>>,
@@ -70,7 +71,10 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     /// Creates the folder and removes files of interrupted transfers.
-    pub(crate) fn open(dir: PathBuf) -> Result<Receiver, Error> {
+    pub(crate) fn open(
+        dir: PathBuf,
+        free_bytes: fn(&Path) -> Option<u64>,
+    ) -> Result<Receiver, Error> {
         let failed = |what: &str| {
             let what = format!("{what} {}", dir.display());
             move |error| Error::io(what, error)
@@ -84,6 +88,7 @@ impl Receiver {
         }
         Ok(Receiver {
             dir,
+            free_bytes,
             latest: Mutex::default(),
             refusal: Mutex::default(),
         })
@@ -93,10 +98,9 @@ impl Receiver {
     /// and for the store that is made of it, while the old store is still there. On a full disk the
     /// old store could not be written either.
     fn check_room(&self, bytes: u64) -> Result<(), String> {
-        let Ok(disk) = rustix::fs::statvfs(&self.dir) else {
+        let Some(free) = (self.free_bytes)(&self.dir) else {
             return Ok(());
         };
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let wanted = bytes.saturating_mul(2);
         *self.refusal.lock() = (free < wanted).then(|| (Instant::now(), wanted));
         if free >= wanted {
@@ -339,7 +343,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary folder");
         fs::write(dir.path().join("1-0.part"), b"half").expect("write");
         fs::write(dir.path().join("keep.me"), b"x").expect("write");
-        Receiver::open(dir.path().to_owned()).expect("open");
+        Receiver::open(dir.path().to_owned(), |_| Some(1 << 30)).expect("open");
         assert!(!dir.path().join("1-0.part").exists());
         assert!(dir.path().join("keep.me").exists());
     }

@@ -113,6 +113,7 @@ impl TestMember {
                 failures.lock().extend(ids.iter().map(|id| (*id, failure)));
             }),
             purgeable_index: self.state.purgeable.clone(),
+            free_bytes: |_| None,
             space_is_tight: Arc::default(),
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id, true)),
             origin: None,

@@ -23,6 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use kvd_mvcc::DiskSpace;
+
 /// Largest reserve on the disk of the store, and on a separate disk of the log.
 const STORE_RESERVE_MAX: u64 = 256 << 20;
 const LOG_RESERVE_MAX: u64 = 64 << 20;
@@ -89,11 +91,11 @@ impl Disk {
     }
 
     fn room(&self) -> io::Result<Room> {
-        let file_system = rustix::fs::statvfs(&self.path)?;
+        let space = DiskSpace::of(&self.path)?;
         Ok(Room {
             path: self.path.clone(),
-            free: file_system.f_bavail.saturating_mul(file_system.f_frsize),
-            reserve: self.reserve(file_system.f_blocks.saturating_mul(file_system.f_frsize)),
+            free: space.free,
+            reserve: self.reserve(space.size.unwrap_or(0)),
         })
     }
 }
@@ -211,8 +213,9 @@ impl Space {
     }
 
     fn make_reserve(&self) -> io::Result<()> {
-        let file_system = rustix::fs::statvfs(&self.disks[0].path)?;
-        let disk_bytes = file_system.f_blocks.saturating_mul(file_system.f_frsize);
+        let Some(disk_bytes) = DiskSpace::of(&self.disks[0].path)?.size else {
+            return Ok(());
+        };
         let bytes = (disk_bytes / HELD_PART).clamp(1, HELD_MAX);
         if fs::metadata(&self.held).is_ok_and(|held| held.len() >= bytes) {
             return Ok(());
