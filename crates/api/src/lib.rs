@@ -26,6 +26,7 @@ pub mod health;
 pub mod pb;
 pub mod quota;
 pub mod secret;
+pub mod settings_file;
 pub mod standing;
 pub mod text_file;
 #[cfg(feature = "server")]

@@ -3,11 +3,20 @@
 use std::io;
 use std::path::Path;
 
-/// Reads a text file.
+use crate::settings_file;
+
+/// Reads a text file for a start, as [`settings_file::load`] does.
+///
+/// Errors: those of the file system and of [`decode`].
+pub fn load(path: &Path) -> io::Result<String> {
+    decode(settings_file::load(path)?)
+}
+
+/// Reads the current content of a text file.
 ///
 /// Errors: those of the file system and of [`decode`].
 pub fn read(path: &Path) -> io::Result<String> {
-    decode(std::fs::read(path)?)
+    decode(settings_file::reload(path)?)
 }
 
 /// Decodes the content of a text file.

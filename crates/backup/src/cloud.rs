@@ -249,7 +249,7 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
         action: format!("use AWS_CA_BUNDLE {path:?}"),
         problem,
     };
-    let pem = kvd_api::text_file::read(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
+    let pem = kvd_api::text_file::load(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
     let certificates =
         Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| wrong(describe(&error)))?;
     if certificates.is_empty() {

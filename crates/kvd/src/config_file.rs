@@ -15,8 +15,7 @@
 
 mod plain;
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use kvd_api::secret::HIDDEN;
@@ -69,10 +68,7 @@ pub fn read(path: &Path) -> Result<Assignments> {
 
 /// Reads the file. Refuses one that is too long for a config file.
 fn read_short(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?
-        .take(BYTES_MAX + 1)
-        .read_to_end(&mut bytes)?;
+    let bytes = kvd_api::settings_file::load_at_most(path, BYTES_MAX + 1)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io::Error::other("it is longer than 1 MiB"));
     }

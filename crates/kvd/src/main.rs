@@ -20,6 +20,10 @@ fn main() -> ExitCode {
     // resident memory, and more time to clear it. If the kernel cannot turn them off, only memory
     // is lost.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+    if let Err(error) = repair::import_settings() {
+        eprintln!("kvd has lost its settings: {error}; start it again to repair the damage");
+        return EXIT_FAILURE.into();
+    }
     let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let arguments: Vec<String> = std::env::args_os().map(lossy).collect();
     let environment: Environment = std::env::vars_os()

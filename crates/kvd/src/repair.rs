@@ -2,19 +2,28 @@
 //!
 //! The process replaces itself and keeps its ID, so it needs no supervisor. It does not only open the member
 //! again, because an engine that has met damage may hold locks, threads and memory for ever.
+//!
+//! The new process gets the [files of the settings](settings_file) as its standard input. That is a file in
+//! memory, so keys reach neither a disk nor the environment.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
 use kvd_api::error::passed_on;
 use kvd_api::health::REPAIRING;
+use kvd_api::settings_file;
 use kvd_gateway::Waiting;
 use kvd_server::Config;
 use kvd_server::cluster::damage::repair;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::auto::early::{BootstrapServer, Ports};
+
+/// The variable that tells a process that it has replaced another one.
+const RESTARTED: &str = "_KVD_RESTARTED";
 
 struct Repairing;
 
@@ -46,7 +55,7 @@ pub(crate) async fn run(config: &Config, ports: &Ports<'_>) -> anyhow::Result<()
     Ok(repaired?)
 }
 
-/// Runs the program again with the same arguments, in place of this process. Returns only if that fails.
+/// Runs the program again with the same settings, in place of this process. Returns only if that fails.
 pub fn restart() -> io::Error {
     // The second path also leads to a program whose file an update has replaced.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
@@ -55,5 +64,32 @@ pub fn restart() -> io::Error {
     if let Some(name) = arguments.next() {
         command.arg0(name);
     }
-    command.args(arguments).exec()
+    match export_settings() {
+        Ok(settings) => command
+            .args(arguments)
+            .env(RESTARTED, "1")
+            .stdin(settings)
+            .exec(),
+        Err(error) => error,
+    }
+}
+
+fn export_settings() -> io::Result<File> {
+    let mut file = File::from(memfd_create("kvd-settings", MemfdFlags::CLOEXEC)?);
+    file.write_all(&settings_file::export())?;
+    file.rewind()?;
+    Ok(file)
+}
+
+/// Takes over the settings of the process before a [`restart`], if there was one.
+///
+/// Errors: they cannot be read.
+pub fn import_settings() -> io::Result<()> {
+    if std::env::var_os(RESTARTED).is_none() {
+        return Ok(());
+    }
+    let mut exported = Vec::new();
+    io::stdin().read_to_end(&mut exported)?;
+    rustix::fs::ftruncate(io::stdin(), 0)?;
+    settings_file::import(&exported)
 }

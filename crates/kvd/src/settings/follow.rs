@@ -43,7 +43,14 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
                  --listen-client-urls",
             ));
         }
-        (Some(certificate), Some(key)) => tls = tls.identity(certificate, key),
+        (Some(certificate), Some(key)) => {
+            let texts = (load(&certificate)?, load(&key)?);
+            tls = if certificate.is_file() && key.is_file() {
+                tls.identity(certificate, key)
+            } else {
+                tls.identity_pem(texts.0, texts.1)
+            };
+        }
         (None, None) if authority.is_none() => return Ok(builder),
         (None, None) => {}
         _ => {
@@ -53,9 +60,21 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
         }
     }
     if let Some(authority) = authority {
-        tls = tls.ca(authority);
+        let text = load(&authority)?;
+        tls = if authority.is_file() {
+            tls.ca(authority)
+        } else {
+            tls.ca_pem(text)
+        };
     }
     Ok(builder.tls(tls))
+}
+
+/// Reads a TLS file. The client needs the text of a pipe, and of a file that was removed before a repair. It
+/// reads other files for each connection.
+fn load(path: &std::path::Path) -> Result<Vec<u8>> {
+    kvd_api::settings_file::load(path)
+        .map_err(|error| unusable(format!("--follow: open {}: {error}", path.display())))
 }
 
 /// Returns true if no client can come without a certificate.

@@ -31,7 +31,7 @@ pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
     };
     let password = if name.ends_with("_FILE") {
         // The error leaves the path out, because it may be the password by mistake.
-        let text = kvd_api::text_file::read(Path::new(value))
+        let text = kvd_api::text_file::load(Path::new(value))
             .map_err(|error| unusable(format!("{name}: cannot read the file: {error}")))?;
         text.trim_end_matches(['\r', '\n']).to_owned()
     } else {

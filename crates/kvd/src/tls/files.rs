@@ -3,12 +3,16 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use kvd_api::settings_file;
 use kvd_server::datadir::directories::explain;
 use rustls::pki_types::pem::{Error as PemError, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 
 use super::error::{Error, bad_file};
 use super::options::Options;
+
+/// [`settings_file::load`] or [`settings_file::reload`].
+type Reader = fn(&Path) -> std::io::Result<Vec<u8>>;
 
 /// The bytes of all files of one port. They include keys, so they must never be printed.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -25,21 +29,37 @@ impl Contents {
     /// Reads every file in `options`.
     ///
     /// Errors: [`Error::Read`] for the first file that cannot be read.
-    pub(super) fn read(options: &Options) -> Result<Contents, Error> {
+    pub(super) fn read(options: &Options, reader: Reader) -> Result<Contents, Error> {
         Ok(Contents {
-            cert: read(&options.cert_file)?,
-            key: read(&options.key_file)?,
-            client_cert: read(&options.client_cert_file)?,
-            client_key: read(&options.client_key_file)?,
-            trusted_ca: read(&options.trusted_ca_file)?,
-            crl: read(&options.crl_file)?,
+            cert: read(&options.cert_file, reader)?,
+            key: read(&options.key_file, reader)?,
+            client_cert: read(&options.client_cert_file, reader)?,
+            client_key: read(&options.client_key_file, reader)?,
+            trusted_ca: read(&options.trusted_ca_file, reader)?,
+            crl: read(&options.crl_file, reader)?,
         })
+    }
+
+    /// Records that these contents are in use, so that a repair goes on with them.
+    pub(super) fn adopt(&self, options: &Options) {
+        for file in [
+            (&options.cert_file, &self.cert),
+            (&options.key_file, &self.key),
+            (&options.client_cert_file, &self.client_cert),
+            (&options.client_key_file, &self.client_key),
+            (&options.trusted_ca_file, &self.trusted_ca),
+            (&options.crl_file, &self.crl),
+        ] {
+            if let (Some(path), Some(content)) = file {
+                settings_file::adopt(path, content);
+            }
+        }
     }
 }
 
-fn read(path: &Option<PathBuf>) -> Result<Option<Vec<u8>>, Error> {
+fn read(path: &Option<PathBuf>, reader: Reader) -> Result<Option<Vec<u8>>, Error> {
     let Some(path) = path else { return Ok(None) };
-    match std::fs::read(path) {
+    match reader(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(source) => Err(Error::Read {
             path: path.clone(),

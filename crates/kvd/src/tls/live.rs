@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
+use kvd_api::settings_file;
 use kvd_server::telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tracing::{error, info, warn};
@@ -86,8 +87,7 @@ impl Live {
         if !options.is_empty() {
             options.check()?;
         }
-        let marks = FileStamps::read(&options);
-        let contents = Contents::read(&options)?;
+        let contents = Contents::read(&options, settings_file::load)?;
         let material = Material::build(&options, &contents)?;
         let live = Live {
             port,
@@ -96,7 +96,8 @@ impl Live {
             registry: Registry::default(),
             metrics,
             reading: Mutex::new(Reading {
-                marks,
+                // After a repair the contents may be older than the files, so the first check reads those.
+                marks: FileStamps::default(),
                 at: Instant::now(),
                 contents,
                 trouble: None,
@@ -169,7 +170,7 @@ impl Live {
         }
         reading.marks = marks;
         reading.at = Instant::now();
-        let contents = match Contents::read(&self.options) {
+        let contents = match Contents::read(&self.options, settings_file::reload) {
             Ok(contents) => contents,
             Err(error) => {
                 self.failed(&mut reading, None, error.to_string());
@@ -200,6 +201,7 @@ impl Live {
             Ok(material) => {
                 self.material.store(Arc::new(material));
                 self.generation.fetch_add(1, Ordering::AcqRel);
+                contents.adopt(&self.options);
                 reading.contents = contents;
                 reading.trouble = None;
                 drop(reading);

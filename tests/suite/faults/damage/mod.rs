@@ -4,6 +4,7 @@ mod random;
 mod refusals;
 mod repairs;
 mod replaced;
+mod settings;
 mod stores;
 
 use std::path::PathBuf;

@@ -5,10 +5,11 @@
 //! account.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::secret::Secret;
+use kvd_api::{settings_file, text_file};
 use kvd_client::{Builder, Client, WireError};
 use parking_lot::Mutex;
 
@@ -31,7 +32,7 @@ impl Account {
     ///
     /// Errors: the file cannot be read.
     pub fn read(user: Secret, password_file: PathBuf) -> io::Result<Account> {
-        let password = Mutex::new(read_password(&password_file)?);
+        let password = Mutex::new(password_in(&text_file::load(&password_file)?));
         Ok(Account {
             user,
             password_file,
@@ -46,15 +47,15 @@ impl Account {
 
     /// Returns the password in the file, or `None` if that cannot be read.
     fn stored_password(&self) -> Option<Secret> {
-        kvd_raft::let_others_run(|| read_password(&self.password_file))
+        kvd_raft::let_others_run(|| text_file::read(&self.password_file))
+            .map(|text| password_in(&text))
             .inspect_err(|error| tracing::debug!(%error, "cannot read --follow-password-file"))
             .ok()
     }
 }
 
-fn read_password(file: &Path) -> io::Result<Secret> {
-    let text = kvd_api::text_file::read(file)?;
-    Ok(Secret::new(text.trim_end_matches(['\r', '\n'])))
+fn password_in(text: &str) -> Secret {
+    Secret::new(text.trim_end_matches(['\r', '\n']))
 }
 
 /// Gives the clients the password in the file, if it is another one and the source cluster refuses theirs.
@@ -71,6 +72,7 @@ pub(super) async fn reload_password(source: &SourceCluster, client: &Client) {
         for client in source.clients() {
             client.set_user(account.user.expose(), next.expose());
         }
+        settings_file::adopt(&account.password_file, next.expose().as_bytes());
         *account.password.lock() = next;
     }
 }
