@@ -53,7 +53,11 @@ impl Identity {
                 let chain: Result<Vec<_>, _> =
                     CertificateDer::pem_slice_iter(certificate.cert.as_bytes()).collect();
                 let key = PrivateKeyDer::from_pem_slice(certificate.key.as_bytes())?;
-                builder.with_client_auth_cert(chain?, key)?
+                builder.with_client_cert_resolver(kvd_tls::identity(
+                    chain?,
+                    key,
+                    &kvd_tls::provider::all(),
+                )?)
             }
         };
         config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();

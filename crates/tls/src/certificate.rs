@@ -75,16 +75,6 @@ impl Certificate {
         };
         Ok(certificate)
     }
-
-    /// Returns true if it is valid at `now`, in seconds since 1970, and allowed for clients or for
-    /// servers.
-    pub fn is_usable(&self, now: i64, by_client: bool) -> bool {
-        let is_meant = match by_client {
-            true => self.usable.by_clients,
-            false => self.usable.by_servers,
-        };
-        is_meant && (self.not_before..=self.not_after).contains(&now)
-    }
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {

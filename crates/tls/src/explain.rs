@@ -137,21 +137,10 @@ const UNKNOWN_EXTENSION: &str =
 /// Explains the errors of webpki that rustls passes on, by their names. Other texts stay as they are.
 fn of_chain(name: &str) -> String {
     let text = match name {
-        "CaUsedAsEndEntity" => {
-            "the certificate is marked CA:TRUE, and is not valid or not signed directly by a trusted CA: \
-             check the CA file and the dates, or issue it with basicConstraints=CA:FALSE"
-        }
-        "EndEntityUsedAsCa" => {
-            "the issuer of the certificate is no CA: issue that one with basicConstraints=CA:TRUE"
-        }
-        "UnsupportedCertVersion" => {
-            "the certificate has version 1, and is not valid or not signed directly by a trusted CA: check \
-             the CA file and the dates, or issue it with a subjectAltName"
+        "CaUsedAsEndEntity" | "UnsupportedCertVersion" => {
+            "the certificate's CA has name constraints: issue it with basicConstraints=CA:FALSE"
         }
         "UnsupportedCriticalExtension" => UNKNOWN_EXTENSION,
-        "PathLenConstraintViolated" => {
-            "the certificate's chain is longer than the pathlen of its CA allows"
-        }
         "NameConstraintViolation" => "the certificate has a name that its CA may not sign",
         _ if name.contains(' ') => name,
         _ => return format!("the certificate is malformed ({name}): issue a new one"),

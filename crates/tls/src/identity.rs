@@ -7,7 +7,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{Error, InconsistentKeys};
 
-use crate::direct;
+use crate::der;
 
 /// Combines a certificate, its chain, and its key. webpki need not be able to read the certificate,
 /// because only the other side has to judge it.
@@ -20,7 +20,7 @@ pub fn identity(
 ) -> Result<Arc<SingleCertAndKey>, Error> {
     let key = provider.key_provider.load_private_key(key)?;
     let leaf = chain.first().ok_or(Error::NoCertificatesPresented)?;
-    if let (Some(public), Some(named)) = (key.public_key(), direct::key_of(leaf))
+    if let (Some(public), Some(named)) = (key.public_key(), der::key_of(leaf))
         && public != named
     {
         return Err(InconsistentKeys::KeyMismatch.into());

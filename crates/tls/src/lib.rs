@@ -2,7 +2,7 @@
 //! certificates.
 //!
 //! [`provider`] selects the cryptography. [`Roots`] are the trusted certificates. [`ServerTrust`]
-//! checks a server's certificate as Go's `crypto/x509` does: webpki finds a chain to a trusted
+//! checks a server's certificate as Go's `crypto/x509` does: it finds a chain to a trusted
 //! certificate, and [`names`] compares the name. [`Certificate`] reads the parts of a certificate
 //! that rules and log lines need. [`identity()`] and [`signature`] also accept certificates that Go
 //! accepts and webpki cannot read. [`explain()`] puts the errors of rustls into words.
@@ -11,7 +11,8 @@
 //! (`kvd/tls`). The client's options are in `kvd-client`.
 
 mod certificate;
-mod direct;
+mod chain;
+mod der;
 mod explain;
 mod identity;
 pub mod names;
@@ -20,7 +21,8 @@ pub mod signature;
 mod trust;
 
 pub use certificate::{Certificate, Usable, read_revoked};
-pub use direct::has_issued;
+pub use chain::Purpose;
+pub use der::has_issued;
 pub use explain::{explain, explain_io, explain_pem, explain_within};
 pub use identity::{identity, is_encrypted};
 pub use trust::{Roots, ServerTrust};

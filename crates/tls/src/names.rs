@@ -24,7 +24,7 @@ pub fn verify(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Er
         Ok(leaf) => verify_server_name(&leaf, name),
         // webpki cannot read the certificate.
         Err(_) if has_exactly(leaf, name) => Ok(()),
-        Err(error) => Err(error),
+        Err(_) => Err(CertificateError::NotValidForName.into()),
     };
     match verified {
         Err(_) if has_wildcard(leaf, name) => Ok(()),
@@ -45,18 +45,8 @@ fn has_exactly(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     })
 }
 
-/// Returns true if the name is the only problem that rustls found.
-pub fn is_about_names(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::InvalidCertificate(
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-        )
-    )
-}
-
 /// Returns true if `leaf` has a name with a star that matches `name`.
-pub fn has_wildcard(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+fn has_wildcard(leaf: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     let ServerName::DnsName(host) = name else {
         return false;
     };
@@ -127,7 +117,7 @@ mod tests {
         }
         for name in ["etcd", "a.b.etcd", "etcd-0.other", "127.0.0.1"] {
             let refused = verify(name).expect_err(name);
-            assert!(is_about_names(&refused), "{name}: {refused:?}");
+            assert!(crate::explain(&refused).contains("not for"), "{refused:?}");
         }
     }
 }

@@ -6,7 +6,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error};
 
-use crate::direct;
+use crate::der;
 
 /// Checks that the key of `certificate` has signed `message`, by the rules of TLS 1.2.
 ///
@@ -21,9 +21,9 @@ pub fn verify_tls12(
         Err(refused) if ParsedCertificate::try_from(certificate).is_err() => refused,
         verified => return verified,
     };
-    let info = direct::key_of(certificate).ok_or(refused)?;
+    let info = der::key_of(certificate).ok_or(refused)?;
     let bad = Error::InvalidCertificate(CertificateError::BadSignature);
-    let (algorithm, key) = direct::public_key(&info).ok_or_else(|| bad.clone())?;
+    let (algorithm, key) = der::public_key(&info).ok_or_else(|| bad.clone())?;
     let schemes = algorithms.mapping.iter();
     let of_scheme = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
     let mut verifiers = of_scheme.flat_map(|(_, verifiers)| verifiers.iter());
@@ -50,7 +50,7 @@ pub fn verify_tls13(
 ) -> Result<HandshakeSignatureValid, Error> {
     match crypto::verify_tls13_signature(message, certificate, signed, algorithms) {
         Err(refused) if ParsedCertificate::try_from(certificate).is_err() => {
-            let key = direct::key_of(certificate).ok_or(refused)?;
+            let key = der::key_of(certificate).ok_or(refused)?;
             crypto::verify_tls13_signature_with_raw_key(message, &key, signed, algorithms)
         }
         verified => verified,

@@ -1,30 +1,21 @@
-//! Decides if a certificate is trusted.
-//!
-//! webpki checks the chain. Three rules of Go are added, because etcd's users rely on them:
-//!
-//! - A trusted certificate is accepted as a server's own, even if it may sign others. `openssl req
-//!   -x509` creates such certificates.
-//! - A certificate that webpki cannot read may be valid ([`direct`]).
-//! - A name with a star may have only one label after the star ([`names`]).
-//!
-//! Source: Go's `crypto/x509`, `Certificate.Verify`.
+//! The trusted certificates, and the checks of a server's certificate.
 
 use std::fmt;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 
-use crate::certificate::Certificate;
-use crate::{direct, explain, names, signature};
+use crate::chain::Purpose;
+use crate::{explain, names, signature};
 
 /// The trusted certificates.
 #[derive(Debug)]
 pub struct Roots {
-    store: Arc<RootCertStore>,
+    /// The subject of each certificate.
+    subjects: Vec<DistinguishedName>,
     certificates: Vec<CertificateDer<'static>>,
 }
 
@@ -39,7 +30,7 @@ impl Roots {
             added.map_err(|error| format!("certificate {}: {}", at + 1, explain(&error)))?;
         }
         Ok(Roots {
-            store: Arc::new(store),
+            subjects: store.subjects(),
             certificates,
         })
     }
@@ -48,39 +39,32 @@ impl Roots {
     ///
     /// Errors: the reason why there are none.
     pub fn of_system() -> Result<Roots, String> {
-        let native = rustls_native_certs::load_native_certs();
+        let mut native = rustls_native_certs::load_native_certs();
         let mut store = RootCertStore::empty();
-        let (added, _) = store.add_parsable_certificates(native.certs.iter().cloned());
-        if added == 0 {
+        native.certs.retain(|it| store.add(it.clone()).is_ok());
+        if store.is_empty() {
             let why: Vec<String> = native.errors.iter().map(ToString::to_string).collect();
             return Err(why.join("; "));
         }
         Ok(Roots {
-            store: Arc::new(store),
+            subjects: store.subjects(),
             certificates: native.certs,
         })
     }
 
-    /// The trusted certificates that may issue others, for webpki.
-    pub fn store(&self) -> Arc<RootCertStore> {
-        Arc::clone(&self.store)
+    /// The subjects, from which a client can tell which certificate to show.
+    pub fn subjects(&self) -> &[DistinguishedName] {
+        &self.subjects
     }
 
-    /// Returns true if `leaf` is valid although webpki refuses it. It must be valid at `now` and
-    /// allowed for this use. It is either trusted itself, or issued by a trusted certificate and
-    /// unreadable for webpki.
-    pub fn vouch(
-        &self,
-        leaf: &CertificateDer<'_>,
-        now: UnixTime,
-        by_client: bool,
-        algorithms: &WebPkiSupportedAlgorithms,
-    ) -> bool {
-        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        if self.certificates.iter().any(|root| root == leaf) {
-            return Certificate::read(leaf).is_ok_and(|leaf| leaf.is_usable(now, by_client));
-        }
-        direct::is_issued(leaf, &self.certificates, now, by_client, algorithms)
+    pub(crate) fn contains(&self, certificate: &CertificateDer<'_>) -> bool {
+        self.certificates.iter().any(|root| root == certificate)
+    }
+
+    /// Returns the certificates with this subject.
+    pub(crate) fn named(&self, name: &[u8]) -> impl Iterator<Item = &CertificateDer<'static>> {
+        let all = self.subjects.iter().zip(&self.certificates);
+        all.filter_map(move |(subject, root)| (subject.as_ref() == name).then_some(root))
     }
 }
 
@@ -96,7 +80,6 @@ pub struct ServerTrust {
 }
 
 struct Trusted {
-    chain: Arc<WebPkiServerVerifier>,
     roots: Arc<Roots>,
     rule: Rule,
 }
@@ -113,11 +96,11 @@ impl ServerTrust {
         + Sync
         + 'static,
     ) -> Result<ServerTrust, String> {
-        let chain =
-            WebPkiServerVerifier::builder_with_provider(roots.store(), Arc::clone(provider));
+        if roots.certificates.is_empty() {
+            return Err("there is no certificate to trust".to_owned());
+        }
         Ok(ServerTrust {
             trusted: Some(Trusted {
-                chain: chain.build().map_err(|error| error.to_string())?,
                 roots,
                 rule: Box::new(rule),
             }),
@@ -146,21 +129,14 @@ impl ServerCertVerifier for ServerTrust {
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(Trusted { chain, roots, rule }) = &self.trusted else {
+        let Some(Trusted { roots, rule }) = &self.trusted else {
             return Ok(ServerCertVerified::assertion());
         };
-        match chain.verify_server_cert(leaf, others, name, ocsp, now) {
-            Ok(_) => {}
-            // The name is checked last, so everything else is valid.
-            Err(error) if names::is_about_names(&error) && names::has_wildcard(leaf, name) => {}
-            Err(_) if roots.vouch(leaf, now, false, &self.algorithms) => {
-                names::verify(leaf, name)?;
-            }
-            Err(error) => return Err(error),
-        }
+        roots.verify(leaf, others, Purpose::Server, now, &self.algorithms)?;
+        names::verify(leaf, name)?;
         rule(leaf, others)?;
         Ok(ServerCertVerified::assertion())
     }

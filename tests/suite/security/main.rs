@@ -3,6 +3,7 @@
 
 mod auth;
 mod certs;
+mod chains;
 mod production;
 mod secrets;
 mod tls;

@@ -12,6 +12,7 @@ use http::StatusCode;
 use http::header::AUTHORIZATION;
 use kvd_raft::{Connection, Dialing};
 use kvd_server::features::autopilot::DesiredSource;
+use kvd_tls::{Roots, ServerTrust};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use serde_json::Value;
@@ -117,19 +118,18 @@ async fn read(path: &Path) -> Result<String, String> {
 fn dial((host, port): (String, u16), authority: String) -> Dialing {
     Box::pin(async move {
         let other = std::io::Error::other::<String>;
-        let mut roots = rustls::RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-            let certificate = certificate
-                .map_err(|error| other(format!("its CA: {}", kvd_tls::explain_pem(&error))))?;
-            roots
-                .add(certificate)
-                .map_err(|error| other(format!("its CA: {}", kvd_tls::explain(&error))))?;
-        }
+        let certificates = CertificateDer::pem_slice_iter(authority.as_bytes())
+            .collect::<Result<_, _>>()
+            .map_err(|error| other(format!("its CA: {}", kvd_tls::explain_pem(&error))))?;
         let provider = kvd_tls::provider::shared();
+        let trust = Roots::new(certificates)
+            .and_then(|roots| ServerTrust::new(Arc::new(roots), &provider, |_, _| Ok(())))
+            .map_err(|why| other(format!("its CA: {why}")))?;
         let config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| other(error.to_string()))?
-            .with_root_certificates(roots)
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(trust))
             .with_no_client_auth();
         let name = ServerName::try_from(host.clone()).map_err(|error| other(error.to_string()))?;
         let connection = TcpStream::connect((host.as_str(), port)).await?;

@@ -228,8 +228,8 @@ fn accepting(
                 Some(roots) => Arc::clone(roots),
                 None => system_roots()?,
             };
-            let made = ClientVerifier::new(roots, Arc::clone(rules), Arc::clone(provider));
-            Some(Arc::new(made.map_err(refused)?))
+            let verifier = ClientVerifier::new(roots, Arc::clone(rules), provider);
+            Some(Arc::new(verifier))
         }
     };
     let builder = match &verifier {

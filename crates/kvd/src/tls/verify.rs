@@ -11,11 +11,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use kvd_tls::{Certificate, Roots, ServerTrust, names, signature};
+use kvd_tls::{Certificate, Purpose, Roots, ServerTrust, names, signature};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
@@ -100,7 +99,6 @@ fn hexadecimal(bytes: &[u8]) -> String {
 /// Verifies the certificates of clients and members that connect to this one.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    chain: Arc<dyn ClientCertVerifier>,
     roots: Arc<Roots>,
     rules: Arc<Rules>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -110,16 +108,13 @@ impl ClientVerifier {
     pub(super) fn new(
         roots: Arc<Roots>,
         rules: Arc<Rules>,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<ClientVerifier, String> {
-        let algorithms = provider.signature_verification_algorithms;
-        let chain = WebPkiClientVerifier::builder_with_provider(roots.store(), provider).build();
-        Ok(ClientVerifier {
-            chain: chain.map_err(|error| error.to_string())?,
+        provider: &CryptoProvider,
+    ) -> ClientVerifier {
+        ClientVerifier {
             roots,
             rules,
-            algorithms,
-        })
+            algorithms: provider.signature_verification_algorithms,
+        }
     }
 
     /// Checks the certificates of an open connection again.
@@ -140,7 +135,7 @@ fn now() -> UnixTime {
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        self.roots.subjects()
     }
 
     fn verify_client_cert(
@@ -149,11 +144,8 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Err(error) = self.chain.verify_client_cert(leaf, others, now)
-            && !self.roots.vouch(leaf, now, true, &self.algorithms)
-        {
-            return Err(error);
-        }
+        self.roots
+            .verify(leaf, others, Purpose::Client, now, &self.algorithms)?;
         self.rules.check(leaf, others)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -177,7 +169,7 @@ impl ClientCertVerifier for ClientVerifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }
 

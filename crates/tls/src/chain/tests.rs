@@ -5,10 +5,10 @@ use rcgen::{
 use rustls::server::ParsedCertificate;
 
 use super::*;
-use crate::provider;
+use crate::der::{element, key_of};
 
 /// A day in 2020 on which all certificates here are valid.
-const NOW: i64 = 1_580_000_000;
+const NOW: u64 = 1_580_000_000;
 
 struct Authority {
     params: CertificateParams,
@@ -74,9 +74,20 @@ fn with_any_use(params: &mut CertificateParams) {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
 }
 
-fn is_good(leaf: &CertificateDer<'_>, trusted: &[CertificateDer<'_>], by_client: bool) -> bool {
+fn is_good(
+    leaf: &CertificateDer<'_>,
+    trusted: &[CertificateDer<'static>],
+    by_client: bool,
+) -> bool {
     let algorithms = provider::all().signature_verification_algorithms;
-    is_issued(leaf, trusted, NOW, by_client, &algorithms)
+    let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(NOW));
+    let purpose = if by_client {
+        Purpose::Client
+    } else {
+        Purpose::Server
+    };
+    let roots = Roots::new(trusted.to_vec()).unwrap();
+    roots.verify(leaf, &[], purpose, now, &algorithms).is_ok()
 }
 
 #[test]
@@ -98,8 +109,6 @@ fn certificates_that_webpki_cannot_read_follow_gos_rules() {
         *forged.last_mut().unwrap() ^= 1;
         assert!(!is_good(&forged.into(), &trusted, true));
     }
-    // webpki judges all other certificates.
-    assert!(!is_good(&authority.issue(|_| {}), &trusted, true));
 }
 
 #[test]
@@ -134,4 +143,21 @@ fn an_issuer_must_be_valid_and_allowed_to_issue() {
         params.custom_extensions.push(extension);
     });
     assert!(!is_good(&unknown, &trusted, true));
+}
+
+#[test]
+fn a_search_among_issuers_that_sign_each_other_ends() {
+    let stranger = Authority::new("ca", IsCa::Ca(BasicConstraints::Unconstrained));
+    let others: Vec<_> = (0..120).map(|_| stranger.certificate()).collect();
+    let algorithms = provider::all().signature_verification_algorithms;
+    let roots = Roots::new(vec![Authority::new("other", IsCa::NoCa).certificate()]).unwrap();
+    let leaf = stranger.issue(|_| {});
+    let verdict = roots.verify(
+        &leaf,
+        &others,
+        Purpose::Client,
+        UnixTime::now(),
+        &algorithms,
+    );
+    assert!(explain(&verdict.unwrap_err()).contains("too many"));
 }
