@@ -45,3 +45,10 @@ pub fn any_etcd() -> Result<Option<PathBuf>> {
 pub fn released() -> Result<PathBuf> {
     folder("KVD_RELEASED")
 }
+
+/// Returns the folder with the programs of 0.1.0, which has format 2 and protocol level 0.
+///
+/// Errors: `KVD_OLDER` is not set.
+pub fn older() -> Result<PathBuf> {
+    folder("KVD_OLDER")
+}

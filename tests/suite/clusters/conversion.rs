@@ -1,4 +1,4 @@
-//! A store of an earlier version (`KVD_RELEASED`) is converted to format 3, although the member is killed.
+//! A store of an earlier version (`KVD_OLDER`) is converted to format 3, although the member is killed.
 
 use std::process::Command;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use kvd_tests::programs;
 const SOON: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
+#[ignore = "needs KVD_OLDER"]
 async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
-    let released = programs::released()?.join("kvd");
+    let released = programs::older()?.join("kvd");
     let mut cluster = Cluster::start_program(Some(&released), 1, &[]).await?;
     let initial_cluster = cluster.initial_cluster().to_owned();
     let client = Client::builder(cluster.client_urls()).build()?;

@@ -201,10 +201,10 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
+#[ignore = "needs KVD_OLDER"]
 async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[])?;
-    cluster.members[2].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.members[2].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
     let (new, old) = (&cluster.members[0], &cluster.members[2]);
     ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));

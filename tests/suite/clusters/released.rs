@@ -23,7 +23,7 @@ fn archives() -> Result<Vec<PathBuf>> {
             }
         }
     }
-    ensure!(paths.len() >= 5, "only {paths:?}");
+    ensure!(paths.len() >= 10, "only {paths:?}");
     Ok(paths)
 }
 

@@ -161,9 +161,9 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_released_member_keeps_the_level_down_and_is_refused_once_it_has_risen() -> Result<()> {
-    let released = programs::released()?.join("kvd");
+#[ignore = "needs KVD_OLDER"]
+async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen() -> Result<()> {
+    let released = programs::older()?.join("kvd");
     let mut cluster = Cluster::prepare(3, &[])?;
     cluster.members[2].set_program(Some(&released));
     cluster.start_all().await?;

@@ -10,11 +10,16 @@ use kvd_mvcc::Table;
 use super::{names, open, read, restore};
 
 #[test]
-fn backups_of_6ceb49b_restore() -> Result<()> {
-    for (kind, hash) in [("plain", 3_281_164_877), ("encrypted", 214_053_596)] {
+fn backups_of_every_release_restore() -> Result<()> {
+    for (commit, kind, hash) in [
+        ("6ceb49b", "plain", 3_281_164_877),
+        ("6ceb49b", "encrypted", 214_053_596),
+        ("c068d1a", "plain", 3_164_953_831),
+        ("c068d1a", "encrypted", 294_779_145),
+    ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join(format!("released/6ceb49b/backups/{kind}.tar.gz"));
+            .join(format!("released/{commit}/backups/{kind}.tar.gz"));
         ensure!(
             Command::new("tar")
                 .arg("-xzf")

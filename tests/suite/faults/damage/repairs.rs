@@ -191,10 +191,10 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_RELEASED"]
-async fn a_released_member_abstains_and_another_one_sends_its_store() -> Result<()> {
+#[ignore = "needs KVD_OLDER"]
+async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &FLAGS)?;
-    cluster.members[1].set_program(Some(&programs::released()?.join("kvd")));
+    cluster.members[1].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
     fill(&cluster).await?;
     cluster.members[0].terminate(SOON).await?;
