@@ -26,6 +26,7 @@ use crate::status::Status;
 use crate::transport::codec::{self, PositionEncoder};
 use crate::type_config::{EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::verdicts::Verdicts;
+use crate::wal;
 
 /// Maximum number of entries in one call of the state machine.
 const ENTRIES_MAX: usize = 64;
@@ -67,8 +68,7 @@ pub(crate) struct Applier {
     status: Arc<watch::Sender<Status>>,
     progress: Arc<Progress>,
     verdicts: Arc<Verdicts>,
-    /// The index after the last committed entry, which the log keeps.
-    commit_end: Arc<AtomicU64>,
+    log: LogStore,
     events: Arc<dyn Events>,
     /// True once peers may ask for snapshots. During the start openraft only needs the position.
     serving: bool,
@@ -80,7 +80,7 @@ impl Applier {
         machine: Box<dyn StateMachine>,
         status: Arc<watch::Sender<Status>>,
         progress: Arc<Progress>,
-        commit_end: Arc<AtomicU64>,
+        log: LogStore,
         events: Arc<dyn Events>,
     ) -> Result<Applier> {
         let (applied, membership) = match machine.position() {
@@ -97,7 +97,7 @@ impl Applier {
             status,
             progress,
             verdicts: Arc::default(),
-            commit_end,
+            log,
             events,
             serving: false,
         };
@@ -106,7 +106,7 @@ impl Applier {
     }
 
     /// Applies the entries that are known to be committed. openraft would do it at its start, but it
-    /// reads 64 entries at once, however large.
+    /// reads 64 entries at once, however large. Then brings the copy of the memberships up to date.
     ///
     /// Errors: [`Error::Stopped`] if an entry cannot be read or applied.
     pub(crate) async fn replay(&mut self, log: &mut LogStore) -> Result<()> {
@@ -115,7 +115,13 @@ impl Applier {
             let first = self.applied.map_or(0, |applied| applied.index + 1);
             let end = committed.map_or(0, |committed| committed.index + 1);
             let entries = log.entries_stream(first..end.max(first)).await;
-            self.apply(entries.map_ok(|entry| (entry, None))).await
+            self.apply(entries.map_ok(|entry| (entry, None))).await?;
+            self.copy_membership()?;
+            let mut uncommitted = log.entries_stream(end.max(first)..).await;
+            while let Some(entry) = uncommitted.try_next().await? {
+                self.log.copy_membership(&entry)?;
+            }
+            self.log.memberships.resume().map_err(wal::Error::into_io)
         };
         replayed.await.map_err(|error| Error::Stopped {
             fault: Some(error.to_string()),
@@ -142,6 +148,12 @@ impl Applier {
         &self.membership
     }
 
+    /// Notes the applied membership in the copy beside the vote.
+    fn copy_membership(&self) -> io::Result<()> {
+        let copy = &self.log.memberships;
+        copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
+    }
+
     fn meta(&self) -> SnapshotMeta {
         let last_membership = self.membership.clone();
         SnapshotMeta {
@@ -153,12 +165,13 @@ impl Applier {
     /// Applies several entries with one call.
     fn apply_run(&mut self, run: &mut Run) -> io::Result<()> {
         let Some(last) = run.last else { return Ok(()) };
-        let is_committed = last.index < self.commit_end.load(Ordering::Acquire);
         assert!(
-            is_committed,
+            self.log.is_committed(last.index),
             "entry {} is applied before it is committed",
             last.index
         );
+        let is_new_term = self.applied.is_none_or(|it| it.leader_id != last.leader_id);
+        let decides_membership = is_new_term || run.membership.is_some();
         if let Some(membership) = run.membership.take() {
             self.membership = membership;
             self.encoder = PositionEncoder::new(&self.membership);
@@ -178,6 +191,9 @@ impl Applier {
         drop(machine);
         applied.map_err(|fault| self.fault(&fault))?;
         self.applied = Some(last);
+        if decides_membership {
+ self.copy_membership()?;
+}
         self.publish();
         self.verdicts.note_applied(&run.entries);
         for responder in run.responders.drain(..) {
@@ -343,6 +359,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         self.applied = Some(last);
         self.membership = meta.last_membership.clone();
         self.encoder = encoder;
+        self.copy_membership()?;
         self.verdicts.note_snapshot();
         self.publish();
         Ok(())

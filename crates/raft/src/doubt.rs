@@ -17,85 +17,56 @@
 //! A member that has lost its vote takes no part at all. Each candidate stores its vote before it asks for
 //! others. So the member waits for the terms of all other voters, and gives up its vote in the highest.
 //!
+//! # The voters
+//!
+//! The lost entries may have changed the voters, so neither the rest of the log, nor the store, nor the flags
+//! tell them. Each answer carries [`Memberships`], and *all voters* are those of the newest committed
+//! membership in any answer, and of each later one. Older ones do not matter: their entries precede a committed
+//! entry that the answering member has.
+//!
+//! All who answer may have missed a change. If A and B add C, then A and C can commit without B. So the member
+//! also needs evidence that no unknown membership has counted it. One of these suffices:
+//!
+//! - It remembers each membership that it has acknowledged, by the [`copy`] beside its vote. An older version
+//!   does not keep that copy, and voids it by writing the vote.
+//! - In each known membership, fewer than half of the voters may have forgotten one. A change adds or removes
+//!   one voter, so a quorum of the next membership has at least half of this one's voters. One of them would
+//!   have told it.
+//! - The leader of the highest term answers. A successor would have needed one of its voters.
+//!
+//! Older versions tell no memberships, so the last two need an answer of this version from the newest log.
+//! Without evidence the doubt stays.
+//!
 //! The question is a pre-vote for term 0, which changes nothing and which older versions answer, too.
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", 2018.
 
-use std::collections::BTreeSet;
+pub(crate) mod copy;
+mod memberships;
+#[cfg(test)]
+mod model;
+mod round;
+
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use kvd_api::pb::kvdpeerpb as pb;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::VoteRequest;
 
+pub(crate) use self::memberships::Memberships;
+use self::round::{Answer, Round, Step};
 use crate::context::NodeContext;
 use crate::limits::Purpose;
 use crate::log_store::{id_in, id_out, vote_in};
 use crate::transport::codec;
-use crate::type_config::Vote;
-use crate::wal::{self, Doubt, LogId};
+use crate::type_config::{PeerNode, Vote};
+use crate::wal::{self, Doubt};
 
 /// Pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// A voter's answer to the question where its log ends.
-#[derive(Debug, Clone, Copy, Default)]
-struct Answer {
-    term: u64,
-    leads: bool,
-    last: Option<LogId>,
-    /// The last entry that it had synced, if it is in doubt itself.
-    synced: Option<LogId>,
-    /// True for a version that does not catch up a follower whose log has gone back.
-    is_old: bool,
-}
-
-/// The answers of one round.
-#[derive(Debug, Default)]
-struct Round {
-    /// This member's own answer is among them.
-    answers: Vec<Answer>,
-    silent: Vec<u64>,
-    /// False if this member does not know the voters.
-    knows_voters: bool,
-}
-
-impl Round {
-    /// Returns the leader of `term` or a later one.
-    fn leader(&self, term: u64) -> Option<&Answer> {
-        self.answers.iter().find(|it| it.leads && it.term >= term)
-    }
-
-    fn is_complete(&self) -> bool {
-        self.knows_voters && self.silent.is_empty()
-    }
-
-    fn newest(&self) -> Option<LogId> {
-        self.answers.iter().filter_map(|answer| answer.last).max()
-    }
-
-    /// Returns true if a majority had synced an entry that no voter has.
-    fn has_majority_lost(&self) -> bool {
-        let losers = self.answers.iter().filter(|it| it.synced > self.newest());
-        self.is_complete() && 2 * losers.count() > self.answers.len()
-    }
-
-    /// Describes what the doubt waits for.
-    fn obstacle(&self, doubt: Doubt) -> String {
-        if self.has_majority_lost() {
-            return "a majority has lost entries that no member has, so the cluster cannot continue".into();
-        }
-        let silent = Vec::from_iter(self.silent.iter().map(|id| format!("{id:x}"))).join(", ");
-        match (silent.is_empty(), doubt.has_lost_vote()) {
-            (true, _) => "it waits for a leader".into(),
-            (false, true) => format!("it waits for an answer of {silent}"),
-            (false, false) => format!("it waits for a leader, or for an answer of {silent}"),
-        }
-    }
-}
 
 /// Describes a doubt for the status.
 pub(crate) fn describe(doubt: Doubt) -> String {
@@ -121,20 +92,21 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
     let mut previous = Round::default();
     let mut progress = (context.log.last(), Instant::now());
     while context.log.doubt().is_some() {
-        let round = ask_voters(context).await;
+        let round = ask_voters(context, &previous).await;
         let Some(doubt) = context.log.doubt() else {
             break;
         };
-        let is_decided = round.is_complete() && !round.has_majority_lost();
-        if doubt.has_lost_vote() {
-            if is_decided {
-                first_term = round.answers.iter().map(|it| it.term).max().unwrap_or(0);
-                spend_vote(context, first_term).await?;
-                let bound = Doubt::any_entry_of(first_term);
+        match round.decide(doubt, &previous) {
+            Step::Wait => {}
+            Step::SpendVote(term) => {
+                first_term = term;
+                spend_vote(context, term).await?;
+                let bound = Doubt::any_entry_of(term);
                 context.log.limit_doubt(Some(bound)).await?;
             }
-        } else if let Some(leader) = round.leader(doubt.bound.term) {
-            context.log.limit_doubt(leader.last).await?;
+            Step::Limit(bound) => context.log.limit_doubt(bound).await?,
+        }
+        if let Some(leader) = round.leader(doubt.bound.term) {
             if progress.0 != context.log.last() {
                 progress = (context.log.last(), Instant::now());
             }
@@ -145,9 +117,6 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
                 );
                 spend_vote(context, leader.term + 1).await?;
             }
-        } else if is_decided && (previous.is_complete() || round.answers.len() == 1) {
-            let newest = round.newest().max(previous.newest());
-            context.log.limit_doubt(newest).await?;
         }
         if let Some(doubt) = context.log.doubt() {
             publish(
@@ -158,7 +127,7 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
         }
         previous = round;
     }
-    Ok(())
+    context.log.memberships.resume().map_err(wal::Error::into_io)
 }
 
 fn publish(context: &NodeContext, doubt: String) {
@@ -187,44 +156,58 @@ async fn spend_vote(context: &NodeContext, term: u64) -> io::Result<()> {
     reply.map(drop).map_err(io::Error::other)
 }
 
-async fn ask_voters(context: &NodeContext) -> Round {
-    let me = context.options.member_id;
-    let mut voters: BTreeSet<u64> = {
-        let metrics = context.raft().server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.voter_ids().collect()
-    };
-    let knows_voters = !voters.is_empty();
-    voters.remove(&me);
-    let answers = join_all(voters.iter().map(|id| ask(context, *id))).await;
-    let silent = voters.iter().zip(&answers).filter(|(_, it)| it.is_none());
+async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
+    let asker = context.options.member_id;
+    let recollection = context.log.memberships.get();
+    let mut memberships = recollection.memberships;
+    memberships.merge(&previous.memberships);
+    let mut others = memberships.voters();
+    if !recollection.is_whole {
+        for member in &context.options.known_peers {
+            others.entry(member.id).or_insert_with(|| member.node());
+        }
+    }
+    others.remove(&asker);
+    let replies = join_all(others.iter().map(|(id, node)| ask(context, *id, node))).await;
     let own = Answer {
         term: context.log.voted_term(),
         last: context.log.last(),
         synced: context.log.doubt().and_then(|doubt| doubt.synced),
+        tells_memberships: true,
+        has_lost_memberships: !recollection.is_whole,
         ..Answer::default()
     };
-    Round {
-        silent: silent.map(|(id, _)| *id).collect(),
-        answers: answers.into_iter().flatten().chain([own]).collect(),
-        knows_voters,
+    // Read after the log's end, so that they cover it.
+    memberships.merge(&context.log.memberships.get().memberships);
+    let mut answers = BTreeMap::from([(asker, own)]);
+    for (id, reply) in others.into_keys().zip(replies) {
+        if let Some((answer, theirs)) = reply {
+            answers.insert(id, answer);
+            memberships.merge(&theirs);
+        }
     }
+    Round { asker, answers, memberships }
 }
 
-async fn ask(context: &NodeContext, id: u64) -> Option<Answer> {
-    let peer = context.peer(id)?;
+async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer, Memberships)> {
+    let peer = context.peers.get(id, node);
     let question = VoteRequest::new(Vote::new(0, context.options.member_id), None);
     let request = peer.request(codec::vote_request_out(&question, true));
     let mut client = peer.client(Purpose::Control);
     let reply: pb::VoteReply = peer.call(client.request_vote(request)).await.ok()?;
     let vote = reply.vote?;
     let read_id = |id| id_out(codec::log_id_in(id));
-    Some(Answer {
+    let memberships = reply.memberships.and_then(Memberships::from_message);
+    let synced = reply.doubt.and_then(|doubt| doubt.synced).map(read_id);
+    let answer = Answer {
         term: vote.term,
         // A member that has restarted does not call its own vote committed.
         leads: vote.committed && vote.node_id == Some(id),
         last: reply.last_log_id.map(read_id),
-        synced: reply.doubt.and_then(|doubt| doubt.synced).map(read_id),
+        synced,
         is_old: reply.doubt.is_none(),
-    })
+        tells_memberships: memberships.is_some(),
+        has_lost_memberships: reply.has_lost_memberships || memberships.is_none() && synced.is_some(),
+    };
+    Some((answer, memberships.unwrap_or_default()))
 }

@@ -23,9 +23,10 @@ use openraft::storage::{
 use prost::Message;
 
 use crate::commands::Commands;
+use crate::doubt::copy::MembershipCopy;
 use crate::error::Error;
 use crate::transport::codec::{membership_in, membership_out};
-use crate::type_config::{Entry, EntryPayload, LeaderId, LogId, TypeConfig, Vote, log_id};
+use crate::type_config::{Entry, EntryPayload, LeaderId, LogId, StoredMembership, TypeConfig, Vote, log_id};
 use crate::wal::{self, EntryPlace, Wal};
 
 /// Kinds of entries in the log's files.
@@ -37,6 +38,7 @@ const MEMBERSHIP: u8 = 2;
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
     wal: Wal,
+    pub(crate) memberships: Arc<MembershipCopy>,
     /// True if the cluster has no other member.
     is_alone: Arc<AtomicBool>,
     /// The index after the last entry that is known to be committed.
@@ -49,15 +51,25 @@ impl LogStore {
         let wal = Wal::open(options)?;
         let commit_end = wal.committed().map_or(0, |id| id.index.saturating_add(1));
         Ok(LogStore {
+            memberships: Arc::new(MembershipCopy::new(wal.clone())),
             wal,
             is_alone: Arc::default(),
             commit_end: Arc::new(commit_end.into()),
         })
     }
 
-    /// Returns a counter with the index after the last committed entry.
-    pub(crate) fn commit_end(&self) -> Arc<AtomicU64> {
-        self.commit_end.clone()
+    /// Returns true if the entry at `index` is known to be committed.
+    pub(crate) fn is_committed(&self, index: u64) -> bool {
+        index < self.commit_end.load(Ordering::Acquire)
+    }
+
+    /// Adds the membership in `entry`, if it has one, to the copy beside the vote.
+    pub(crate) fn copy_membership(&self, entry: &Entry) -> io::Result<()> {
+        let EntryPayload::Membership(membership) = &entry.payload else {
+            return Ok(());
+        };
+        let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
+        self.memberships.update(|it| it.append(&stored)).map_err(wal::Error::into_io)
     }
 
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
@@ -249,8 +261,9 @@ impl LogStore {
 
     /// Appends the entry `id`, and waits until it is durable.
     pub(crate) async fn write(&self, id: LogId, payload: EntryPayload) -> io::Result<()> {
-        let entry = entry_out(Entry::new(id, payload));
-        durably(|done| self.wal.append(vec![entry], done)).await
+        let entry = Entry::new(id, payload);
+        self.copy_membership(&entry)?;
+        durably(|done| self.wal.append(vec![entry_out(entry)], done)).await
     }
 
     /// Writes the queued entries and stops the log's thread. Blocks until that is done.
@@ -437,6 +450,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
+        entries.iter().try_for_each(|it| self.copy_membership(it))?;
         let is_lone_command = match entries.as_slice() {
             [only] => matches!(&only.payload, EntryPayload::Normal(it) if it.is_single()),
             _ => false,

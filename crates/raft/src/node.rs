@@ -38,7 +38,7 @@ use crate::state_machine::StateMachine;
 use crate::status::Status;
 use crate::transport::PeerHandle;
 use crate::transport::client::Peers;
-use crate::transport::codec::decode_position;
+use crate::transport::codec::{AppliedState, decode_position};
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
 use crate::type_config::{EntryPayload, Membership, PeerNode, log_id};
@@ -93,14 +93,14 @@ impl Node {
         )?);
         let stalled = Arc::new(watch::Sender::new(false));
         let position = state_machine.position();
-        let mut log = open_log(&options, position, bootstrap.as_deref(), &stalled).await?;
+        let mut log = open_log(&options, position, &stalled).await?;
         let status = Arc::new(watch::Sender::new(first_status(&log)));
         let progress = Arc::new(Progress::default());
         let mut applier = Applier::new(
             state_machine,
             status.clone(),
             progress.clone(),
-            log.commit_end(),
+            log.clone(),
             options.events.clone(),
         )?;
         log.reconcile(applier.applied())?;
@@ -404,29 +404,24 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
 async fn open_log(
     options: &Options,
     position: Option<Bytes>,
-    bootstrap: Option<&[Member]>,
     stalled: &Arc<watch::Sender<bool>>,
 ) -> Result<LogStore> {
     let position = position
         .map(decode_position)
         .transpose()
         .map_err(Error::position)?;
-    let voters: Vec<u64> = match &position {
-        Some((_, membership)) => membership.voter_ids().collect(),
-        None => bootstrap.into_iter().flatten().map(|it| it.id).collect(),
-    };
     let is_forced = options.force_new_cluster.is_some();
     let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id);
     wal.vote_copy = Some(options.vote_copy.clone());
     wal.has_begun = options.has_begun;
-    wal.stored = position.and_then(|(applied, _)| applied).map(id_out);
-    wal.is_only_copy = voters == [options.member_id] && !is_forced;
+    wal.stored = position.as_ref().and_then(|(applied, _)| *applied).map(id_out);
     wal.segment_bytes = options.segment_bytes;
     wal.disk = options.disk.clone();
     wal.events = options.events.clone();
     wal.stall = options.stall;
     wal.stalled = stalled.clone();
     wal.space_is_tight = options.space_is_tight.clone();
+    wal.is_only_copy = !is_forced && is_sole_voter(options, &wal, position)?;
     let opened = tokio::task::spawn_blocking(move || LogStore::open(wal))
         .await
         .map_err(|error| Error::Stopped {
@@ -447,6 +442,24 @@ async fn open_log(
     Ok(log)
 }
 
+/// Returns true if neither the store at `position` nor the copy of the memberships names another voter.
+fn is_sole_voter(options: &Options, wal: &wal::Options, position: Option<AppliedState>) -> Result<bool> {
+    let copy = doubt::copy::decode(wal::saved_memberships(wal)?);
+    // The store may be older than a change.
+    if copy.is_none() && !options.known_peers.is_empty() {
+        return Ok(false);
+    }
+    let mut memberships = copy.unwrap_or_default();
+    if let Some((applied, membership)) = position {
+        memberships.commit(applied, &membership);
+    }
+    let voters = memberships.voters();
+    if voters.is_empty() {
+        return Ok(options.known_peers.is_empty());
+    }
+    Ok(voters.into_keys().eq([options.member_id]))
+}
+
 /// Returns the status of a node that has only opened its log.
 fn first_status(log: &LogStore) -> Status {
     let findings = log.wal().findings().iter();
@@ -460,6 +473,7 @@ fn first_status(log: &LogStore) -> Status {
 
 /// Writes the first membership to a log that has lost it, as in a power cut during the first start. With a
 /// vote, openraft would wait for a leader forever. Without one, it would campaign in spite of a doubt.
+/// The entry is the same on all founders, and no evidence of today's voters; see [`doubt`].
 async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Result<()> {
     let has_begun = log.voted_term() > 0 || log.doubt().is_some();
     let Some(members) = bootstrap.filter(|_| has_begun && log.last().is_none()) else {

@@ -29,6 +29,8 @@ pub struct Options {
     pub vote_copy: PathBuf,
     /// True if an earlier start has created the log. An empty folder then means that it is lost.
     pub has_begun: bool,
+    /// Members to ask for the membership if this one has lost it. The list may be outdated.
+    pub known_peers: Vec<Member>,
     /// Folder for received snapshots until they are installed. Leftovers are removed at the start.
     pub snapshot_dir: PathBuf,
     /// Returns the free bytes on the disk of a folder, or `None` if it cannot be measured.

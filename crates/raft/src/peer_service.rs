@@ -166,6 +166,7 @@ impl Peer for PeerService {
         if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
             evidence.voted(request.vote.leader_id.term);
         }
+        let is_doubt_question = request.vote.leader_id.term == 0;
         let doubt = self.context.log.doubt();
         let last = request.last_log_id.map(id_out);
         let may_grant = doubt.is_none_or(|doubt| last >= Some(doubt.bound));
@@ -186,9 +187,12 @@ impl Peer for PeerService {
         let reply = vote.map_err(|error| peer_unavailable(error.to_string()))?;
         let synced = doubt.and_then(|doubt| doubt.synced);
         let synced = synced.map(|id| codec::log_id_out(&id_in(id)));
+        let recollection = is_doubt_question.then(|| self.context.log.memberships.get());
         Ok(Response::new(pb::VoteReply {
             granted: reply.vote_granted && may_grant,
             doubt: Some(pb::LogDoubt { synced }),
+            has_lost_memberships: recollection.as_ref().is_some_and(|it| !it.is_whole),
+            memberships: recollection.map(|it| it.memberships.to_message()),
             ..codec::vote_reply_out(&reply)
         }))
     }

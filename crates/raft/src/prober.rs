@@ -125,9 +125,10 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
     let membership = metrics.membership_config.membership();
-    context
-        .peers
-        .forget_others(|id| membership.get_node(&id).is_some());
+    // A member in doubt also asks voters that its log does not name.
+    if context.log.doubt().is_none() {
+    context.peers.forget_others(|id| membership.get_node(&id).is_some());
+}
     membership
         .nodes()
         .filter(|(id, _)| **id != context.options.member_id)

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::datadir::damage::Damage;
 use crate::datadir::identity::{self, Identity};
 use crate::datadir::space::Space;
-use crate::datadir::{directories, forced, log_location, origin};
+use crate::datadir::{directories, forced, log_location, origin, spare};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
@@ -162,11 +162,8 @@ async fn open_store(
         store.note_backup(state.index, state.revision);
     }
     let applied = store.applied().map(|position| position.index);
-    let members = match applied {
-        Some(_) => apply::members(&store)?.len(),
-        None => config.initial_cluster.len(),
-    };
-    log_location::check(config, applied, members > 1)?;
+    let has_peers = apply::members(&store)?.len() > 1 || !spare::peers(config).is_empty();
+    log_location::check(config, applied, has_peers)?;
     directories::create(&[&config.wal_path()], false)?;
     defragment_at_start(config, &store).await?;
     Ok((store, writer))
@@ -212,6 +209,21 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
     fault
 }
 
+/// Returns the members that this one knows without its store and its log.
+fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
+    let peers = spare::peers(config).into_iter().map(|peer| kvd_raft::Member {
+        id: match peer.id {
+            // The ID that it has if it is a founder. Any other member refuses the question.
+            0 => identity::member_id(&peer.urls, &identity.token),
+            id => id,
+        },
+        name: String::new(),
+        peer_urls: peer.urls,
+        voter: true,
+    });
+    peers.collect()
+}
+
 fn raft_options(
     config: &Config,
     identity: &Identity,
@@ -229,6 +241,7 @@ fn raft_options(
         wal_dir: config.wal_path(),
         vote_copy: config.member_dir().join(log_location::VOTE_COPY),
         has_begun: log_location::has_begun(config),
+        known_peers: known_peers(config, identity),
         snapshot_dir: config.member_dir().join("snap"),
         free_bytes: |dir| Some(kvd_mvcc::DiskSpace::of(dir).ok()?.free),
         heartbeat: config.heartbeat_interval,

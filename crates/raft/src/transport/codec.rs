@@ -204,8 +204,8 @@ pub(crate) fn vote_reply_out(reply: &VoteResponse<TypeConfig>) -> pb::VoteReply 
     pb::VoteReply {
         vote: Some(vote_out(&reply.vote)),
         granted: reply.vote_granted,
-        doubt: None,
         last_log_id: reply.last_log_id.as_ref().map(log_id_out),
+        ..pb::VoteReply::default()
     }
 }
 

@@ -53,6 +53,8 @@ struct WriterHandle {
     writer: Arc<Mutex<Option<Writer>>>,
     ops: Mutex<Option<mpsc::Sender<Op>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The memberships that the start has found.
+    memberships: Bytes,
 }
 
 impl Drop for WriterHandle {
@@ -91,6 +93,7 @@ impl Wal {
             _ => Error::io("lock", &path, error),
         })?;
         let (recovered, findings) = recover(&options)?;
+        let memberships = recovered.votes.memberships.clone();
         let context = Arc::new(LogContext::new(options, findings));
         let writer = Writer::new(context.clone(), recovered, lock)?;
         watchdog::spawn(
@@ -116,6 +119,7 @@ impl Wal {
                 writer,
                 ops,
                 thread,
+memberships,
             }),
         })
     }
@@ -162,6 +166,16 @@ impl Wal {
             log.vote = Some(vote);
             Ok(Op::Vote(vote, done))
         })
+    }
+
+    /// Replaces the memberships beside the vote. They are durable when any later change is.
+    pub fn save_memberships(&self, memberships: Bytes) -> Result<()> {
+        self.change(|_| Ok(Op::Memberships(memberships)))
+    }
+
+    /// Returns the memberships that the start has found, or no bytes if they are lost or void.
+    pub fn memberships(&self) -> Bytes {
+        self.writer.memberships.clone()
     }
 
     /// Notes that everything up to `id` is committed. The position is stored with the next batch.

@@ -56,5 +56,6 @@ pub(crate) use log::EntryPlace;
 pub use options::{Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
 pub use spares::remove_spares;
+pub(crate) use votes::saved_memberships;
 pub use votes::{Doubt, VOTE_FILE};
 pub use writer::Done;

@@ -53,8 +53,11 @@ pub(crate) struct Recovered {
 /// Reads and repairs the log, makes it durable, and removes left-over spares. Returns all that was wrong,
 /// too.
 pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
-    let saved = SavedVotes::read(options)?;
+    let mut saved = SavedVotes::read(options)?;
     let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
+    if scan.has_outrun_votes {
+ saved.memberships.clear();
+}
     check_vote(options, &saved, &mut scan);
     if options.is_only_copy {
         treat_as_torn(&saved, &mut scan);

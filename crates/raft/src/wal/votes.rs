@@ -2,13 +2,16 @@
 //!
 //! ```text
 //!  wal/vote    ┌ record ┬ 000… ┬ sync mark ┐     in the log's directory; the mark is at byte 4096
-//!  vote-copy   ┌ record ┐                        outside of it
+//!  vote-copy   ┌ record ┬ memberships ┐          outside of it
 //! ```
 //! The record holds the vote, the [`Doubt`], and the end of the log when it was written. The record with the
 //! higher generation counts. A start, a close and a change of the doubt sync first one file, then the other.
 //!
 //! The log has the vote, too. Older versions read it there, and ignore these files. A new vote is written to
 //! all three. The log and the copy are synced at the same time, so that an election takes no longer.
+//!
+//! The memberships are `crc u32 │ crc of the record u32 │ length u32 │ bytes │ zeros to the end of a page`. An
+//! older version overwrites the record alone. They then name another record, and are void.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +20,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 
 use super::error::{Error, Finding, Result};
-use super::mark::{MARK_BYTES, Mark};
+use super::mark::Mark;
 use super::options::Options;
 use super::record::{LogId, Vote, decode_flag, decode_optional_id, encode_optional_id};
 use super::segment::Identity;
@@ -26,10 +29,15 @@ use crate::disk::{Disk, DiskFile};
 /// Name of the vote file in the log's directory.
 pub const VOTE_FILE: &str = "vote";
 
+const DAMAGED: &str = "the vote file is damaged";
 const MAGIC: [u8; 8] = *b"KVDVOTE1";
 const RECORD_BYTES: usize = 115;
 /// The sync mark has a page of its own, so that writing it cannot tear the record.
 const SYNC_MARK_OFFSET: usize = 4096;
+/// The copy has whole pages, so that its length hardly ever changes.
+const PAGE_BYTES: usize = 4096;
+/// Maximum number of bytes that are read of a vote file.
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A log's doubt about its end: it may have acknowledged entries that it lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,6 +188,8 @@ pub(crate) struct SavedVotes {
     pub(crate) has_sync_mark: bool,
     /// The files that are damaged or missing.
     pub(crate) findings: Vec<Finding>,
+    /// The memberships in the copy. Empty if it has none that belong to its record.
+    pub(crate) memberships: Bytes,
     generation: u64,
 }
 
@@ -199,7 +209,7 @@ impl SavedVotes {
         let mut saved = SavedVotes::default();
         for (path, bytes, stored) in &files {
             let what = match (bytes, stored) {
-                (Some(_), None) => "the vote file is damaged",
+                (Some(_), None) => DAMAGED,
                 (None, _) if newest.is_some_and(|it| it.has_copy) => "the vote file is missing",
                 _ => continue,
             };
@@ -221,9 +231,50 @@ impl SavedVotes {
             record.mark = mark;
             saved.has_sync_mark = true;
         }
+        // The copy is written second, so it may be one generation behind.
+        if let Some((path, Some(bytes), Some(copy))) = files.get(1)
+            && copy.generation + 1 >= generation
+        {
+            match decode_memberships(bytes) {
+                Some(memberships) => saved.memberships = memberships,
+                None => saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
+            }
+        }
         (saved.record, saved.generation) = (Some(record), generation);
         Ok(saved)
     }
+}
+
+/// Returns the bytes of the last [`Wal::save_memberships`](super::Wal::save_memberships), or none if they are
+/// lost or void. Changes nothing.
+pub(crate) fn saved_memberships(options: &Options) -> Result<Bytes> {
+    Ok(SavedVotes::read(options)?.memberships)
+}
+
+/// Returns the content of the copy.
+fn encode_copy(record: &[u8], memberships: &[u8]) -> Vec<u8> {
+    let length = (memberships.len() as u32).to_le_bytes();
+    let record_crc = &record[RECORD_BYTES - 4..];
+    let mut copy = [record, &[0; 4], record_crc, &length, memberships].concat();
+    copy.resize(copy.len().next_multiple_of(PAGE_BYTES), 0);
+    let (crc, content) = copy[RECORD_BYTES..].split_at_mut(4);
+    crc.copy_from_slice(&crc32c::crc32c(content).to_le_bytes());
+    copy
+}
+
+/// Reads the memberships after the record of a copy. Returns `None` if they are damaged.
+fn decode_memberships(copy: &[u8]) -> Option<Bytes> {
+    let (record, mut rest) = copy.split_at(RECORD_BYTES);
+    if rest.iter().all(|byte| *byte == 0) {
+        return Some(Bytes::new());
+    }
+    let crc = rest.try_get_u32_le().ok()?;
+    let record_crc = rest.try_get_u32_le().ok()?;
+    let length = rest.try_get_u32_le().ok()? as usize;
+    let end = (copy.len() - rest.len() + length).next_multiple_of(PAGE_BYTES);
+    let is_intact = crc32c::crc32c(copy.get(RECORD_BYTES + 4..end)?) == crc;
+    let is_current = record.ends_with(&record_crc.to_le_bytes());
+    is_intact.then(|| Bytes::copy_from_slice(if is_current { &rest[..length] } else { &[] }))
 }
 
 /// Writes the vote files.
@@ -234,6 +285,8 @@ pub(crate) struct VoteFiles {
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
+    /// Written to the copy with each record.
+    pub(crate) memberships: Bytes,
 }
 
 impl VoteFiles {
@@ -244,6 +297,7 @@ impl VoteFiles {
             disk: options.disk.clone(),
             identity: options.identity(),
             generation: saved.generation,
+            memberships: saved.memberships.clone(),
         }
     }
 
@@ -253,7 +307,7 @@ impl VoteFiles {
         for (path, file) in &mut self.files {
             let written = write_file(self.disk.as_ref(), path, file.take(), &bytes);
             *file = Some(written.map_err(|error| Error::io("write the vote", path, error))?);
-            bytes.truncate(RECORD_BYTES);
+            bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
         Ok(())
     }
@@ -268,7 +322,7 @@ impl VoteFiles {
             let (path, file) = self.open_file(place);
             let written = file.write_at(&bytes, 0);
             written.map_err(|error| Error::io("write the vote", path, error))?;
-            bytes.truncate(RECORD_BYTES);
+            bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
         let (path, file) = self.open_file(self.files.len() - 1);
         let (path, file) = (path.to_owned(), file.clone());
@@ -323,7 +377,8 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
         file => file.map_err(|error| Error::io("open", path, error))?,
     };
     file.drop_cache();
-    let mut bytes = vec![0; SYNC_MARK_OFFSET + MARK_BYTES];
+    let size = file.size().map_err(|error| Error::io("measure", path, error))?;
+    let mut bytes = vec![0; size.min(FILE_BYTES_MAX) as usize];
     let read = file.read_at(&mut bytes, 0);
     bytes.truncate(read.map_err(|error| Error::io("read", path, error))?);
     Ok(Some(bytes))

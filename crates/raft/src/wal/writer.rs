@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::context::LogContext;
@@ -51,6 +52,7 @@ pub(crate) enum Op {
     Vote(Vote, Done),
     Truncate(Option<LogId>),
     Purge(LogId),
+    Memberships(Bytes),
     /// No lost entry above this one matters.
     LimitDoubt(Option<LogId>, Done),
     /// Writes the rest of the queue and ends.
@@ -72,7 +74,7 @@ impl Op {
             Op::Append(_, done) | Op::Vote(_, done) | Op::LimitDoubt(_, done) | Op::Close(done) => {
                 done(outcome)
             }
-            Op::Truncate(_) | Op::Purge(_) => {}
+            Op::Truncate(_) | Op::Purge(_) | Op::Memberships(_) => {}
         }
     }
 }
@@ -254,8 +256,9 @@ impl Writer {
         let has_records = self.frame.len() > FRAME_HEADER_BYTES;
         // A vote that only becomes committed grants nothing new.
         let grant = |written: &Written| written.vote.map(|vote| (vote.term, vote.node));
-        if grant(&draft.written) != grant(&self.written) {
-            self.write_with_vote(&mut draft)?;
+        let has_memberships = batch.iter().any(|op| matches!(op, Op::Memberships(_)));
+        if has_memberships || grant(&draft.written) != grant(&self.written) {
+            self.write_with_copy(has_records, &mut draft)?;
         } else if has_records {
             self.write_and_sync(&mut draft)?;
         }
@@ -277,14 +280,17 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a frame with a new vote. Another thread syncs the vote's copy during that time.
-    fn write_with_vote(&mut self, draft: &mut EncodedFrame) -> Result<()> {
+    /// Writes a frame with a new vote or new memberships. Another thread syncs their copy during that time.
+    fn write_with_copy(&mut self, has_records: bool, draft: &mut EncodedFrame) -> Result<()> {
         let sync_copy = self.votes.write(VoteRecord {
             vote: draft.written.vote,
             doubt: self.written.doubt,
             mark: self.mark(),
             is_closed: false,
         })?;
+        if !has_records {
+ return sync_copy();
+}
         let syncing = std::thread::Builder::new()
             .name("wal-vote".into())
             .spawn(sync_copy);
@@ -336,6 +342,7 @@ impl Writer {
                 Op::LimitDoubt(bound, _) => {
                     written.doubt = written.doubt.and_then(|doubt| doubt.limited_to(*bound));
                 }
+                Op::Memberships(memberships) => self.votes.memberships = memberships.clone(),
                 Op::Close(_) => {}
             }
         }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kvd_raft::{Damage, Role, wal};
+use kvd_raft::{Change, Damage, Role, wal};
 
 use crate::harness::{CLUSTER_ID, Cluster, ELECTION, Setup, TestMember, eventually, member};
 
@@ -307,4 +307,63 @@ fn a_follower_that_is_sent_another_term_for_an_applied_index_stops() {
     });
     assert_eq!(status.damage, Some(Damage::Store), "{status:?}");
     assert!(!cluster.members[leader].state.has(2));
+}
+
+/// Adds a voter, starts it, and waits until it votes.
+fn grow(cluster: &mut Cluster, leader: usize) -> usize {
+    let place = cluster.prepare_member(Setup::default());
+    cluster.members[place].start(None);
+    let id = cluster.members[place].id;
+    cluster.members[leader].change(Change::Add(member(id, true))).expect("added");
+    eventually("it votes", || cluster.members[place].status().voters.contains(&id).then_some(()));
+    place
+}
+
+/// Lets the leader and the newcomers alone acknowledge [`VICTIM`]. Then the leader loses its state.
+fn founders_wait_for_newcomers(founders: u64, newcomers: usize, damage: fn(&TestMember)) {
+    let mut cluster = Cluster::start(founders, Setup::default());
+    let leader = cluster.leader();
+    let added = Vec::from_iter((0..newcomers).map(|_| grow(&mut cluster, leader)));
+    let others = Vec::from_iter((0..founders as usize).filter(|place| *place != leader));
+    others.iter().for_each(|place| crash(&mut cluster.members[*place]));
+    cluster.members[leader].write(VICTIM);
+    for place in added.iter().chain([&leader]) {
+        crash(&mut cluster.members[*place]);
+    }
+    damage(&cluster.members[leader]);
+    cluster.members[leader].state = Default::default();
+    let flags = (1..=founders).map(|id| member(id, true));
+    cluster.members[leader].start(Some(flags.collect()));
+    others.iter().for_each(|place| cluster.members[*place].start(None));
+    assert_no_leader(&cluster);
+    added.iter().for_each(|place| cluster.members[*place].start(None));
+    assert_recovers(&cluster, &[VICTIM]);
+}
+
+#[test]
+fn a_founder_without_log_and_state_asks_the_voters_of_today() {
+    founders_wait_for_newcomers(3, 2, delete_the_log);
+    founders_wait_for_newcomers(3, 2, delete_log_and_vote);
+}
+
+#[test]
+fn a_sole_founder_does_not_take_itself_for_the_only_copy() {
+    founders_wait_for_newcomers(1, 2, delete_the_log);
+    founders_wait_for_newcomers(1, 2, delete_log_and_vote);
+}
+
+#[test]
+fn a_member_in_doubt_does_not_wait_for_a_removed_one() {
+    let mut cluster = Cluster::start(4, Setup::default());
+    let leader = cluster.leader();
+    let [damaged, removed] = [1, 2].map(|step| (leader + step) % 4);
+    cluster.members[removed].kill();
+    let removal = Change::Remove(cluster.members[removed].id);
+    cluster.members[leader].change(removal).expect("removed");
+    cluster.members[leader].write(1);
+    crash(&mut cluster.members[damaged]);
+    delete_log_and_vote(&cluster.members[damaged]);
+    cluster.members[damaged].state = Default::default();
+    cluster.members[damaged].start(Some((1..=4).map(|id| member(id, true)).collect()));
+    assert_recovers(&cluster, &[1]);
 }

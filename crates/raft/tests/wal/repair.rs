@@ -331,3 +331,19 @@ fn a_scrub_finds_damage_in_every_file() {
         assert!(finds(), "{} is deleted", path.display());
     }
 }
+
+#[test]
+fn the_memberships_outlive_the_log_until_an_older_version_writes_the_vote() {
+    let (disk, wal) = written();
+    wal.save_memberships("voters".into()).expect("queued");
+    durably(|done| wal.append(vec![entry(LAST + 1)], done));
+    let mut outside = files(&disk.crash_image(disk.event_count(), 0));
+    outside.retain(|path, _| !path.starts_with("/wal"));
+    let reopened = SimDisk::with_files(outside.clone());
+    assert_eq!(check(&reopened, "without a log").memberships(), "voters");
+    // An older version writes the next record, and leaves the rest of the file.
+    let copy = Path::new("/vote-copy");
+    let record = &files(&reopened)[copy][..115];
+    let outdated = edited(&outside, copy, |bytes| bytes[..115].copy_from_slice(record));
+    assert_eq!(check(&SimDisk::with_files(outdated), "outdated").memberships(), "");
+}
