@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::error::{Error, Result};
+use super::extent::{self, EXTENT_BYTES, Owner};
 use super::log::Log;
 use super::mark::{MARK_BYTES, Mark};
 use super::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record};
@@ -175,6 +176,34 @@ impl<'a> Window<'a> {
         let mut expected = head.to_vec();
         expected[8..16].copy_from_slice(&sequence.to_le_bytes());
         Ok(expected == head || FrameHeader::decode(&expected, seed).is_some())
+    }
+
+    /// Returns the last entry of the frame `sequence` at `offset`, by its header and extent alone. Returns `None`
+    /// unless both are intact, and the file has room for the frame and at least `size_min` bytes.
+    pub(crate) fn extent(
+        &mut self,
+        offset: u64,
+        sequence: u64,
+        seed: u32,
+        size_min: u64,
+    ) -> Result<Option<LogId>> {
+        let head = self
+            .get(offset, (FRAME_HEADER_BYTES + EXTENT_BYTES) as u64)?
+            .unwrap_or_default();
+        let Some(header) = FrameHeader::decode(&head, seed) else {
+            return Ok(None);
+        };
+        let length = header.length as usize;
+        let end = offset + (FRAME_HEADER_BYTES + length + MARK_BYTES) as u64;
+        let last = extent::decode(
+            &head[FRAME_HEADER_BYTES..],
+            Owner {
+                seed,
+                sequence,
+                length,
+            },
+        );
+        Ok(last.filter(|_| self.size >= end.max(size_min)))
     }
 
     /// Searches the file from `from` on for a frame header whose sequence is above `bad`.

@@ -119,7 +119,7 @@ impl Wal {
                 writer,
                 ops,
                 thread,
-memberships,
+                memberships,
             }),
         })
     }

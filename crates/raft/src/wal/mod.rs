@@ -11,11 +11,11 @@
 //! ([`Wal::append_here`]). Another thread ([`spares`]) keeps the next segment ready. [`recovery`] reads the
 //! log at the start ([`scan`], [`frames`]): it cuts a torn tail, replaces a damaged log ([`rebuild`]), and
 //! keeps a [`Doubt`] about lost entries in the vote files ([`votes`]). [`scrub`] checks a log that is in use.
-//! [`record`], [`segment`] and [`mark`] document the bytes. [`log`] is the part in memory: positions, the
-//! newest entries, and the locations of older ones.
+//! [`record`], [`extent`], [`segment`] and [`mark`] document the bytes. [`log`] is the part in memory:
+//! positions, the newest entries, and the locations of older ones.
 //!
 //! For example, entries 1–3 of term 1 and a vote wait together. They become frame 5 at the end of
-//! segment 1: 24 bytes of header and `18 + 3 × (22 + data)` bytes of records. After the fdatasync
+//! segment 1: 60 bytes of header and extent, and `18 + 3 × (22 + data)` bytes of records. After the fdatasync
 //! three callbacks run in order. Later entry 3 is purged. Once the purge is durable, segment 1 is
 //! not needed any more, because the state frame of segment 2 repeats its positions. Its file
 //! becomes a spare.
@@ -29,6 +29,7 @@
 
 mod context;
 mod error;
+mod extent;
 mod frames;
 mod handle;
 mod inspect;

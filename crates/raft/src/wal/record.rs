@@ -101,7 +101,7 @@ pub enum Record {
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
 const COMMITTED: u8 = 3;
-const TRUNCATE: u8 = 4;
+pub(super) const TRUNCATE: u8 = 4;
 const PURGE: u8 = 5;
 
 /// Term that marks a repeat. No leader reaches this term.

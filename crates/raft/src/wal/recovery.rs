@@ -56,8 +56,8 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
     let mut saved = SavedVotes::read(options)?;
     let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
     if scan.has_outrun_votes {
- saved.memberships.clear();
-}
+        saved.memberships.clear();
+    }
     check_vote(options, &saved, &mut scan);
     if options.is_only_copy {
         treat_as_torn(&saved, &mut scan);
@@ -193,9 +193,13 @@ fn assess_loss(saved: &SavedVotes, scan: &Scan, vote: Option<Vote>) -> Option<Do
             .filter(|record| record.is_closed)
             .map(|record| record.mark);
         let newest = later.chain(closing).max_by_key(|mark| mark.sequence);
+        // The sync mark would have shown that the frame was synced, and no frame follows an unsynced one.
+        let is_torn = !is_damaged && record.is_some() && saved.findings.is_empty();
+        let extent = scan.next_extent.filter(|_| is_torn);
         newest
             .filter(|mark| mark.sequence >= synced_sequence)
             .map(|mark| mark.last)
+            .or(extent.map(Some))
     };
     let has_vote = record.is_some() || (!scan.has_lost_end && scan.log.vote.is_some());
     let bound = match exact_last {

@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::error::{Error, Finding, Result};
+use super::extent;
 use super::frames::{Frame, Next, Window};
 use super::log::{Location, Log};
 use super::mark::Mark;
@@ -51,6 +52,8 @@ pub(crate) struct Scan {
     pub(crate) end_marks: Vec<(u64, Mark)>,
     pub(crate) damage: Vec<Finding>,
     pub(crate) torn: Option<Finding>,
+    /// The last entry of the frame after the last valid one, if its [`extent`] tells it.
+    pub(crate) next_extent: Option<LogId>,
     /// True if frames may be missing after the last valid one.
     pub(crate) has_lost_end: bool,
     /// True if the vote files are missing, or an older version has written the log after them.
@@ -149,6 +152,12 @@ impl Scan {
                 }
                 Next::End(end_marks) => {
                     self.has_begun = window.has_begun(self.offset, self.sequence, segment.seed)?;
+                    self.next_extent = window.extent(
+                        self.offset,
+                        self.sequence,
+                        segment.seed,
+                        options.segment_bytes,
+                    )?;
                     (self.end_marks, self.has_lost_end) = (end_marks, false);
                     return Ok(());
                 }
@@ -184,7 +193,9 @@ impl Scan {
         visit: Visit<'_>,
     ) -> Result<()> {
         frame.before = self.log.last();
-        let (path, mut rest) = (&segment.path, frame.payload.clone());
+        let path = &segment.path;
+        let start = extent::length(&frame.payload, segment.seed, frame.sequence);
+        let mut rest = frame.payload.slice(start..);
         while !rest.is_empty() {
             let from = frame.payload.len() - rest.len();
             let offset = frame.offset + (FRAME_HEADER_BYTES + from) as u64;

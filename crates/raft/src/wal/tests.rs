@@ -248,7 +248,9 @@ impl Runner {
                     break;
                 }
                 write!(output, "  {at}: frame {}:", frame.sequence)?;
-                let mut rest = Bytes::copy_from_slice(payload);
+                let mut rest = Bytes::copy_from_slice(
+                    &payload[extent::length(payload, header.seed(), frame.sequence)..],
+                );
                 while let Some(record) = Record::decode(&mut rest) {
                     write!(output, " {}", describe(&record))?;
                 }

@@ -237,7 +237,9 @@ impl SavedVotes {
         {
             match decode_memberships(bytes) {
                 Some(memberships) => saved.memberships = memberships,
-                None => saved.findings.push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
+                None => saved
+                    .findings
+                    .push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
             }
         }
         (saved.record, saved.generation) = (Some(record), generation);
@@ -377,7 +379,9 @@ fn read_file(disk: &dyn Disk, path: &Path) -> Result<Option<Vec<u8>>> {
         file => file.map_err(|error| Error::io("open", path, error))?,
     };
     file.drop_cache();
-    let size = file.size().map_err(|error| Error::io("measure", path, error))?;
+    let size = file
+        .size()
+        .map_err(|error| Error::io("measure", path, error))?;
     let mut bytes = vec![0; size.min(FILE_BYTES_MAX) as usize];
     let read = file.read_at(&mut bytes, 0);
     bytes.truncate(read.map_err(|error| Error::io("read", path, error))?);

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 
 use super::context::LogContext;
 use super::error::{Error, Result};
+use super::extent::{self, EXTENT_BYTES, Owner};
 use super::log::Location;
 use super::mark::{MARK_BYTES, Mark};
 use super::options::Options;
@@ -39,6 +40,9 @@ use crate::disk::DiskLock;
 
 /// Maximum size of a segment's first frame, which repeats the positions, and of an end mark.
 const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;
+
+/// Bytes of a batch's frame before its records.
+const HEAD_BYTES: usize = FRAME_HEADER_BYTES + EXTENT_BYTES;
 
 /// The disk is quick if a batch takes less time than this.
 const QUICK: Duration = Duration::from_millis(10);
@@ -253,7 +257,7 @@ impl Writer {
 
     fn write(&mut self, batch: &[Op], closing: bool) -> Result<()> {
         let mut draft = self.draft(batch, closing);
-        let has_records = self.frame.len() > FRAME_HEADER_BYTES;
+        let has_records = self.frame.len() > HEAD_BYTES;
         // A vote that only becomes committed grants nothing new.
         let grant = |written: &Written| written.vote.map(|vote| (vote.term, vote.node));
         let has_memberships = batch.iter().any(|op| matches!(op, Op::Memberships(_)));
@@ -289,8 +293,8 @@ impl Writer {
             is_closed: false,
         })?;
         if !has_records {
- return sync_copy();
-}
+            return sync_copy();
+        }
         let syncing = std::thread::Builder::new()
             .name("wal-vote".into())
             .spawn(sync_copy);
@@ -304,7 +308,7 @@ impl Writer {
     fn draft(&mut self, batch: &[Op], closing: bool) -> EncodedFrame {
         let frame = &mut self.frame;
         frame.clear();
-        frame.resize(FRAME_HEADER_BYTES, 0);
+        frame.resize(HEAD_BYTES, 0);
         let mut written = self.written;
         let mut entries = Vec::new();
         let mut purges = false;
@@ -353,7 +357,7 @@ impl Writer {
         let committed = self.context.log.lock().committed;
         let news =
             committed.filter(|id| Some(*id) > written.committed && Some(*id) <= written.last);
-        if let Some(id) = news.filter(|_| closing || frame.len() > FRAME_HEADER_BYTES) {
+        if let Some(id) = news.filter(|_| closing || frame.len() > HEAD_BYTES) {
             Record::Committed(id).encode(frame);
             written.committed = Some(id);
         }
@@ -375,6 +379,13 @@ impl Writer {
         if end > self.capacity && !(is_fresh && length > self.capacity / 2) {
             self.next_segment(length)?;
         }
+        let owner = Owner {
+            seed: self.active.seed,
+            sequence: self.sequence,
+            length: self.frame.len() - FRAME_HEADER_BYTES,
+        };
+        let last = draft.written.last.unwrap_or(LogId { term: 0, index: 0 });
+        self.frame[FRAME_HEADER_BYTES..HEAD_BYTES].copy_from_slice(&extent::encode(last, owner));
         seal_frame(&mut self.frame, self.sequence, self.active.seed);
         let end_mark = Mark {
             sequence: self.sequence + 1,

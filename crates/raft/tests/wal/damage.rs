@@ -11,7 +11,7 @@ use kvd_raft::disk::{Disk, Fault, FaultPoint, SimDisk};
 use kvd_raft::wal::{Entry, Error, LogId, Options, Vote, Wal};
 
 /// Length of a frame with an entry of 60 bytes.
-const FRAME_BYTES: usize = 24 + 22 + 60;
+const FRAME_BYTES: usize = 60 + 22 + 60;
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 type Content = (Vec<Entry>, Option<Vote>, (Option<LogId>, Option<LogId>));
@@ -19,7 +19,7 @@ type Content = (Vec<Entry>, Option<Vote>, (Option<LogId>, Option<LogId>));
 fn options(disk: &SimDisk) -> Options {
     let mut options = Options::new("/wal", 1, 2);
     options.disk = Arc::new(disk.clone());
-    options.segment_bytes = 500;
+    options.segment_bytes = 650;
     options
 }
 
@@ -173,8 +173,8 @@ fn damage_after_the_start_is_an_error_and_not_other_content() {
     options.cache_entries_max = 0;
     let wal = Wal::open(options).expect("intact");
     let (path, bytes) = after.first_key_value().expect("a segment");
-    // Inside the data of entry 1: header, vote, entry 0, then 24 and 22 bytes of headers.
-    let at = 64 + 42 + 106 + 46 + 10;
+    // Inside the data of entry 1: header, vote, entry 0, then 60 and 22 bytes of headers.
+    let at = 64 + 78 + 142 + 82 + 10;
     let file = disk.open(path).expect("the segment");
     file.write_at(&[bytes[at] ^ 4], at as u64).expect("written");
     assert_eq!(wal.read(0..1, 1000).expect("readable").len(), 1);
@@ -182,7 +182,7 @@ fn damage_after_the_start_is_an_error_and_not_other_content() {
         Err(Error::Corrupt { offset, what, .. }) => {
             assert_eq!(
                 (offset, what.contains("entry 1 ")),
-                (64 + 42 + 106 + 24, true),
+                (64 + 78 + 142 + 60, true),
                 "{what}"
             );
         }

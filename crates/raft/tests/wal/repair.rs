@@ -345,5 +345,46 @@ fn the_memberships_outlive_the_log_until_an_older_version_writes_the_vote() {
     let copy = Path::new("/vote-copy");
     let record = &files(&reopened)[copy][..115];
     let outdated = edited(&outside, copy, |bytes| bytes[..115].copy_from_slice(record));
-    assert_eq!(check(&SimDisk::with_files(outdated), "outdated").memberships(), "");
+    assert_eq!(
+        check(&SimDisk::with_files(outdated), "outdated").memberships(),
+        ""
+    );
+}
+
+#[test]
+fn a_torn_write_is_doubted_only_up_to_its_own_entries() {
+    let (disk, wal) = written();
+    let marks = Path::new("/wal/vote");
+    let unsynced = files(&disk)[marks].clone();
+    durably(|done| wal.append(vec![entry(LAST + 1)], done));
+    let (path, at) = place(&files(&disk), LAST + 1);
+    let synced = edited(&files(&disk), &path, |bytes| bytes[at..].fill(0));
+    let torn = edited(&synced, marks, |bytes| *bytes = unsynced);
+    for (what, files, bound) in [
+        ("torn", torn.clone(), LAST + 1),
+        ("it was synced", synced, u64::MAX),
+        (
+            "truncated",
+            edited(&torn, &path, |bytes| bytes.truncate(at)),
+            u64::MAX,
+        ),
+        (
+            "damaged extent",
+            edited(&torn, &path, |bytes| bytes[at - 48] ^= 1),
+            u64::MAX,
+        ),
+        (
+            "damaged header",
+            edited(&torn, &path, |bytes| bytes[at - 70] ^= 1),
+            u64::MAX,
+        ),
+        (
+            "without the mark",
+            edited(&torn, marks, Vec::clear),
+            u64::MAX,
+        ),
+    ] {
+        let doubt = check(&SimDisk::with_files(files), what).doubt();
+        assert_eq!(doubt.map(|it| it.bound.index), Some(bound), "{what}");
+    }
 }
