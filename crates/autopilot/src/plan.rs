@@ -18,7 +18,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     /// True if it was added without a vote.
     pub learner: bool,
-    /// True if it votes. A member that was added with a vote gets it only when it has caught up.
+    /// True if it votes. A vote that raises the quorum waits until its member has caught up.
     pub votes: bool,
     /// True for the leader itself.
     pub local: bool,
@@ -387,11 +387,11 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
     let stay = view
         .members
         .iter()
-        .filter(|other| other.id != member.id && !other.learner);
+        .filter(|other| other.id != member.id && other.votes);
     let (mut voters, mut healthy) = (0, 0);
     for other in stay {
         voters += 1;
-        healthy += usize::from(other.votes && other.answers());
+        healthy += usize::from(other.answers());
     }
     if voters < least.max(1) {
         return Err(format!(
@@ -487,10 +487,7 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         ));
     }
     let voters = voters(view);
-    let healthy = voters
-        .iter()
-        .filter(|voter| voter.votes && voter.answers())
-        .count();
+    let healthy = voters.iter().filter(|voter| voter.answers()).count();
     match healthy >= quorum(voters.len()) {
         true => Admission::Add,
         false => Admission::Wait(format!("{healthy} of {} voters answer", voters.len())),
@@ -530,16 +527,13 @@ fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admis
 /// Returns the members that count for the quorum.
 fn voters(view: &View) -> Vec<&Member> {
     let members = view.members.iter();
-    members.filter(|member| !member.learner).collect()
+    members.filter(|member| member.votes).collect()
 }
 
 /// Returns the number of voters that may fail before the quorum is lost.
 pub fn failure_tolerance(view: &View) -> usize {
     let voters = voters(view);
-    let healthy = voters
-        .iter()
-        .filter(|voter| voter.votes && voter.is_healthy())
-        .count();
+    let healthy = voters.iter().filter(|voter| voter.is_healthy()).count();
     healthy.saturating_sub(quorum(voters.len()))
 }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::context::NodeContext;
 use crate::error::{Error, Result};
-use crate::membership::Member;
+use crate::membership::{Member, next_vote_raises_quorum};
 use crate::type_config::{
     CommittedLeaderId, EntryPayload, LogId, Membership, PeerNode, StoredMembership, TypeConfig,
 };
@@ -26,7 +26,7 @@ use crate::type_config::{
 /// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a member. A member with a vote gets the vote as soon as it has caught up.
+    /// Adds a member. If its vote would raise the quorum, it gets that vote when it has caught up.
     Add(Member),
     /// Gives a learner a vote as soon as it has caught up.
     Promote(u64),
@@ -104,8 +104,12 @@ pub(crate) async fn change(context: &NodeContext, basis: &Basis, change: Change)
                 let what = format!("member {:x} already exists", member.id);
                 return Err(Error::Membership(what));
             }
-            let node = (member.id, member.node());
-            let proposed = rebuilt(membership, |_, nodes| nodes.extend([node]))?;
+            let proposed = rebuilt(membership, |voters, nodes| {
+                nodes.insert(member.id, member.node());
+                if member.voter && !next_vote_raises_quorum(membership) {
+                    voters.insert(member.id);
+                }
+            })?;
             append(context, basis, proposed).await
         }
         Change::Remove(id) => {
@@ -133,9 +137,16 @@ pub(crate) async fn change(context: &NodeContext, basis: &Basis, change: Change)
     }
 }
 
-/// Makes a voter of a member that has caught up.
-pub(crate) async fn give_vote(context: &NodeContext, id: u64) -> Result<u64> {
-    let (basis, stored) = current(context);
+/// Makes a voter of a member, unless the membership is no longer `stored`.
+pub(crate) async fn give_vote(
+    context: &NodeContext,
+    stored: &StoredMembership,
+    id: u64,
+) -> Result<u64> {
+    let basis = Basis {
+        log_id: *stored.log_id(),
+        ..current(context).0
+    };
     let proposed = rebuilt(stored.membership(), |voters, _| {
         voters.insert(id);
     })?;

@@ -1,8 +1,8 @@
 //! Members as other crates see them, and their translation to openraft's membership.
 //!
-//! A member that is added with a vote does not get it at once. openraft lists it as a learner until
-//! it has caught up, so a cluster of one keeps working while its second member starts. Other crates
-//! see it as a voter from the entry that added it.
+//! A member that is added with a vote gets it at once, unless that raises the quorum. Then it is *pending*:
+//! openraft lists it as a learner until it has caught up, so a cluster of one keeps working while its second
+//! member starts. The member list shows it as a voter from the entry that added it.
 
 use crate::type_config::{Membership, PeerNode};
 
@@ -45,6 +45,11 @@ pub(crate) fn to_members(membership: &Membership) -> Vec<Member> {
         })
     };
     membership.nodes().filter_map(member).collect()
+}
+
+/// Returns true if one more voter raises the quorum, as from 3 to 4.
+pub(crate) fn next_vote_raises_quorum(membership: &Membership) -> bool {
+    membership.voter_ids().count() % 2 == 1
 }
 
 /// Lists the members that were given a vote and have not caught up, ascending.

@@ -1,21 +1,21 @@
-//! Gives votes to members that were added with one, once they have caught up.
+//! Gives votes to [pending](crate::membership) members.
 //!
-//! A member has caught up if it has everything that the leader had at the previous check. It then
-//! lacks at most one tick's worth of entries. Source: Raft thesis, section 4.2.1.
+//! A vote that raises the quorum waits until its member has caught up: it has the last change of the membership,
+//! and all that was committed an election timeout ago. Source: Raft thesis, section 4.2.1.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::context::NodeContext;
 use crate::error::Error;
 use crate::ticks::ticks;
+use crate::type_config::{LogId, StoredMembership};
 use crate::{change, membership};
 
-/// Shortest interval between two checks. It is longer if peers' answers take longer, because their
-/// progress is known only from the answers.
+/// Interval between two checks.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Runs until it is cancelled.
@@ -24,57 +24,43 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     let mut ticks = ticks(TICK);
     loop {
         ticks.tick().await;
-        let answers = 2 * context.peers.round_trip();
-        if answers > TICK {
-            tokio::time::sleep(answers).await;
+        let Some((stored, id)) = promoter.due(&context) else {
+            continue;
+        };
+        let member = format!("{id:x}");
+        match change::give_vote(&context, &stored, id).await {
+            Ok(_) => tracing::info!(member, "a new member got its vote"),
+            Err(Error::Superseded | Error::NotLeader { .. }) => {}
+            Err(error) => tracing::warn!(member, %error, "cannot give a new member its vote"),
         }
-        promoter.promote_caught_up(&context).await;
     }
 }
 
-/// The result of the last check.
+/// The commit positions at the recent checks, oldest first.
 #[derive(Default)]
 struct Promoter {
-    /// The leader's last entry at that time, or 0 if this member did not lead.
-    last_index: u64,
+    commits: VecDeque<(Instant, Option<LogId>)>,
 }
 
 impl Promoter {
-    /// Gives one member its vote if it has caught up.
-    async fn promote_caught_up(&mut self, context: &NodeContext) {
-        let Some(id) = self.due(context) else { return };
-        match change::give_vote(context, id).await {
-            Ok(_) => tracing::info!(
-                member = format!("{id:x}"),
-                "a member has caught up and got its vote"
-            ),
-            Err(Error::Superseded | Error::NotLeader { .. }) => {}
-            Err(error) => tracing::warn!(
-                member = format!("{id:x}"),
-                %error,
-                "cannot give a vote to a member that has caught up"
-            ),
-        }
-    }
-
-    /// Returns a member that has caught up and has no vote.
-    fn due(&mut self, context: &NodeContext) -> Option<u64> {
+    /// Returns the membership and a member that is due for its vote, if this member leads.
+    fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, u64)> {
         let receiver = context.raft().metrics();
         let metrics = receiver.borrow_watched();
-        if metrics.state != ServerState::Leader {
-            self.last_index = 0;
-            return None;
-        }
-        let before = std::mem::replace(&mut self.last_index, metrics.last_log_index.unwrap_or(0));
-        let pending = membership::pending(metrics.membership_config.membership());
-        if before == 0 || pending.is_empty() {
-            return None;
-        }
         let progress = metrics.replication.as_ref()?;
-        let has = |id: &u64| progress.get(id).copied().flatten();
-        pending
+        let stored = &metrics.membership_config;
+        let pending = membership::pending(stored.membership());
+        let matched = |id: &u64| progress.get(id).copied().flatten();
+        let id = pending
             .into_iter()
-            .find(|id| has(id).is_some_and(|matched| matched.index >= before))
-            .filter(|id| context.peers.is_connected(*id))
+            .max_by_key(|id| (context.peers.is_connected(*id), matched(id)))?;
+        let lag_max = context.options.election + context.peers.round_trip();
+        self.commits.retain(|(at, _)| at.elapsed() <= lag_max);
+        self.commits
+            .push_back((Instant::now(), metrics.local_committed));
+        let goal = self.commits[0].1.max(*stored.log_id());
+        let has_caught_up = matched(&id) >= goal && context.peers.is_connected(id);
+        let is_due = has_caught_up || !membership::next_vote_raises_quorum(stored.membership());
+        is_due.then(|| (Arc::clone(stored), id))
     }
 }

@@ -1,7 +1,9 @@
 //! Changes of members and of the leader.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use kvd_raft::{Change, Error, Role};
 
 use crate::harness::{Cluster, Setup, eventually, member};
@@ -236,4 +238,41 @@ fn one_of_three_continues_alone_with_all_its_data_if_forced() {
     }
     let members = cluster.members[lone].state.content.lock().members.clone();
     assert_eq!(members.len(), 1);
+}
+
+#[test]
+fn a_third_member_elects_a_leader_before_it_has_any_entry() {
+    let mut cluster = Cluster::start(2, Setup::default());
+    let leader = cluster.leader();
+    let third = cluster.prepare_member(Setup::default());
+    cluster.members[leader]
+        .change(Change::Add(member(3, true)))
+        .expect("added");
+    cluster.members[leader].write(1);
+    cluster.members[leader].kill();
+    cluster.members[third].start(None);
+    cluster.members[cluster.leader()].write(2);
+    assert_eq!(cluster.converge(2), [1, 2]);
+}
+
+#[test]
+fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
+    let mut cluster = Cluster::prepare(2, Setup::default());
+    let slow = SimDisk::new();
+    slow.inject(
+        FaultPoint::Sync,
+        0,
+        Fault::Stall(Duration::from_millis(300)),
+    );
+    cluster.members[0].disk = Arc::new(SimDisk::new());
+    cluster.members[1].disk = Arc::new(slow);
+    cluster.members[0].start(Some(vec![member(1, true)]));
+    cluster.leader();
+    cluster.members[1].start(None);
+    let leader = &cluster.members[0];
+    leader.change(Change::Add(member(2, true))).expect("added");
+    eventually("it votes", || {
+        leader.write(cluster.new_id());
+        (leader.status().voters == [1, 2]).then_some(())
+    });
 }

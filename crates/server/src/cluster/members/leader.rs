@@ -119,7 +119,7 @@ pub(super) fn check_quorum(
         return Ok(());
     }
     let view = View {
-        members,
+        members: &rules::counted(members, &member.status().learners, change),
         local_id: member.member_id,
         connected_since: &|id| member.node.connected_since(id),
     };

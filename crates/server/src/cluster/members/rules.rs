@@ -139,6 +139,18 @@ impl View<'_> {
     }
 }
 
+/// Returns the members as the check of `change` counts them. A member that is listed as a voter and is still
+/// `without_vote` cannot make up for a removed one.
+pub fn counted(members: &[Member], without_vote: &[u64], change: &Change) -> Vec<Member> {
+    let mut members = members.to_vec();
+    if let Change::Remove(_) = change {
+        for member in &mut members {
+            member.is_learner |= without_vote.contains(&member.id);
+        }
+    }
+    members
+}
+
 /// Returns true if a learner has enough of the leader's log for a promotion.
 pub fn is_ready(learner_matched: u64, leader_last: u64) -> bool {
     // Indexes are far below 2^53, so the floats are exact.
@@ -234,6 +246,18 @@ mod tests {
         assert_eq!(last, Err(WireError::NotEnoughStartedMembers));
         let learner = [member(1, true, false), member(2, false, true)];
         assert_eq!(judge(&learner, &[], &Change::Remove(2)), Ok(()));
+    }
+
+    #[test]
+    fn a_member_that_waits_for_its_vote_does_not_allow_a_removal() {
+        let four = [1, 2, 3, 4].map(|id| member(id, true, false));
+        let removal = Change::Remove(2);
+        assert_eq!(
+            judge(&counted(&four, &[], &removal), &[2, 4], &removal),
+            Ok(())
+        );
+        let refused = judge(&counted(&four, &[4], &removal), &[2, 4], &removal);
+        assert_eq!(refused, Err(WireError::UnhealthyCluster));
     }
 
     #[test]

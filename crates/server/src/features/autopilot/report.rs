@@ -45,7 +45,7 @@ pub fn report(autopilot: &Autopilot) -> Status {
         report.reason =
             "there is no leader: a quorum of the voters must run and reach each other".to_owned();
     }
-    report.voters = view.members.iter().filter(|member| !member.learner).count() as u64;
+    report.voters = view.members.iter().filter(|member| member.votes).count() as u64;
     let plan = autopilot.plan();
     report.next = plan.next.map(|action| Next {
         action: action.kind.name().to_owned(),
