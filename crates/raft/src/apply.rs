@@ -151,7 +151,8 @@ impl Applier {
     /// Notes the applied membership in the copy beside the vote.
     fn copy_membership(&self) -> io::Result<()> {
         let copy = &self.log.memberships;
-        copy.update(|it| it.commit(self.applied, &self.membership)).map_err(wal::Error::into_io)
+        copy.update(|it| it.commit(self.applied, &self.membership))
+            .map_err(wal::Error::into_io)
     }
 
     fn meta(&self) -> SnapshotMeta {
@@ -192,8 +193,8 @@ impl Applier {
         applied.map_err(|fault| self.fault(&fault))?;
         self.applied = Some(last);
         if decides_membership {
- self.copy_membership()?;
-}
+            self.copy_membership()?;
+        }
         self.publish();
         self.verdicts.note_applied(&run.entries);
         for responder in run.responders.drain(..) {

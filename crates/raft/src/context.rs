@@ -96,14 +96,22 @@ impl NodeContext {
 
     /// Returns true unless the disk of a member with `status` stalls or its log may lack entries.
     pub(crate) fn may_lead(&self, status: &Status) -> bool {
-        status.doubt.is_none() && status.outdated.is_none() && !*self.stalled.borrow()
+        status.has_whole_log() && !*self.stalled.borrow() && !self.is_stuck()
     }
 
-    /// Lets this member start elections if it [may lead](Self::may_lead).
+    /// Lets this member start elections, or stops it. The prober calls this at each tick.
+    ///
+    /// A member with a slow disk leaves two to three election timeouts to the others. A slow leader is better
+    /// than none.
     pub(crate) fn allow_elections(&self) {
+        let head_start = self.options.election * (200 + (self.process % 100) as u32) / 100;
+        let defers = *self.stalled.borrow() && self.contact.silence() < head_start;
+        let is_ready = !defers && self.log.vote_pause.is_over();
         // Under the status's lock, so that the last of two callers decides.
         self.status.send_if_modified(|status| {
-            self.raft().runtime_config().elect(self.may_lead(status));
+            self.raft()
+                .runtime_config()
+                .elect(is_ready && status.has_whole_log());
             false
         });
     }

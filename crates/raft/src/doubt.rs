@@ -127,7 +127,11 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
         }
         previous = round;
     }
-    context.log.memberships.resume().map_err(wal::Error::into_io)
+    context
+        .log
+        .memberships
+        .resume()
+        .map_err(wal::Error::into_io)
 }
 
 fn publish(context: &NodeContext, doubt: String) {
@@ -186,7 +190,11 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
             memberships.merge(&theirs);
         }
     }
-    Round { asker, answers, memberships }
+    Round {
+        asker,
+        answers,
+        memberships,
+    }
 }
 
 async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer, Memberships)> {
@@ -207,7 +215,8 @@ async fn ask(context: &NodeContext, id: u64, node: &PeerNode) -> Option<(Answer,
         synced,
         is_old: reply.doubt.is_none(),
         tells_memberships: memberships.is_some(),
-        has_lost_memberships: reply.has_lost_memberships || memberships.is_none() && synced.is_some(),
+        has_lost_memberships: reply.has_lost_memberships
+            || memberships.is_none() && synced.is_some(),
     };
     Some((answer, memberships.unwrap_or_default()))
 }

@@ -104,6 +104,7 @@ mod transfer;
 mod transport;
 mod type_config;
 mod verdicts;
+mod vote_pause;
 pub mod wal;
 mod watcher;
 

@@ -65,6 +65,11 @@ impl Limits {
         self.election
     }
 
+    /// Limit for a vote, which waits for the voter's disk. A late vote counts while the term lasts.
+    pub(crate) fn vote(self) -> Duration {
+        self.election * 10
+    }
+
     /// A follower that has heard nothing from the leader for this long asks the others to
     /// [fail over](crate::failover). Until then it agrees to no other candidate.
     pub(crate) fn failover(self, round_trip: Duration) -> Duration {

@@ -26,7 +26,10 @@ use crate::commands::Commands;
 use crate::doubt::copy::MembershipCopy;
 use crate::error::Error;
 use crate::transport::codec::{membership_in, membership_out};
-use crate::type_config::{Entry, EntryPayload, LeaderId, LogId, StoredMembership, TypeConfig, Vote, log_id};
+use crate::type_config::{
+    Entry, EntryPayload, LeaderId, LogId, StoredMembership, TypeConfig, Vote, log_id,
+};
+use crate::vote_pause::VotePause;
 use crate::wal::{self, EntryPlace, Wal};
 
 /// Kinds of entries in the log's files.
@@ -39,6 +42,7 @@ const MEMBERSHIP: u8 = 2;
 pub(crate) struct LogStore {
     wal: Wal,
     pub(crate) memberships: Arc<MembershipCopy>,
+    pub(crate) vote_pause: Arc<VotePause>,
     /// True if the cluster has no other member.
     is_alone: Arc<AtomicBool>,
     /// The index after the last entry that is known to be committed.
@@ -53,6 +57,7 @@ impl LogStore {
         Ok(LogStore {
             memberships: Arc::new(MembershipCopy::new(wal.clone())),
             wal,
+            vote_pause: Arc::default(),
             is_alone: Arc::default(),
             commit_end: Arc::new(commit_end.into()),
         })
@@ -69,7 +74,9 @@ impl LogStore {
             return Ok(());
         };
         let stored = StoredMembership::new(Some(entry.log_id), membership.clone());
-        self.memberships.update(|it| it.append(&stored)).map_err(wal::Error::into_io)
+        self.memberships
+            .update(|it| it.append(&stored))
+            .map_err(wal::Error::into_io)
     }
 
     /// Brings the log in line with `applied`, the last entry that is durable in the state machine.
@@ -422,7 +429,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (saved, term) = (self.wal.vote().map_or(0, |it| it.term), vote.leader_id.term);
         assert!(term >= saved, "the term goes back from {saved} to {term}");
-        durably(|done| self.wal.save_vote(vote_out(vote), done)).await
+        let saving = durably(|done| self.wal.save_vote(vote_out(vote), done));
+        self.vote_pause.during(saving).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {

@@ -13,6 +13,7 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use crate::limits::Purpose;
 use crate::log_store::LogStore;
@@ -115,8 +116,13 @@ impl RaftNetworkV2<TypeConfig> for Network {
             false => checked(request, &log),
         });
         let link = self.link.get_mut();
-        let session: BoxStream<'s, _> =
-            Box::pin(Session::new(&self.peer, self.purpose, link, input));
+        let session = Session::new(&self.peer, self.purpose, link, input);
+        let session: BoxStream<'s, _> = if is_heartbeat {
+            // The answer may wait for the follower's disk. The next heartbeat must come before its timer ends.
+            Box::pin(session.take_until(sleep(self.peer.limits.lease())))
+        } else {
+            Box::pin(session)
+        };
         Box::pin(async move { Ok(session) })
     }
 
@@ -217,8 +223,16 @@ impl Network {
             .peer
             .request(codec::vote_request_out(request, pre_vote));
         let call = client.request_vote(message);
-        let reply = self.peer.call(call).await?;
+        let limits = self.peer.limits;
+        let limit = if pre_vote {
+            limits.answer()
+        } else {
+            limits.vote()
+        };
+        let started = Instant::now();
+        let reply = self.peer.call_within(limit, call).await?;
         if reply.granted && !pre_vote {
+            self.log.vote_pause.extend(started.elapsed());
             self.peer.evidence.voted(request.vote.leader_id.term);
         }
         codec::vote_reply_in(reply).map_err(|error| NetworkError::new(&error).into())

@@ -414,7 +414,10 @@ async fn open_log(
     let mut wal = wal::Options::new(&options.wal_dir, options.cluster_id, options.member_id);
     wal.vote_copy = Some(options.vote_copy.clone());
     wal.has_begun = options.has_begun;
-    wal.stored = position.as_ref().and_then(|(applied, _)| *applied).map(id_out);
+    wal.stored = position
+        .as_ref()
+        .and_then(|(applied, _)| *applied)
+        .map(id_out);
     wal.segment_bytes = options.segment_bytes;
     wal.disk = options.disk.clone();
     wal.events = options.events.clone();
@@ -443,7 +446,11 @@ async fn open_log(
 }
 
 /// Returns true if neither the store at `position` nor the copy of the memberships names another voter.
-fn is_sole_voter(options: &Options, wal: &wal::Options, position: Option<AppliedState>) -> Result<bool> {
+fn is_sole_voter(
+    options: &Options,
+    wal: &wal::Options,
+    position: Option<AppliedState>,
+) -> Result<bool> {
     let copy = doubt::copy::decode(wal::saved_memberships(wal)?);
     // The store may be older than a change.
     if copy.is_none() && !options.known_peers.is_empty() {

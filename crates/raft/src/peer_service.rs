@@ -306,6 +306,7 @@ impl Peer for PeerService {
             process: self.context.process,
             evidence: evidence.and_then(|evidence| evidence.message()),
             checks_terms: true,
+            is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
         }))
     }
 }
@@ -389,6 +390,7 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight
 /// order in which they came.
 fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
     let (sequence, wants_reply) = (request.sequence, !request.notice);
+    let is_heartbeat = request.heartbeat;
     let request = codec::append_in(request).map_err(malformed)?;
     let ids = request.entries.iter().map(|entry| entry.log_id);
     let ids = request.prev_log_id.into_iter().chain(ids);
@@ -403,9 +405,16 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
     Ok(Box::pin(async move {
         // Read first, because the doubt may end while the reply waits.
         let in_doubt = context.log.doubt().is_some();
-        let result = context.raft().append_entries(request).await;
-        let is_led = !matches!(result, Ok(AppendEntriesResponse::HigherVote(_)) | Err(_));
-        if is_led && context.contact.note() {
+        // Noted before the wait for the disk, because a slow disk here is no silence of the leader.
+        let term = request.vote.leader_id.term;
+        let is_led = term >= context.log.voted_term();
+        let is_first = is_led && context.contact.note();
+        let result = tokio::select! {
+            biased;
+            result = context.raft().append_entries(request) => result,
+            () = pass_slow_sync(&context, term), if is_heartbeat => Ok(AppendEntriesResponse::Success),
+        };
+        if is_first {
             watcher::refresh(&context);
         }
         wants_reply.then(|| pb::AppendReply {
@@ -413,6 +422,17 @@ fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFli
             ..codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
         })
     }))
+}
+
+/// Returns when a heartbeat of `term` may be answered although entries wait for the disk. openraft would wait
+/// for them, and the leader would lose its lease at each slow sync. Does not return while the disk hangs.
+async fn pass_slow_sync(context: &NodeContext, term: u64) {
+    tokio::time::sleep(context.options.heartbeat).await;
+    let log = &context.log;
+    let has_voted = log.voted_term() == term && !log.vote_pause.is_saving();
+    if !has_voted || log.busy_for() > context.read_timeout() {
+        std::future::pending().await
+    }
 }
 
 impl Stream for Replies {

@@ -83,8 +83,13 @@ async fn ask(context: &NodeContext, peer: &Peer) -> Result<pb::ProbeReply, Statu
         process: context.process,
         ..pb::ProbeRequest::default()
     });
-    let reply = peer.client(Purpose::Control).probe(request).await?;
-    Ok(reply.into_inner())
+    let reply = peer
+        .client(Purpose::Control)
+        .probe(request)
+        .await?
+        .into_inner();
+    peer.note_report(&reply);
+    Ok(reply)
 }
 
 /// Runs until it is cancelled.
@@ -99,6 +104,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
             _ = ticks.tick() => {
                 let peers = peers(&context);
                 quorum.check(&context);
+                context.allow_elections();
                 failover::check_leader(&context);
                 last_probes.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
                 for peer in peers {
@@ -127,8 +133,10 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
     let membership = metrics.membership_config.membership();
     // A member in doubt also asks voters that its log does not name.
     if context.log.doubt().is_none() {
-    context.peers.forget_others(|id| membership.get_node(&id).is_some());
-}
+        context
+            .peers
+            .forget_others(|id| membership.get_node(&id).is_some());
+    }
     membership
         .nodes()
         .filter(|(id, _)| **id != context.options.member_id)
@@ -142,7 +150,6 @@ async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
         Ok(Ok(reply)) => {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
-            peer.set_checks_terms(reply.checks_terms);
             check_own_log(&context, &peer, reply.evidence).await;
             peer.answered();
             peer.measured(took);
@@ -170,7 +177,8 @@ async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::
     let Some(lost) = context.log.lost(term, last.map(codec::log_id_in)) else {
         return;
     };
-    context.raft().runtime_config().elect(false);
+    context.log.vote_pause.extend(2 * FAREWELL);
+    context.allow_elections();
     let message = pb::ProbeRequest {
         process: context.process,
         lost: lost.clone(),

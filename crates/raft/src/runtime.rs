@@ -25,11 +25,10 @@ type TokioInstant = <Tokio as AsyncRuntime>::Instant;
 /// Sleeps shorter than this do not start a timer.
 const SHORTEST: Duration = Duration::from_micros(50);
 
-/// Factor by which openraft's time limits for answers are extended. openraft gives a heartbeat one
-/// heartbeat interval, and a vote a fifth of the election timeout. If members were farther apart
-/// than that, no answer would ever count. The longer limit does no harm: an answer that takes
-/// longer than the lease is useless anyway, and a broken connection reports an error by itself.
-const GRACE: u32 = 10;
+/// Factor by which openraft's time limits for answers are extended, so that those of `network.rs` decide.
+/// openraft gives a heartbeat one heartbeat interval, and a vote a fifth of the election timeout. With members
+/// far apart, or with slow disks, no answer would ever count.
+const GRACE: u32 = 50;
 
 /// The runtime given to openraft.
 pub(crate) struct Runtime(Tokio);

@@ -1,5 +1,4 @@
-//! Hands over leadership while the disk under this member's log stalls, and stops it from starting
-//! elections.
+//! Hands over leadership while the disk under this member's log stalls.
 //!
 //! Members may share a disk or its storage, and then all stall at once. So the leader hands over
 //! only while one of its writes takes too long, and only if another voter's disk works at that
@@ -14,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::context::NodeContext;
 use crate::error::Error;
+use crate::prober::{self, Reach};
 use crate::transfer;
 
 /// Delay between two tries to hand over. It is also the time, besides the round trip, that other
@@ -25,12 +25,11 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<
     let after = context.options.stall.after;
     while stalled.changed().await.is_ok() {
         let is_stalled = *stalled.borrow_and_update();
-        context.allow_elections();
         if is_stalled {
             tracing::error!(
                 limit = ?after,
-                "the disk under the write-ahead log stalls: this member does not lead until it has \
-                 recovered; check the disk, or raise --storage-stall-timeout if it is always so \
+                "the disk under the write-ahead log stalls: this member leads only if no other \
+                 can; check the disk, or raise --storage-stall-timeout if it is always so \
                  slow"
             );
             hand_over(&context, &stalled).await;
@@ -44,8 +43,10 @@ pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<
 
 async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
     while *stalled.borrow() {
-        if context.is_stuck() && is_followed(context).await {
-            match transfer::transfer_leadership(context, None).await {
+        if context.is_stuck()
+            && let Some(successor) = successor(context).await
+        {
+            match transfer::transfer_leadership(context, Some(successor)).await {
                 Ok(leader) => {
                     let new_leader = format!("{leader:x}");
                     tracing::info!(new_leader, "leadership handed over because the disk stalls");
@@ -64,9 +65,20 @@ async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
     }
 }
 
-/// Returns true if this member leads and another voter has stored everything that the log here had
-/// a moment ago. That voter's disk works.
-async fn is_followed(context: &NodeContext) -> bool {
+/// Returns a voter whose disk is better than that of this leader.
+async fn successor(context: &NodeContext) -> Option<u64> {
+    for id in up_to_date_voters(context).await {
+        let peer = context.peer(id)?;
+        let reach = prober::reach(context, &peer, context.limits.answer()).await;
+        if reach == Reach::Answers && peer.may_lead() {
+            return Some(id);
+        }
+    }
+    None
+}
+
+/// Returns the other voters that have stored all that the log here had a moment ago, if this member leads.
+async fn up_to_date_voters(context: &NodeContext) -> Vec<u64> {
     let last = {
         let metrics = context.raft().metrics();
         let last = metrics.borrow_watched().last_log_index;
@@ -76,12 +88,14 @@ async fn is_followed(context: &NodeContext) -> bool {
     let receiver = context.raft().metrics();
     let metrics = receiver.borrow_watched();
     let Some(progress) = metrics.replication.as_ref() else {
-        return false;
+        return Vec::new();
     };
     let has_it = |id: &u64| {
         let matched = progress.get(id).copied().flatten();
         matched.is_some_and(|matched| matched.index >= last)
     };
-    let mut voters = metrics.membership_config.voter_ids();
-    voters.any(|id| id != context.options.member_id && has_it(&id))
+    let voters = metrics.membership_config.voter_ids();
+    voters
+        .filter(|id| *id != context.options.member_id && has_it(id))
+        .collect()
 }

@@ -46,6 +46,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns true unless the log may lack entries that this member has acknowledged.
+    pub(crate) fn has_whole_log(&self) -> bool {
+        self.doubt.is_none() && self.outdated.is_none()
+    }
+
     /// Marks the node as stopped by a fault. The first fault stays.
     pub(crate) fn fail(&mut self, fault: String) {
         self.fault.get_or_insert(fault);

@@ -76,10 +76,7 @@ async fn writes_resume_elsewhere_when_the_leaders_disk_stalls() -> Result<()> {
         "writes resumed only after {took:?}"
     );
     let log = cluster.members[leader].log();
-    ensure!(
-        log.contains("does not lead until it has recovered"),
-        "{log}"
-    );
+    ensure!(log.contains("leads only if no other can"), "{log}");
     let kept = cluster.members[others[0]].status().await?.leader;
     ensure!(kept == new, "the member whose disk stalls asks for nothing");
     std::fs::remove_file(switch)?;
@@ -112,7 +109,7 @@ async fn when_all_disks_stall_writes_resume_as_soon_as_they_are_well() -> Result
     }
     wait::until("the stall is noticed", AGREE, || async {
         let log = cluster.members[leader].log();
-        ensure!(log.contains("does not lead until it has recovered"));
+        ensure!(log.contains("leads only if no other can"));
         Ok(())
     })
     .await?;

@@ -90,14 +90,19 @@ impl Round {
         if self.memberships.voter_sets().next().is_none() {
             return false;
         }
-        if self.answers.get(&self.asker).is_some_and(|own| !own.has_lost_memberships) {
+        if self
+            .answers
+            .get(&self.asker)
+            .is_some_and(|own| !own.has_lost_memberships)
+        {
             return true;
         }
         let mut answers = self.answers.values();
         let is_told = answers.any(|it| it.tells_memberships && it.last == self.newest());
-        let has_witnesses = self.memberships.voter_sets().all(|voters| {
-            2 * self.count(voters, |it| it.has_lost_memberships) < voters.len()
-        });
+        let has_witnesses = self
+            .memberships
+            .voter_sets()
+            .all(|voters| 2 * self.count(voters, |it| it.has_lost_memberships) < voters.len());
         is_told && (has_witnesses || self.leader(self.term()).is_some())
     }
 

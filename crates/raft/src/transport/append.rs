@@ -192,6 +192,7 @@ where
         let (term, has_entries) = (request.vote.leader_id.term, !request.entries.is_empty());
         let message = pb::AppendRequest {
             notice,
+            heartbeat: self.purpose == Purpose::Control,
             ..codec::append_out(request, sequence)
         };
         let bytes = message.encoded_len();

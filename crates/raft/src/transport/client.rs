@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use kvd_api::pb::kvdpeerpb as pb;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -100,7 +101,7 @@ impl Peers {
             *peer.connected_since.lock() = *old.connected_since.lock();
             peer.processes.lock().clone_from(&old.processes.lock());
             *peer.last_answer.lock() = *old.last_answer.lock();
-            peer.set_checks_terms(old.checks_terms());
+            *peer.report.lock() = old.report();
             peer.round_trips.lock().clone_from(&old.round_trips.lock());
         }
         by_id.insert(id, peer.clone());
@@ -182,11 +183,11 @@ pub(crate) struct Peer {
     last_answer: Mutex<Option<Instant>>,
     /// Written by the probes.
     round_trips: Mutex<RoundTrips>,
-    limits: Limits,
+    pub(crate) limits: Limits,
     /// True once the peer is removed from the cluster. Late answers are then ignored.
     gone: AtomicBool,
-    /// True if the peer appends a batch only in the term that it is proposed for. Written by the probes.
-    checks_terms: AtomicBool,
+    /// The peer's last answer to a probe.
+    report: Mutex<Option<pb::ProbeReply>>,
     /// The processes that have spoken for the member.
     processes: Mutex<Processes>,
     /// Evidence of the data that the peer has had on disk.
@@ -267,7 +268,7 @@ impl Peer {
             round_trips: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
-            checks_terms: AtomicBool::new(false),
+            report: Mutex::default(),
             evidence,
             hurry: NoticeWanted::default(),
             generation,
@@ -375,12 +376,26 @@ impl Peer {
         replaced.is_some_and(|replaced| replaced.elapsed() < time)
     }
 
+    /// Returns true if the peer appends a batch only in the term that it is proposed for.
     pub(crate) fn checks_terms(&self) -> bool {
-        self.checks_terms.load(Ordering::Relaxed)
+        self.report
+            .lock()
+            .as_ref()
+            .is_some_and(|it| it.checks_terms)
     }
 
-    pub(crate) fn set_checks_terms(&self, checks_terms: bool) {
-        self.checks_terms.store(checks_terms, Ordering::Relaxed);
+    /// Returns false if the peer has said that its disk stalls or its log may lack entries.
+    pub(crate) fn may_lead(&self) -> bool {
+        self.report().is_none_or(|it| !it.is_unfit_to_lead)
+    }
+
+    /// Returns the peer's last answer to a probe.
+    pub(crate) fn report(&self) -> Option<pb::ProbeReply> {
+        self.report.lock().clone()
+    }
+
+    pub(crate) fn note_report(&self, reply: &pb::ProbeReply) {
+        *self.report.lock() = Some(reply.clone());
     }
 
     /// Returns the round trip, or `None` before the first answer to a probe.
@@ -452,7 +467,15 @@ impl Peer {
         &self,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RPCError<TypeConfig>> {
-        let limit = self.limits.answer();
+        self.call_within(self.limits.answer(), call).await
+    }
+
+    /// As [`Peer::call`], with another time limit.
+    pub(crate) async fn call_within<T>(
+        &self,
+        limit: Duration,
+        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+    ) -> Result<T, RPCError<TypeConfig>> {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(response)) => {
                 self.answered();

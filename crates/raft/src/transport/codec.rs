@@ -133,6 +133,7 @@ pub(crate) fn append_out(
         sequence,
         question: false,
         notice: false,
+        heartbeat: false,
     }
 }
 

@@ -40,6 +40,11 @@ impl Contact {
         self.is_closed.load(Ordering::Relaxed)
     }
 
+    /// Returns the time since the last message, or since the start if there was none.
+    pub(crate) fn silence(&self) -> Duration {
+        self.age().unwrap_or_else(|| self.start.elapsed())
+    }
+
     /// Returns the time since the last message, or `None` if there was none. After a restart
     /// openraft remembers the leader that this member followed, which may be gone.
     pub(crate) fn age(&self) -> Option<Duration> {

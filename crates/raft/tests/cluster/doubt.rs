@@ -314,8 +314,16 @@ fn grow(cluster: &mut Cluster, leader: usize) -> usize {
     let place = cluster.prepare_member(Setup::default());
     cluster.members[place].start(None);
     let id = cluster.members[place].id;
-    cluster.members[leader].change(Change::Add(member(id, true))).expect("added");
-    eventually("it votes", || cluster.members[place].status().voters.contains(&id).then_some(()));
+    cluster.members[leader]
+        .change(Change::Add(member(id, true)))
+        .expect("added");
+    eventually("it votes", || {
+        cluster.members[place]
+            .status()
+            .voters
+            .contains(&id)
+            .then_some(())
+    });
     place
 }
 
@@ -325,7 +333,9 @@ fn founders_wait_for_newcomers(founders: u64, newcomers: usize, damage: fn(&Test
     let leader = cluster.leader();
     let added = Vec::from_iter((0..newcomers).map(|_| grow(&mut cluster, leader)));
     let others = Vec::from_iter((0..founders as usize).filter(|place| *place != leader));
-    others.iter().for_each(|place| crash(&mut cluster.members[*place]));
+    others
+        .iter()
+        .for_each(|place| crash(&mut cluster.members[*place]));
     cluster.members[leader].write(VICTIM);
     for place in added.iter().chain([&leader]) {
         crash(&mut cluster.members[*place]);
@@ -334,9 +344,13 @@ fn founders_wait_for_newcomers(founders: u64, newcomers: usize, damage: fn(&Test
     cluster.members[leader].state = Default::default();
     let flags = (1..=founders).map(|id| member(id, true));
     cluster.members[leader].start(Some(flags.collect()));
-    others.iter().for_each(|place| cluster.members[*place].start(None));
+    others
+        .iter()
+        .for_each(|place| cluster.members[*place].start(None));
     assert_no_leader(&cluster);
-    added.iter().for_each(|place| cluster.members[*place].start(None));
+    added
+        .iter()
+        .for_each(|place| cluster.members[*place].start(None));
     assert_recovers(&cluster, &[VICTIM]);
 }
 

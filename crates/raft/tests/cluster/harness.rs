@@ -97,7 +97,11 @@ impl TestMember {
             wal_dir: self.dir.join("wal"),
             vote_copy: self.dir.join("vote-copy"),
             has_begun: self.dir.join("snapshots").exists(),
-            known_peers: Vec::from_iter((1..=3).filter(|id| *id != self.id).map(|id| member(id, true))),
+            known_peers: Vec::from_iter(
+                (1..=3)
+                    .filter(|id| *id != self.id)
+                    .map(|id| member(id, true)),
+            ),
             snapshot_dir: self.dir.join("snapshots"),
             heartbeat: HEARTBEAT,
             election: self.setup.election,

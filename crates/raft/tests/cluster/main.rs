@@ -9,4 +9,5 @@ mod net;
 mod partitions;
 mod reads;
 mod replication;
+mod slow_disks;
 mod toy;

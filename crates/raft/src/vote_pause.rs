@@ -1,0 +1,49 @@
+//! Keeps a member from campaigning while the last election is still under way.
+//!
+//! Candidate and voter each sync a vote, and then the result. openraft's timer ignores that time, so with slow
+//! disks each election would be overtaken by the next. After a vote, the member therefore waits a random multiple
+//! of the time that the vote took. With quick disks the pause ends long before the timer does.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Longest time of a vote that counts. A disk that has hung once must not delay the next election as long.
+const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// The time during which a member does not campaign.
+#[derive(Debug, Default)]
+pub(crate) struct VotePause {
+    is_saving: AtomicBool,
+    end: Mutex<Option<Instant>>,
+}
+
+impl VotePause {
+    /// Pauses while `saving` writes a vote, and afterwards.
+    pub(crate) async fn during<T>(&self, saving: impl Future<Output = T>) -> T {
+        let started = Instant::now();
+        self.is_saving.store(true, Ordering::Relaxed);
+        let outcome = saving.await;
+        self.extend(started.elapsed());
+        self.is_saving.store(false, Ordering::Relaxed);
+        outcome
+    }
+
+    /// Pauses for one to three times `took`.
+    pub(crate) fn extend(&self, took: Duration) {
+        let pause = took
+            .min(VOTE_TIME_MAX)
+            .mul_f64(rand::random_range(1.0..3.0));
+        let mut end = self.end.lock();
+        *end = end.max(Some(Instant::now() + pause));
+    }
+
+    pub(crate) fn is_saving(&self) -> bool {
+        self.is_saving.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        !self.is_saving() && *self.end.lock() <= Some(Instant::now())
+    }
+}
