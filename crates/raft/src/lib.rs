@@ -90,6 +90,7 @@ mod prober;
 mod promoter;
 mod purge;
 mod quorum;
+mod reachability;
 mod read_index;
 pub mod repair;
 mod rounds;

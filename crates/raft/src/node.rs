@@ -42,7 +42,7 @@ use crate::transport::codec::{AppliedState, decode_position};
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
 use crate::type_config::{EntryPayload, Membership, PeerNode, log_id};
-use crate::{doubt, force, prober, promoter, stall, ticks, transfer, wal, watcher};
+use crate::{doubt, force, prober, promoter, reachability, stall, ticks, transfer, wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
 ///
@@ -363,6 +363,10 @@ impl NodeParts {
         spawn("stalls", until_stop(stalls.boxed()));
         spawn("doubt", until_stop(doubt::run(context.clone()).boxed()));
         spawn("prober", until_stop(prober::run(context.clone()).boxed()));
+        spawn(
+            "reachability",
+            until_stop(reachability::run(context.clone()).boxed()),
+        );
         let failover = failover::run(context.clone());
         spawn("failover", until_stop(failover.boxed()));
         let stopping = stop.clone();

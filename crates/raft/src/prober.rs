@@ -30,7 +30,7 @@ use crate::transport::client::Peer;
 use crate::transport::codec;
 
 /// Interval between two probes of a peer.
-const INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Interval between two probes of a peer that does not answer. It is short to notice the peer's
 /// return early.

@@ -136,6 +136,15 @@ impl Peers {
         *self.by_id.lock().get(&id)?.connected_since.lock()
     }
 
+    /// Returns the peers that do not answer.
+    pub(crate) fn unreachable(&self) -> Vec<u64> {
+        let by_id = self.by_id.lock();
+        let silent = by_id.values().filter(|peer| !peer.is_connected());
+        let mut ids = Vec::from_iter(silent.map(|peer| peer.id));
+        ids.sort_unstable();
+        ids
+    }
+
     pub(crate) fn is_connected(&self, id: u64) -> bool {
         self.connected_since(id).is_some()
     }

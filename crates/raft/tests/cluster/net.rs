@@ -38,7 +38,11 @@ impl Net {
 
     /// Cuts exactly these pairs, in both directions.
     pub(crate) fn cut_only(&self, pairs: impl Iterator<Item = (u64, u64)>) {
-        let cut: HashSet<_> = pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
+        self.cut_dialing(pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect());
+    }
+
+    /// Cuts exactly the connections that the first of each pair opens to the second.
+    pub(crate) fn cut_dialing(&self, cut: HashSet<(u64, u64)>) {
         self.cut.lock().clone_from(&cut);
         for pair in cut {
             if let Some(token) = self.open.lock().remove(&pair) {

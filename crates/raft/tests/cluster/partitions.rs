@@ -134,3 +134,20 @@ fn three_members_survive_every_partition_that_leaves_a_majority() {
 fn five_members_survive_every_partition_that_leaves_a_majority() {
     survive_all(5, 8);
 }
+
+#[test]
+fn a_leader_that_followers_cannot_dial_hands_over() {
+    for blocked in [1, 2] {
+        let cluster = Cluster::start(3, Setup::default());
+        let leader = cluster.leader();
+        let followers = [1, 2].map(|step| (leader + step) % 3);
+        let links = followers.map(|place| (cluster.members[place].id, cluster.members[leader].id));
+        cluster
+            .net
+            .cut_dialing(links.into_iter().take(blocked).collect());
+        cluster.leader_of(&followers);
+        for place in followers {
+            cluster.members[place].write(cluster.new_id());
+        }
+    }
+}
