@@ -6,32 +6,37 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
     StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::limits::Purpose;
 use crate::log_store::LogStore;
+use crate::options::ProtocolLevel;
 use crate::snapshot::{self, Snapshot, SnapshotData};
 use crate::transport::append::{Link, Purged, Session};
 use crate::transport::client::{Peer, Peers};
 use crate::transport::codec;
 use crate::type_config::{PeerNode, TypeConfig, Vote};
 
+/// Pause after a peer was not found to support the protocol level. openraft would ask again at once.
+const LEVEL_PAUSE: Duration = Duration::from_millis(80);
+
 /// Creates openraft's connections to members.
 pub(crate) struct NetworkFactory {
     peers: Arc<Peers>,
     log: LogStore,
+    level: ProtocolLevel,
 }
 
 impl NetworkFactory {
-    pub(crate) fn new(peers: Arc<Peers>, log: LogStore) -> NetworkFactory {
-        NetworkFactory { peers, log }
+    pub(crate) fn new(peers: Arc<Peers>, log: LogStore, level: ProtocolLevel) -> NetworkFactory {
+        NetworkFactory { peers, log, level }
     }
 
     fn network(&self, target: u64, node: &PeerNode, purpose: Purpose) -> Network {
@@ -39,6 +44,7 @@ impl NetworkFactory {
             peer: self.peers.get(target, node),
             purpose,
             log: self.log.clone(),
+            level: self.level.clone(),
             link: Mutex::new(None),
         }
     }
@@ -65,6 +71,7 @@ pub(crate) struct Network {
     peer: Arc<Peer>,
     purpose: Purpose,
     log: LogStore,
+    level: ProtocolLevel,
     /// Never locked. openraft requires a type that can be shared but uses it from one task.
     link: Mutex<Option<Link>>,
 }
@@ -123,7 +130,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         } else {
             Box::pin(session)
         };
-        Box::pin(async move { Ok(session) })
+        let checking = check_level(&self.peer, (self.level)());
+        Box::pin(async move { checking.await.map(|()| session) })
     }
 
     async fn vote(
@@ -149,6 +157,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        check_level(&self.peer, (self.level)()).await?;
         let started = Instant::now();
         self.peer.events().snapshot_sending(self.peer.id);
         let sending = snapshot::send(&self.peer, &vote, snapshot);
@@ -188,6 +197,20 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let steps = pauses.into_iter().chain(std::iter::repeat(pauses[4]));
         Some(Backoff::new(steps.map(Duration::from_millis)))
     }
+}
+
+/// Refuses to send data to a peer below the protocol `level`. So that peer never catches up, and gets no vote
+/// that raises the quorum.
+async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>> {
+    if level > 0 && peer.report().is_none() {
+        // The prober reports failures.
+        drop(timeout(peer.limits.answer(), peer.probe(0)).await);
+    }
+    if peer.supports(level) {
+        return Ok(());
+    }
+    sleep(LEVEL_PAUSE).await;
+    Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
 }
 
 /// Repairs or refuses a request that openraft made while this member's log or leadership changed.

@@ -110,7 +110,8 @@ impl Node {
         }
         applier.replay(&mut log).await?;
         let peers = Arc::new(peers(&options, status.clone()));
-        let network = NetworkFactory::new(peers.clone(), log.clone());
+        let network =
+            NetworkFactory::new(peers.clone(), log.clone(), options.protocol_level.clone());
         let (config, verdicts) = (Arc::new(config(&options)?), applier.verdicts());
         let raft = Raft::new(options.member_id, config, network, log.clone(), applier)
             .await

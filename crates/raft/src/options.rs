@@ -73,8 +73,8 @@ pub struct Options {
     /// Returns true for members that were removed from the cluster. Their requests are refused, and
     /// the refusal tells them that they were removed.
     pub is_removed: IsRemoved,
-    /// Returns the cluster's protocol level. Requests of members below it are refused. Must not block.
-    pub protocol_level: Arc<dyn Fn() -> u32 + Send + Sync>,
+    /// Returns the cluster's protocol level. Members below it are refused, and get no data.
+    pub protocol_level: ProtocolLevel,
     /// Limits after which the disk under the log counts as stalled. This member then hands over
     /// leadership and does not start elections.
     pub stall: StallLimits,
@@ -92,6 +92,9 @@ pub type OnFailed = Arc<dyn Fn(&[u64], ProposeFailure) + Send + Sync>;
 
 /// See [`Options::is_removed`]. Must not block.
 pub type IsRemoved = Arc<dyn Fn(u64) -> bool + Send + Sync>;
+
+/// See [`Options::protocol_level`]. Must not block.
+pub type ProtocolLevel = Arc<dyn Fn() -> u32 + Send + Sync>;
 
 /// The reason why this member will not soon answer a proposal by applying it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

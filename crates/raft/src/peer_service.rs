@@ -306,6 +306,7 @@ impl Peer for PeerService {
             process: self.context.process,
             evidence: evidence.and_then(|evidence| evidence.message()),
             checks_terms: true,
+            protocol_level: Some(kvd_api::PROTOCOL_LEVEL),
             unreachable: self.context.peers.unreachable(),
             is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
         }))

@@ -18,7 +18,6 @@ use std::time::{Duration, Instant};
 use kvd_api::pb::kvdpeerpb as pb;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use crate::context::NodeContext;
 use crate::failover;
@@ -63,7 +62,7 @@ pub(crate) enum Reach {
 pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -> Reach {
     let probing = async {
         for attempt in 0..TRIES {
-            match ask(context, peer).await {
+            match peer.probe(context.process).await {
                 Ok(reply) => {
                     context.peers.note_process(peer.id, reply.process);
                     return Reach::Answers;
@@ -75,21 +74,6 @@ pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -
         Reach::Unknown
     };
     timeout(limit, probing).await.unwrap_or(Reach::Unknown)
-}
-
-/// Sends one probe, without a time limit.
-async fn ask(context: &NodeContext, peer: &Peer) -> Result<pb::ProbeReply, Status> {
-    let request = peer.request(pb::ProbeRequest {
-        process: context.process,
-        ..pb::ProbeRequest::default()
-    });
-    let reply = peer
-        .client(Purpose::Control)
-        .probe(request)
-        .await?
-        .into_inner();
-    peer.note_report(&reply);
-    Ok(reply)
 }
 
 /// Runs until it is cancelled.
@@ -146,7 +130,13 @@ fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
 
 async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
     let started = Instant::now();
-    match timeout(context.limits.answer().max(PATIENCE), ask(&context, &peer)).await {
+    match timeout(
+        context.limits.answer().max(PATIENCE),
+        peer.probe(context.process),
+    )
+    .await
+    {
+        Ok(Ok(_)) if !peer.supports((context.options.protocol_level)()) => peer.connected(false),
         Ok(Ok(reply)) => {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
@@ -202,7 +192,12 @@ pub(crate) async fn report_loss(
     notice: pb::ProbeRequest,
     sender: Option<SocketAddr>,
 ) {
-    match timeout(context.limits.answer().max(PATIENCE), ask(&context, &peer)).await {
+    match timeout(
+        context.limits.answer().max(PATIENCE),
+        peer.probe(context.process),
+    )
+    .await
+    {
         Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
         _ => peer.has_lost(&notice.lost, sender),
     }

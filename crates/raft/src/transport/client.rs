@@ -403,8 +403,39 @@ impl Peer {
         self.report.lock().clone()
     }
 
-    pub(crate) fn note_report(&self, reply: &pb::ProbeReply) {
+    /// Sends one probe, without a time limit. `process` is that of this member, or 0.
+    pub(crate) async fn probe(&self, process: u64) -> Result<pb::ProbeReply, Status> {
+        let request = self.request(pb::ProbeRequest {
+            process,
+            ..pb::ProbeRequest::default()
+        });
+        let reply = self
+            .client(Purpose::Control)
+            .probe(request)
+            .await?
+            .into_inner();
         *self.report.lock() = Some(reply.clone());
+        Ok(reply)
+    }
+
+    /// Returns true if the peer has said that it supports the protocol `level`. Logs if it has denied that.
+    pub(crate) fn supports(&self, level: u32) -> bool {
+        let Some(report) = self.report() else {
+            return level == 0;
+        };
+        // Of the releases that do not tell their level, only the one with level 3 checks terms.
+        let theirs = report
+            .protocol_level
+            .unwrap_or(if report.checks_terms { 3 } else { 0 });
+        if theirs < level && self.log_limit.allows("level") {
+            tracing::warn!(
+                peer = format!("{:x}", self.id),
+                urls = self.urls.lock().join(","),
+                level,
+                "a member is below the cluster's protocol level: update kvd on it"
+            );
+        }
+        theirs >= level
     }
 
     /// Returns the round trip, or `None` before the first answer to a probe.

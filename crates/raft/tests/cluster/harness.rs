@@ -47,6 +47,7 @@ pub(crate) struct Setup {
     pub(crate) segments_max: usize,
     pub(crate) queue_max: usize,
     pub(crate) force_new_cluster: bool,
+    pub(crate) protocol_level: u32,
 }
 
 impl Default for Setup {
@@ -59,6 +60,7 @@ impl Default for Setup {
             segments_max: usize::MAX,
             queue_max: 10_000,
             force_new_cluster: false,
+            protocol_level: kvd_api::PROTOCOL_LEVEL,
         }
     }
 }
@@ -91,6 +93,7 @@ impl TestMember {
 
     fn options(&self) -> Options {
         let failures = self.failures.clone();
+        let level = self.setup.protocol_level;
         Options {
             member_id: self.id,
             cluster_id: self.setup.cluster_id,
@@ -122,7 +125,7 @@ impl TestMember {
             space_is_tight: Arc::default(),
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id, true)),
             origin: None,
-            protocol_level: Arc::new(|| 0),
+            protocol_level: Arc::new(move || level),
             is_removed: {
                 let state = self.state.clone();
                 Arc::new(move |id| state.removed.lock().contains(&id))

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use kvd_raft::{Change, Error, Role};
 
-use crate::harness::{Cluster, Setup, eventually, member};
+use crate::harness::{Cluster, ELECTION, Setup, eventually, member};
 
 #[test]
 fn leadership_is_handed_over_quickly_and_by_one_term() {
@@ -275,4 +275,24 @@ fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
         leader.write(cluster.new_id());
         (leader.status().voters == [1, 2]).then_some(())
     });
+}
+
+#[test]
+fn a_member_below_the_protocol_level_gets_no_data_and_no_vote() {
+    let setup = Setup {
+        protocol_level: kvd_api::PROTOCOL_LEVEL + 1,
+        ..Setup::default()
+    };
+    let mut cluster = Cluster::start(1, setup);
+    cluster.leader();
+    let older = cluster.prepare_member(Setup::default());
+    cluster.members[older].start(None);
+    let leader = &cluster.members[0];
+    leader.change(Change::Add(member(2, true))).expect("added");
+    let end = Instant::now() + 2 * ELECTION;
+    while Instant::now() < end {
+        leader.write(cluster.new_id());
+        assert_eq!(leader.status().voters, [1]);
+        assert_eq!(cluster.members[older].status().last_index, 0);
+    }
 }
