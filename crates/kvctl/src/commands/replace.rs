@@ -102,9 +102,9 @@ fn other_endpoints(
     if let Some(other) = others().find(uses_url) {
         return refuse(format!("{} has that peer URL", other.name()));
     }
-    let voters = || others().filter(|it| !it.member.is_learner);
+    let voters = || others().filter(|it| it.votes());
     let running = voters().filter(|it| it.is_running()).count();
-    let all = voters().count() + usize::from(!old.is_learner);
+    let all = contacts.iter().filter(|it| it.votes()).count();
     // Of two voters that run, one can go on alone.
     let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
     if running <= all / 2 && !is_pair {

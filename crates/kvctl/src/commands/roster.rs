@@ -168,6 +168,11 @@ impl Contact {
         }
     }
 
+    /// Returns true if it counts for the quorum. A new member may be listed as a voter before it does.
+    pub(super) fn votes(&self) -> bool {
+        !self.member.is_learner && self.inspection.as_ref().is_none_or(|it| !it.lacks_vote)
+    }
+
     pub(super) fn is_running(&self) -> bool {
         matches!(self.presence, Presence::Answers(_) | Presence::Connected)
     }

@@ -90,9 +90,11 @@ pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
         with_metrics: true,
         ..StandingRequest::default()
     };
+    let lacks_vote = member.status().learners.contains(&id);
     match reply_of(member, id, request).await {
         Ok(reply) => Inspection {
             failure: String::new(),
+            lacks_vote,
             status: reply.status,
             conditions: reply.conditions,
             metrics: reply.metrics,
@@ -100,6 +102,7 @@ pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
         },
         Err(failure) => Inspection {
             failure,
+            lacks_vote,
             ..Inspection::default()
         },
     }

@@ -116,7 +116,7 @@ fn absence(contact: &Contact, members: &[Member], has_quorum: bool) -> Option<Fi
 }
 
 fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
-    let voters = || contacts.iter().filter(|it| !it.member.is_learner);
+    let voters = || contacts.iter().filter(|it| it.votes());
     let (all, running) = (
         voters().count(),
         voters().filter(|it| it.is_running()).count(),
@@ -128,7 +128,7 @@ fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
     let (problem, remedy) = match has_quorum {
         true if !is_certain || running == all || running > quorum => return None,
         true => {
-            // kvd counts the vote of a new member when that has caught up.
+            // Older versions do not tell that a new member has no vote.
             let needed = match running < quorum {
                 true => format!(", {quorum} are needed once all have joined"),
                 false => String::new(),
@@ -206,12 +206,13 @@ fn parity(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
 
 #[cfg(test)]
 mod tests {
+    use kvd_api::pb::kvdpb::Inspection;
     use kvd_client::pb::Member;
 
     use super::*;
 
-    /// Returns all findings about members that answer (`a`), are down (`d`), unknown (`?`), new (`n`) or
-    /// learners (`l`).
+    /// Returns all findings about members that answer (`a`), are down (`d`), unknown (`?`), new (`n`),
+    /// learners (`l`), or wait for their vote (`p`).
     fn advice(members: &str, has_quorum: bool) -> String {
         let contact = |(number, letter)| Contact {
             member: Member {
@@ -226,7 +227,10 @@ mod tests {
                 _ => Presence::Answers(Box::default()),
             },
             url: None,
-            inspection: None,
+            inspection: Some(Inspection {
+                lacks_vote: letter == 'p',
+                ..Inspection::default()
+            }),
         };
         let contacts: Vec<Contact> = members.chars().enumerate().map(contact).collect();
         let mut findings = Vec::new();
@@ -255,6 +259,11 @@ mod tests {
             );
             assert_eq!(named, (may_force, may_change), "{members}: {text}");
         }
+    }
+
+    #[test]
+    fn a_member_that_waits_for_its_vote_is_not_counted() {
+        assert!(advice("aadp", true).contains("2 of 3 voting members answer"));
     }
 
     #[test]
