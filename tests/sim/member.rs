@@ -12,18 +12,15 @@ use hyper_util::service::TowerToHyperService;
 use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Connection, Dialer, Dialing, Role, wal};
-use kvd_server::cluster::corruption::IntegrityService;
 use kvd_server::cluster::damage::repair::repair;
-use kvd_server::cluster::lease::LessorService;
-use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::{AutoCompaction, Config};
 use kvd_server::datadir::log_location::VOTE_COPY;
 use kvd_server::features::migration::SourceCluster;
 use kvd_server::serve::ClientPort;
+use kvd_server::serve::peer_routes;
 use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::{Server, features, limits};
 use kvd_tests::member::copy_dir;
-use tonic::service::Routes;
 
 use crate::logs::{Committed, Ids};
 use crate::net::{Card, Listener, Net, Place, Socket, lock};
@@ -376,12 +373,7 @@ fn run(start: Start) -> Result<String> {
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));
-        let peers = Routes::new(server.node().peer_service())
-            .add_service(MembersService::server(Arc::clone(member)))
-            .add_service(LessorService::server(Arc::clone(member)))
-            .add_service(IntegrityService::server(Arc::clone(member)))
-            .add_service(StandingService::server(Arc::clone(member)))
-            .prepare();
+        let peers = peer_routes(member);
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));
         tokio::spawn(serve(peer_port, peers, Some(PEER_KEEPALIVE)));
         let operator_port = start

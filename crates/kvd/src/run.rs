@@ -7,18 +7,14 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_gateway::V2;
-use kvd_server::TasksService;
-use kvd_server::cluster::corruption::IntegrityService;
-use kvd_server::cluster::lease::LessorService;
-use kvd_server::cluster::members::{MembersService, StandingService};
 use kvd_server::config::Join;
 use kvd_server::datadir::{damage, forced, identity, log_location};
 use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
+use kvd_server::serve::peer_routes;
 use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::telemetry::traces::Tracer;
 use kvd_server::{Config, Ending, Server, limits as server_limits};
-use tonic::service::Routes;
 use tracing::{info, warn};
 
 use crate::auto;
@@ -355,13 +351,7 @@ impl Run<'_> {
         let member = self.served_member(server);
         let autopilot = Arc::new(MemberPeer::new(Arc::clone(&server.features().autopilot)));
         let services = Services {
-            grpc: Routes::new(server.node().peer_service())
-                .add_service(MembersService::server(Arc::clone(server.member())))
-                .add_service(LessorService::server(Arc::clone(server.member())))
-                .add_service(IntegrityService::server(Arc::clone(server.member())))
-                .add_service(StandingService::server(Arc::clone(server.member())))
-                .add_service(TasksService::server(Arc::clone(server.member())))
-                .prepare(),
+            grpc: peer_routes(server.member()),
             http: kvd_gateway::peer_router(member)
                 .merge(kvd_gateway::autopilot_peer_router(autopilot)),
             short: None,

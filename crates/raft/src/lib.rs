@@ -96,6 +96,7 @@ pub mod repair;
 mod rounds;
 mod runtime;
 mod seed;
+mod sender_check;
 mod snapshot;
 mod stall;
 mod state_machine;
@@ -121,6 +122,7 @@ pub use peer_service::PeerService;
 #[cfg(feature = "sim")]
 pub use planted::Bug;
 pub use seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
+pub use sender_check::SenderCheck;
 pub use state_machine::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
 pub use status::{Damage, Role, Status};
 pub use transport::identity::SENDER_HEADER;

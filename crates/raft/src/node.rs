@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::metadata::MetadataMap;
 
 use crate::apply::{Applier, Progress};
 use crate::batcher::{Batcher, Proposer, Queue};
@@ -30,9 +29,10 @@ use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
 use crate::network::NetworkFactory;
 use crate::options::Options;
-use crate::peer_service::{self, PeerService};
+use crate::peer_service::PeerService;
 use crate::read_index::{self, ReadIndex};
 use crate::rounds::Rounds;
+use crate::sender_check::SenderCheck;
 use crate::snapshot::Receiver;
 use crate::state_machine::StateMachine;
 use crate::status::Status;
@@ -231,12 +231,12 @@ impl Node {
         self.parts.context.peer(id).map(PeerHandle::new)
     }
 
-    /// Returns the member that sent a request to an application service on this member's peer port.
-    ///
-    /// Errors: the status to answer with, if the request is meant for another member or cluster, or
-    /// comes from a removed member.
-    pub fn check_sender(&self, metadata: &MetadataMap) -> std::result::Result<u64, tonic::Status> {
-        peer_service::check_sender(&self.parts.context, metadata)
+    /// Puts the check of the sender in front of a service for the peer port.
+    pub fn check_senders<S>(&self, service: S) -> SenderCheck<S> {
+        SenderCheck {
+            context: self.parts.context.clone(),
+            service,
+        }
     }
 
     /// Marks this member as removed from the cluster. The application calls it when it learns of
@@ -305,8 +305,11 @@ impl Node {
     /// Returns the service that peers call. The server mounts it on the peer port. Accepted sockets
     /// must have `TCP_NODELAY` set, as those of [`PlainDialer`](crate::PlainDialer) have. Without
     /// it each reply waits some 40 ms for a delayed acknowledgement.
-    pub fn peer_service(&self) -> PeerServer<PeerService> {
-        PeerService::server(self.parts.context.clone(), self.parts.snapshots.clone())
+    pub fn peer_service(&self) -> SenderCheck<PeerServer<PeerService>> {
+        self.check_senders(PeerService::server(
+            self.parts.context.clone(),
+            self.parts.snapshots.clone(),
+        ))
     }
 
     /// Leaves consensus and closes the log. Everything written to the log is durable on return.

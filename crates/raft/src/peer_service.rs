@@ -9,12 +9,11 @@ use std::time::Instant;
 use futures_util::stream::{BoxStream, FuturesOrdered};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::{peer_malformed, peer_refused, peer_removed, peer_unavailable};
+use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
-use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::context::NodeContext;
@@ -22,9 +21,9 @@ use crate::failover;
 use crate::forwarded;
 use crate::log_store::{id_in, id_out};
 use crate::prober;
+use crate::sender_check::Sender;
 use crate::snapshot::Receiver;
 use crate::status::Damage;
-use crate::transport::identity::{Identity, Refusal, check_level};
 use crate::transport::{MESSAGE_BYTES_MAX, codec};
 use crate::watcher;
 
@@ -46,42 +45,14 @@ impl PeerService {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
-
-    /// Returns the sender's member ID. Refuses requests for another member or cluster.
-    fn sender<T>(&self, request: &Request<T>) -> Result<u64, Status> {
-        check_sender(&self.context, request.metadata())
-    }
 }
 
-/// Returns the sender's member ID. Refuses requests for another member or cluster, and requests of
-/// members that were removed or are below the cluster's protocol level.
-pub(crate) fn check_sender(context: &NodeContext, metadata: &MetadataMap) -> Result<u64, Status> {
-    let identity = Identity {
-        cluster_id: context.options.cluster_id,
-        member_id: context.options.member_id,
-        origin: context.options.origin,
-    };
-    let from = identity.check(metadata).map_err(|refusal| {
-        let text = refusal.to_string();
-        if context.refusals.allows(&text) {
-            let is_about_ids = !matches!(refusal, Refusal::OtherOrigin { .. });
-            let advice =
-                is_about_ids.then_some("check --initial-cluster and --initial-cluster-token");
-            tracing::warn!(refusal = text, advice, "refused a peer");
-        }
-        peer_refused(text)
-    })?;
-    if (context.options.is_removed)(from) {
-        return Err(peer_removed());
-    }
-    check_level(metadata, from, (context.options.protocol_level)()).map_err(|refusal| {
-        let text = refusal.to_string();
-        if context.refusals.allows(&text) {
-            tracing::warn!(refusal = text, "refused a peer");
-        }
-        peer_refused(text)
-    })?;
-    Ok(from)
+/// Returns the member ID of a request's sender.
+fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
+    let sender = request.extensions().get::<Sender>();
+    sender
+        .map(|it| it.0)
+        .ok_or_else(|| peer_refused("the sender was not checked"))
 }
 
 /// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
@@ -142,7 +113,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
         Ok(Response::new(Replies {
             context: self.context.clone(),
@@ -158,7 +129,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteReply>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         let request = request.into_inner();
         let (pre_vote, leader_is_gone) = (request.pre_vote, request.leader_is_gone);
         let request = codec::vote_request_in(request).map_err(malformed)?;
@@ -201,7 +172,6 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::TransferRequest>,
     ) -> Result<Response<pb::TransferReply>, Status> {
-        self.sender(&request)?;
         let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
         let obstacle = match self.context.log.doubt() {
             Some(_) => Some("the log of this member may lack entries"),
@@ -236,7 +206,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         check_vote_is_known(&self.context)?;
         let receiving = Receiving::begin(self.context.clone(), from);
         let parts = request.into_inner();
@@ -251,7 +221,6 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::SnapshotOffsetRequest>,
     ) -> Result<Response<pb::SnapshotOffsetReply>, Status> {
-        self.sender(&request)?;
         let offset = self.snapshots.offset(request.get_ref().transfer_id);
         Ok(Response::new(pb::SnapshotOffsetReply { offset }))
     }
@@ -260,7 +229,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::ProposeRequest>,
     ) -> Result<Response<pb::ProposeReply>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         let reply = forwarded::propose(&self.context, from, request.into_inner()).await?;
         Ok(Response::new(reply))
     }
@@ -269,7 +238,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexReply>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         let reply = forwarded::read_index(&self.context, from, request.into_inner()).await;
         Ok(Response::new(reply))
     }
@@ -278,7 +247,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let (context, from) = (self.context.clone(), self.sender(&request)?);
+        let (context, from) = (self.context.clone(), sender(&request)?);
         let replies = request
             .into_inner()
             .map_ok(move |request| forwarded::answer(context.clone(), from, request))
@@ -290,7 +259,7 @@ impl Peer for PeerService {
         &self,
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeReply>, Status> {
-        let from = self.sender(&request)?;
+        let from = sender(&request)?;
         let sender = request.extensions().get::<PeerInfo>();
         let address = sender.and_then(|sender| sender.address);
         let request = request.into_inner();

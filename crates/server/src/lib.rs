@@ -55,5 +55,4 @@ pub use kvd_api::urls;
 pub use config::Config;
 pub use error::{Error, Result};
 pub use server::Server;
-pub use services::relay::TasksService;
 pub use supervisor::Ending;

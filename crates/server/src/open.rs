@@ -211,16 +211,18 @@ fn store_fault(fault: &kvd_mvcc::Error) -> String {
 
 /// Returns the members that this one knows without its store and its log.
 fn known_peers(config: &Config, identity: &Identity) -> Vec<kvd_raft::Member> {
-    let peers = spare::peers(config).into_iter().map(|peer| kvd_raft::Member {
-        id: match peer.id {
-            // The ID that it has if it is a founder. Any other member refuses the question.
-            0 => identity::member_id(&peer.urls, &identity.token),
-            id => id,
-        },
-        name: String::new(),
-        peer_urls: peer.urls,
-        voter: true,
-    });
+    let peers = spare::peers(config)
+        .into_iter()
+        .map(|peer| kvd_raft::Member {
+            id: match peer.id {
+                // The ID that it has if it is a founder. Any other member refuses the question.
+                0 => identity::member_id(&peer.urls, &identity.token),
+                id => id,
+            },
+            name: String::new(),
+            peer_urls: peer.urls,
+            voter: true,
+        });
     peers.collect()
 }
 

@@ -7,5 +7,6 @@ mod disks;
 mod failover;
 mod logs;
 mod paused;
+mod peers;
 mod phases;
 mod snapshots;

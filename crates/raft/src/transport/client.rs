@@ -12,9 +12,8 @@ use openraft::errors::{NetworkError, RPCError, Unreachable};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tonic::Status;
 use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
 use super::evidence::Evidence;
@@ -31,7 +30,7 @@ use crate::type_config::{PeerNode, TypeConfig};
 
 /// All members that this member has talked to.
 pub(crate) struct Peers {
-    identity: Identity,
+    pub(crate) identity: Identity,
     pub(crate) limits: Limits,
     dialer: Arc<dyn Dialer>,
     events: Arc<dyn Events>,
@@ -136,6 +135,14 @@ impl Peers {
         *self.by_id.lock().get(&id)?.connected_since.lock()
     }
 
+    /// Returns true if a peer does not take this member for one of its cluster.
+    pub(crate) fn any_refuses(&self) -> bool {
+        self.by_id
+            .lock()
+            .values()
+            .any(|peer| peer.refuses.load(Ordering::Relaxed))
+    }
+
     /// Returns the peers that do not answer.
     pub(crate) fn unreachable(&self) -> Vec<u64> {
         let by_id = self.by_id.lock();
@@ -177,11 +184,11 @@ pub(crate) struct Peer {
     urls: Arc<Mutex<Vec<String>>>,
     /// The dialer's generation when the connections were made.
     generation: u64,
-    metadata: MetadataMap,
+    pub(super) metadata: MetadataMap,
     append: PeerChannel,
     control: PeerChannel,
     snapshot: PeerChannel,
-    forward: PeerChannel,
+    pub(super) forward: PeerChannel,
     events: Arc<dyn Events>,
     pub(crate) transfers: Arc<Transfers>,
     log_limit: LogLimit,
@@ -195,6 +202,8 @@ pub(crate) struct Peer {
     pub(crate) limits: Limits,
     /// True once the peer is removed from the cluster. Late answers are then ignored.
     gone: AtomicBool,
+    /// True if the peer has refused the last probe.
+    refuses: AtomicBool,
     /// The peer's last answer to a probe.
     report: Mutex<Option<pb::ProbeReply>>,
     /// The processes that have spoken for the member.
@@ -277,6 +286,7 @@ impl Peer {
             round_trips: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
+            refuses: AtomicBool::new(false),
             report: Mutex::default(),
             evidence,
             hurry: NoticeWanted::default(),
@@ -409,11 +419,12 @@ impl Peer {
             process,
             ..pb::ProbeRequest::default()
         });
-        let reply = self
-            .client(Purpose::Control)
-            .probe(request)
-            .await?
-            .into_inner();
+        let reply = self.client(Purpose::Control).probe(request).await;
+        let refuses = reply
+            .as_ref()
+            .is_err_and(|it| it.code() == Code::FailedPrecondition);
+        self.refuses.store(refuses, Ordering::Relaxed);
+        let reply = reply?.into_inner();
         *self.report.lock() = Some(reply.clone());
         Ok(reply)
     }
@@ -530,30 +541,6 @@ impl Peer {
                 Err(NetworkError::from_string(format!("no answer within {limit:?}")).into())
             }
         }
-    }
-}
-
-/// A handle for application services on a peer's port. It uses the connection for forwarded
-/// requests.
-#[derive(Clone)]
-pub struct PeerHandle {
-    peer: Arc<Peer>,
-}
-
-impl PeerHandle {
-    pub(crate) fn new(peer: Arc<Peer>) -> PeerHandle {
-        PeerHandle { peer }
-    }
-
-    /// The channel to create a client of such a service with.
-    pub fn channel(&self) -> Channel {
-        self.peer.forward.channel()
-    }
-
-    /// Creates a request with the metadata that [`Node::check_sender`](crate::Node::check_sender)
-    /// checks on the peer.
-    pub fn request<T>(&self, message: T) -> tonic::Request<T> {
-        self.peer.request(message)
     }
 }
 

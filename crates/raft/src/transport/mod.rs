@@ -26,6 +26,7 @@ pub(crate) mod codec;
 pub(crate) mod contact;
 pub(crate) mod evidence;
 pub(crate) mod forwards;
+mod handle;
 pub(crate) mod identity;
 pub mod lookup;
 pub(crate) mod notices;
@@ -35,5 +36,5 @@ pub(crate) mod round_trip;
 pub(crate) mod transfers;
 
 pub use channel::was_not_sent;
-pub use client::PeerHandle;
+pub use handle::PeerHandle;
 pub use resolve::{Connection, Dialer, Dialing, PlainDialer};

@@ -16,10 +16,12 @@ mod head;
 mod incoming;
 mod operations;
 mod outgoing;
+mod peers;
 mod port;
 mod rpcs;
 mod streams;
 mod throttle;
 mod unary;
 
+pub use peers::peer_routes;
 pub use port::{ClientPort, UnaryCalls};

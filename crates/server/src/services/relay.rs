@@ -37,8 +37,8 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
         return run(member, task).await;
     }
     let peer = member.node.peer(id).ok_or(WireError::MemberNotFound)?;
-    let mut client = TasksClient::new(peer.channel());
-    let refusal = match client.run(peer.request(request)).await {
+    let mut client = TasksClient::new(peer);
+    let refusal = match client.run(request).await {
         Ok(report) => return Ok(report.into_inner()),
         Err(refusal) => refusal,
     };
@@ -78,7 +78,6 @@ impl TasksService {
 #[tonic::async_trait]
 impl Tasks for TasksService {
     async fn run(&self, request: Request<RelayRequest>) -> Result<Response<Report>, Status> {
-        self.member.node.check_sender(request.metadata())?;
         let task = request.into_inner().task;
         let task = task.ok_or_else(|| peer_malformed("a request without a task"))?;
         Ok(Response::new(run(&self.member, task).await?))

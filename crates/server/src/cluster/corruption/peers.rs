@@ -58,11 +58,14 @@ async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashK
         revision: own_hash.revision,
         reads_has_keys: true,
     };
-    let reply = IntegrityClient::new(peer.channel())
-        .hash_kv(request)
-        .await
-        .map_err(|status| Refusal::Silent(status.message().to_owned()))?
-        .into_inner();
+    let reply = async {
+        IntegrityClient::new(peer.accepted().await?)
+            .hash_kv(request)
+            .await
+    }
+    .await
+    .map_err(|status| Refusal::Silent(status.message().to_owned()))?
+    .into_inner();
     match reply.outcome() {
         HashOutcome::HashMade
             if reply.hash != own_hash.hash && may_differ(member, own_hash, &reply) =>

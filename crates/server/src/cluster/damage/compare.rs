@@ -169,9 +169,12 @@ async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
 }
 
 async fn ask(member: &MemberContext, other: &Member, index: u64) -> Option<Vote> {
-    let mut client = IntegrityClient::new(member.node.peer(other.id)?.channel());
+    let peer = member.node.peer(other.id)?;
     let address = Some(member.address(other.id));
-    let asking = client.digest(DigestRequest { address, index });
+    let asking = async {
+        let mut client = IntegrityClient::new(peer.accepted().await?);
+        client.digest(DigestRequest { address, index }).await
+    };
     let reply = timeout(APPLY_WAIT + member.config.election_timeout, asking).await;
     vote(other, reply.ok()?.ok()?.into_inner())
 }

@@ -23,11 +23,11 @@ pub(super) async fn ask(member: &MemberContext, leader: u64, change: &Change) ->
     let Some(peer) = member.node.peer(leader) else {
         return Err(WireError::NotLeader.into());
     };
-    let mut client = MembersClient::new(peer.channel());
+    let mut client = MembersClient::new(peer);
     let request = pb::MemberChangeRequest {
         change: Some(to_message(change)),
     };
-    match client.change(peer.request(request)).await {
+    match client.change(request).await {
         Ok(reply) => {
             let reply = reply.into_inner();
             Ok(Done {
@@ -93,7 +93,6 @@ impl Members for MembersService {
         &self,
         request: Request<pb::MemberChangeRequest>,
     ) -> std::result::Result<Response<pb::MemberChangeReply>, Status> {
-        self.member.node.check_sender(request.metadata())?;
         let Some(message) = request.into_inner().change else {
             return Err(peer_malformed("a change of members without content"));
         };

@@ -139,8 +139,8 @@ async fn reply_of(
         return own_reply(member, request).map_err(|error| error.to_string());
     }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
-    let mut client = StandingClient::new(peer.channel());
-    let asking = client.tell(peer.request(request));
+    let mut client = StandingClient::new(peer);
+    let asking = client.tell(request);
     match tokio::time::timeout(limits::STANDING_TIMEOUT, asking).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) => Err(explain(&status)),
@@ -203,7 +203,6 @@ impl standing_server::Standing for StandingService {
         &self,
         request: Request<StandingRequest>,
     ) -> std::result::Result<Response<StandingReply>, Status> {
-        self.member.node.check_sender(request.metadata())?;
         Ok(Response::new(own_reply(
             &self.member,
             request.into_inner(),

@@ -1,0 +1,103 @@
+//! The layer that checks the sender of every call on the peer port, by its [metadata](crate::transport::identity).
+//!
+//! Released versions send no metadata on some calls. These name cluster and receiver in their message instead,
+//! which their service compares.
+
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::Either;
+use kvd_api::error::{peer_refused, peer_removed};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::metadata::MetadataMap;
+use tonic::server::NamedService;
+use tower::Service;
+
+use crate::context::NodeContext;
+use crate::transport::identity::{Refusal, SENDER_HEADER, check_level};
+
+/// The member that has sent a request. [`SenderCheck`] puts it into the request's extensions.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sender(pub(crate) u64);
+
+/// A service that refuses requests for another member or cluster. It also refuses members that were removed,
+/// were restored from another state, or are below the cluster's protocol level.
+#[derive(Clone)]
+pub struct SenderCheck<S> {
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) service: S,
+}
+
+impl<S: NamedService> NamedService for SenderCheck<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<Request<Body>> for SenderCheck<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<S::Future, Ready<Result<Response<Body>, Infallible>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.service.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        match check(&self.context, &mut request) {
+            Ok(()) => Either::Left(self.service.call(request)),
+            Err(status) => Either::Right(ready(Ok(status.into_http()))),
+        }
+    }
+}
+
+fn check(context: &NodeContext, request: &mut Request<Body>) -> Result<(), Status> {
+    if !request.headers().contains_key(SENDER_HEADER)
+        && may_be_anonymous(context, request.uri().path())
+    {
+        return Ok(());
+    }
+    let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+    let from = context
+        .peers
+        .identity
+        .check(&metadata)
+        .map_err(|it| refuse(context, &it))?;
+    if (context.options.is_removed)(from) {
+        return Err(peer_removed());
+    }
+    check_level(&metadata, from, (context.options.protocol_level)())
+        .map_err(|it| refuse(context, &it))?;
+    *request.headers_mut() = metadata.into_headers();
+    request.extensions_mut().insert(Sender(from));
+    Ok(())
+}
+
+fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
+    match path.strip_prefix("/kvdpeerpb.").unwrap_or_default() {
+        "Lessor/Renew" | "Lessor/TimeToLive" | "Lessor/Note" | "Lessor/Recall" => true,
+        // The sender may be the member of another state, which the answer would outvote.
+        "Integrity/HashKv" | "Integrity/Digest" => !context.peers.any_refuses(),
+        // A member without a store may not know the receiver's ID. Its message has its own ID and origin.
+        "Integrity/FetchStore" => true,
+        _ => false,
+    }
+}
+
+fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
+    let text = refusal.to_string();
+    if context.refusals.allows(&text) {
+        let is_about_ids = matches!(
+            refusal,
+            Refusal::OtherCluster { .. } | Refusal::OtherMember { .. }
+        );
+        let advice = is_about_ids.then_some("check --initial-cluster and --initial-cluster-token");
+        tracing::warn!(refusal = text, advice, "refused a peer");
+    }
+    peer_refused(text)
+}
