@@ -21,11 +21,11 @@
 //!
 //! The lost entries may have changed the voters, so neither the rest of the log, nor the store, nor the flags
 //! tell them. Each answer carries [`Memberships`], and *all voters* are those of the newest committed
-//! membership in any answer, and of each later one. Older ones do not matter: their entries precede a committed
-//! entry that the answering member has.
+//! membership in any answer, and of each later one. Older ones do not matter: their entries precede a
+//! committed entry that the answering member has.
 //!
-//! All who answer may have missed a change. If A and B add C, then A and C can commit without B. So the member
-//! also needs evidence that no unknown membership has counted it. One of these suffices:
+//! All who answer may have missed a change. If A and B add C, then A and C can commit without B. So the
+//! member also needs evidence that no unknown membership has counted it. One of these suffices:
 //!
 //! - It remembers each membership that it has acknowledged, by the [`copy`] beside its vote. An older version
 //!   does not keep that copy, and voids it by writing the vote.

@@ -125,7 +125,8 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
         let session: BoxStream<'s, _> = if is_heartbeat {
-            // The answer may wait for the follower's disk. The next heartbeat must come before its timer ends.
+            // The answer may wait for the follower's disk. The next heartbeat must come before its timer
+            // ends.
             Box::pin(session.take_until(sleep(self.peer.limits.lease())))
         } else {
             Box::pin(session)

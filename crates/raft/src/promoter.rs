@@ -1,7 +1,7 @@
 //! Gives votes to [pending](crate::membership) members.
 //!
-//! A vote that raises the quorum waits until its member has caught up: it has the last change of the membership,
-//! and all that was committed an election timeout ago. Source: Raft thesis, section 4.2.1.
+//! A vote that raises the quorum waits until its member has caught up: it has the last change of the
+//! membership, and all that was committed an election timeout ago. Source: Raft thesis, section 4.2.1.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,12 +1,13 @@
 //! Hands leadership over if followers cannot dial the leader.
 //!
-//! A follower forwards requests on a connection that it opens itself. If only the leader's connections work, the
-//! leader stays in office, and the follower serves no client. So answers to probes list the members that their
-//! sender cannot reach.
+//! A follower forwards requests on a connection that it opens itself. If only the leader's connections work,
+//! the leader stays in office, and the follower serves no client. So answers to probes list the members that
+//! their sender cannot reach.
 //!
-//! The *circle* of a member is itself and the voters that it can dial and that can dial it. The leader hands over to
-//! a voter whose circle is a majority, and larger than its own. So leadership does not move back, and a mistake
-//! costs one handover. Voters that the leader cannot dial are in no circle, so a broken link moves nothing.
+//! The *circle* of a member is itself and the voters that it can dial and that can dial it. The leader hands
+//! over to a voter whose circle is a majority, and larger than its own. So leadership does not move back, and
+//! a mistake costs one handover. Voters that the leader cannot dial are in no circle, so a broken link moves
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

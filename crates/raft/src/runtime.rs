@@ -26,8 +26,8 @@ type TokioInstant = <Tokio as AsyncRuntime>::Instant;
 const SHORTEST: Duration = Duration::from_micros(50);
 
 /// Factor by which openraft's time limits for answers are extended, so that those of `network.rs` decide.
-/// openraft gives a heartbeat one heartbeat interval, and a vote a fifth of the election timeout. With members
-/// far apart, or with slow disks, no answer would ever count.
+/// openraft gives a heartbeat one heartbeat interval, and a vote a fifth of the election timeout. With
+/// members far apart, or with slow disks, no answer would ever count.
 const GRACE: u32 = 50;
 
 /// The runtime given to openraft.

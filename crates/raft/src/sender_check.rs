@@ -1,7 +1,8 @@
-//! The layer that checks the sender of every call on the peer port, by its [metadata](crate::transport::identity).
+//! The layer that checks the sender of every call on the peer port, by its
+//! [metadata](crate::transport::identity).
 //!
-//! Released versions send no metadata on some calls. These name cluster and receiver in their message instead,
-//! which their service compares.
+//! Released versions send no metadata on some calls. These name cluster and receiver in their message
+//! instead, which their service compares.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

@@ -1,8 +1,8 @@
 //! Keeps a member from campaigning while the last election is still under way.
 //!
-//! Candidate and voter each sync a vote, and then the result. openraft's timer ignores that time, so with slow
-//! disks each election would be overtaken by the next. After a vote, the member therefore waits a random multiple
-//! of the time that the vote took. With quick disks the pause ends long before the timer does.
+//! Candidate and voter each sync a vote, and then the result. openraft's timer ignores that time, so with
+//! slow disks each election would be overtaken by the next. After a vote, the member therefore waits a random
+//! multiple of the time that the vote took. With quick disks the pause ends long before the timer does.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! The memberships that may be in force: the newest committed one, and all later ones.
 //!
-//! A later one may have been replaced by another leader's entry. It counts until an entry with a higher log ID
-//! is committed. So knowledge only grows, and that of several members can be merged in any order.
+//! A later one may have been replaced by another leader's entry. It counts until an entry with a higher log
+//! ID is committed. So knowledge only grows, and that of several members can be merged in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 

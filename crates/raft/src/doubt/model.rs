@@ -1,8 +1,9 @@
 //! Checks [`Round::decide`] in every state of a small model.
 //!
-//! A history is up to three entries after the founding of a cluster. Each adds a voter, removes one or changes
-//! none, and is on any quorum of its membership. Member 0 then falls back to any earlier entry, as by a loss or
-//! a repair from a lagging peer, with or without its copy of the memberships. Any set of the others answers.
+//! A history is up to three entries after the founding of a cluster. Each adds a voter, removes one or
+//! changes none, and is on any quorum of its membership. Member 0 then falls back to any earlier entry, as by
+//! a loss or a repair from a lagging peer, with or without its copy of the memberships. Any set of the others
+//! answers.
 
 use std::collections::{BTreeMap, BTreeSet};
 

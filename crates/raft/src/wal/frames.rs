@@ -178,8 +178,8 @@ impl<'a> Window<'a> {
         Ok(expected == head || FrameHeader::decode(&expected, seed).is_some())
     }
 
-    /// Returns the last entry of the frame `sequence` at `offset`, by its header and extent alone. Returns `None`
-    /// unless both are intact, and the file has room for the frame and at least `size_min` bytes.
+    /// Returns the last entry of the frame `sequence` at `offset`, by its header and extent alone. Returns
+    /// `None` unless both are intact, and the file has room for the frame and at least `size_min` bytes.
     pub(crate) fn extent(
         &mut self,
         offset: u64,

@@ -10,8 +10,8 @@
 //! The log has the vote, too. Older versions read it there, and ignore these files. A new vote is written to
 //! all three. The log and the copy are synced at the same time, so that an election takes no longer.
 //!
-//! The memberships are `crc u32 │ crc of the record u32 │ length u32 │ bytes │ zeros to the end of a page`. An
-//! older version overwrites the record alone. They then name another record, and are void.
+//! The memberships are `crc u32 │ crc of the record u32 │ length u32 │ bytes │ zeros to the end of a page`.
+//! An older version overwrites the record alone. They then name another record, and are void.
 
 use std::io;
 use std::path::{Path, PathBuf};
