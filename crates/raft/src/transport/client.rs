@@ -140,13 +140,15 @@ impl Peers {
         self.by_id
             .lock()
             .values()
-            .any(|peer| peer.refuses.load(Ordering::Relaxed))
+            .any(|peer| *peer.probe_error.lock() == Some(Code::FailedPrecondition))
     }
 
-    /// Returns the peers that do not answer.
+    /// Returns the peers to which calls fail. Those that only answer late are not among them.
     pub(crate) fn unreachable(&self) -> Vec<u64> {
         let by_id = self.by_id.lock();
-        let silent = by_id.values().filter(|peer| !peer.is_connected());
+        let silent = by_id
+            .values()
+            .filter(|peer| !peer.is_connected() && peer.probe_error.lock().is_some());
         let mut ids = Vec::from_iter(silent.map(|peer| peer.id));
         ids.sort_unstable();
         ids
@@ -202,8 +204,8 @@ pub(crate) struct Peer {
     pub(crate) limits: Limits,
     /// True once the peer is removed from the cluster. Late answers are then ignored.
     gone: AtomicBool,
-    /// True if the peer has refused the last probe.
-    refuses: AtomicBool,
+    /// The error of the last probe that has ended.
+    probe_error: Mutex<Option<Code>>,
     /// The peer's last answer to a probe.
     report: Mutex<Option<pb::ProbeReply>>,
     /// The processes that have spoken for the member.
@@ -286,7 +288,7 @@ impl Peer {
             round_trips: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
-            refuses: AtomicBool::new(false),
+            probe_error: Mutex::default(),
             report: Mutex::default(),
             evidence,
             hurry: NoticeWanted::default(),
@@ -420,10 +422,7 @@ impl Peer {
             ..pb::ProbeRequest::default()
         });
         let reply = self.client(Purpose::Control).probe(request).await;
-        let refuses = reply
-            .as_ref()
-            .is_err_and(|it| it.code() == Code::FailedPrecondition);
-        self.refuses.store(refuses, Ordering::Relaxed);
+        *self.probe_error.lock() = reply.as_ref().err().map(Status::code);
         let reply = reply?.into_inner();
         *self.report.lock() = Some(reply.clone());
         Ok(reply)
