@@ -235,6 +235,7 @@ impl Machine {
             request_bytes_max: limits::REQUEST_BYTES_MAX,
             txn_ops_max: 128,
             memory_limit: u64::MAX,
+            memory_available: u64::MAX,
             auto_compaction: AutoCompaction::Off,
             auth: Default::default(),
             audit: Default::default(),

@@ -8,8 +8,7 @@ use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use http_body_util::Full;
-use kvd_api::error::WireError;
+use http_body_util::{BodyExt, Full};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::range_request::SortOrder;
@@ -25,7 +24,6 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http::request_within;
 use kvd_tests::member::Member;
-use kvd_tests::wait;
 use prost::Message;
 use tonic::body::Body;
 use tonic::transport::Channel;
@@ -230,42 +228,24 @@ async fn unread(member: &Member, list: &RangeRequest) -> Result<http::Response<B
     Ok(channel.ready().await?.call(request).await?)
 }
 
-/// Lists are sent to clients that do not read, until the memory limit has no room for another one.
+/// The member takes more than its limit already, so it sends one list at a time.
 #[tokio::test(flavor = "multi_thread")]
-async fn lists_wait_for_memory_and_everything_else_goes_on() -> Result<()> {
-    let cluster = Cluster::start(1, &["--memory-limit=120000000"]).await?;
+async fn an_unread_list_gives_way_to_the_next_and_everything_else_goes_on() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let list = everything();
-    let mut unread_lists = Vec::new();
-    let refusal = async {
-        loop {
-            let response = unread(member, &list).await?;
-            match tonic::Status::from_header_map(response.headers()) {
-                Some(refusal) => return anyhow::Ok(refusal),
-                None => unread_lists.push(response),
-            }
-            ensure!(unread_lists.len() < 100, "the limit does not hold");
-        }
-    };
+    let unread_list = unread(member, &everything()).await?;
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
+    let mut other = member.kv().await?;
     let mut puts = 0;
-    let refusal = tokio::select! {
-        refusal = refusal => refusal?,
-        failure = put_and_get(&mut kv, &mut puts) => return failure,
+    let all = tokio::select! {
+        all = kv.range(everything()) => all?.into_inner(),
+        failure = put_and_get(&mut other, &mut puts) => return failure,
     };
-    ensure!(
-        WireError::of(&refusal) == Some(WireError::NoMemory),
-        "{refusal}"
-    );
-    ensure!(puts > 10, "{puts} puts in the meantime");
-
-    drop(unread_lists);
-    // The allocator may return the memory late.
-    let all = wait::until("room for a list", Duration::from_secs(60), || async {
-        Ok(kv.clone().range(everything()).await?.into_inner())
-    });
-    ensure!(all.await?.kvs.len() == VALUES + SMALL);
+    ensure!(all.kvs.len() == VALUES + SMALL && puts > 0);
+    let body = unread_list.into_body().collect().await?;
+    let status = body.trailers().and_then(tonic::Status::from_header_map);
+    ensure!(status.is_some_and(|it| it.message().contains("lacked memory")));
     Ok(())
 }
 
@@ -284,23 +264,4 @@ async fn put_and_get(kv: &mut KvClient<Channel>, puts: &mut usize) -> Result<()>
         kv.range(short).await?;
         *puts += 1;
     }
-}
-
-/// The member takes more than its limit already. A single list would end it.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_list_that_does_not_fit_is_refused_even_if_it_is_the_only_one() -> Result<()> {
-    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
-    let member = &cluster.members[0];
-    fill(member).await?;
-    let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
-    let refusal = kv.range(everything()).await.expect_err("there is no room");
-    ensure!(
-        WireError::of(&refusal) == Some(WireError::NoMemory),
-        "{refusal}"
-    );
-    let mut small = everything();
-    small.key = "small/".into();
-    let small = kv.range(small).await?.into_inner();
-    ensure!(small.kvs.len() == SMALL, "a short list needs no share");
-    Ok(())
 }

@@ -315,19 +315,6 @@ pub fn message_too_long(length: Option<usize>, limit: usize) -> Status {
     })
 }
 
-/// The end of a call whose client has stopped in the middle of a message.
-pub fn stalled() -> Status {
-    Status::deadline_exceeded("kvd: the client has stopped sending or reading a long message")
-}
-
-/// The end of a watch stream whose client has paused while the member needed what it held. Clients resume
-/// after this code.
-pub fn watch_paused() -> Status {
-    Status::unavailable(
-        "kvd: the watcher has paused in a long response while memory was short: watch again",
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;

@@ -1,7 +1,6 @@
 //! Calls the member's own RPCs in process, with encoded messages.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine;
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use kvd_api::call::{PeerInfo, before};
-use kvd_api::error::internal;
+use kvd_api::error::{WireError, internal};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
@@ -48,9 +47,19 @@ pub trait Rpcs: Send + Sync + 'static {
         Box::pin(async { Ok(Box::new(()) as Reserved) })
     }
 
-    /// Returns true if a client that has not read for `pause` keeps memory from others.
-    fn is_wanted_back(&self, _pause: Duration) -> bool {
-        false
+    /// Returns a long `text` in parts. It ends with an error if the client pauses while memory is short.
+    fn lend(&self, _peer: &PeerInfo, text: Bytes) -> Messages {
+        one(text)
+    }
+
+    /// Waits until the member wants so many bytes back that wait for a client. Returns the client's error.
+    fn recalled(&self, _peer: &PeerInfo, _bytes: usize) -> BoxFuture<'static, Status> {
+        Box::pin(std::future::pending())
+    }
+
+    /// Refuses a request that cannot wait for memory.
+    fn refuse(&self) -> Status {
+        WireError::NoMemory.into()
     }
 
     /// Runs `work` on so many bytes on a thread that serves no connection, in a turn of a client.

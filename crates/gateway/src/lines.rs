@@ -9,16 +9,13 @@
 //! ```
 
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, Stream, TryStreamExt};
 use kvd_api::call::PIECES_MARK;
-use kvd_api::error::watch_paused;
-use kvd_api::unread::{Pieces, with_deadline};
 use prost_reflect::MessageDescriptor;
 
-use crate::call::Replies;
+use crate::call::{Messages, Replies};
 use crate::error::{Error, Result};
 use crate::transcoder::{LONG_BYTES, Transcoder};
 
@@ -41,7 +38,7 @@ struct Lines {
     replies: Replies,
     expected: Expected,
     /// The rest of the last text.
-    unsent: Option<Pieces>,
+    unsent: Option<Messages>,
     /// True if a line has begun and not ended.
     is_in_line: bool,
 }
@@ -99,10 +96,11 @@ impl Lines {
             if before.is_empty() && text.len() <= LONG_BYTES {
                 return Ok(Some(text));
             }
-            let texts = stream::iter([Ok(Bytes::from(before)), Ok(text)]).boxed();
-            let rpcs = Arc::clone(&self.transcoder.rpcs);
-            let is_too_long = move |pause| rpcs.is_wanted_back(pause);
-            self.unsent = Some(with_deadline(texts, is_too_long, watch_paused));
+            let Transcoder { rpcs, peer, .. } = &self.transcoder;
+            self.unsent = Some(rpcs.lend(peer, text));
+            if !before.is_empty() {
+                return Ok(Some(before.into()));
+            }
         }
     }
 

@@ -8,12 +8,9 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use futures_util::stream::{self, StreamExt};
 use http::request::Parts;
 use http::{HeaderMap, Method, header};
 use kvd_api::call::parse_timeout;
-use kvd_api::error::stalled;
-use kvd_api::unread;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
@@ -126,10 +123,7 @@ impl Gateway {
         let mut response = Response::new(if length <= LONG_BYTES {
             Body::from(text)
         } else {
-            let text = stream::iter([Ok(text)]).boxed();
-            let rpcs = transcoder.rpcs;
-            let is_too_long = move |pause| pause >= unread::PAUSE_MAX || rpcs.is_wanted_back(pause);
-            Body::from_stream(unread::with_deadline(text, is_too_long, stalled))
+            Body::from_stream(self.rpcs.lend(&transcoder.peer, text))
         });
         (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
         v3_stream::set_headers(&mut response);

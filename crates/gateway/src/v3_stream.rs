@@ -13,10 +13,9 @@ use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
 use http::{HeaderName, HeaderValue, header};
 use http_body_util::BodyExt;
-use kvd_api::error::{stalled, unknown};
-use kvd_api::unread::{PAUSE_MAX, keeping};
+use kvd_api::error::unknown;
+use kvd_api::unread::keeping;
 use prost_reflect::MessageDescriptor;
-use tokio::time::timeout;
 
 use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
@@ -109,10 +108,13 @@ impl Requests {
             let bytes = self.length.map_or(max, |length| length.min(max));
             self.reserved = Some(self.transcoder.reserve(bytes).await?);
         }
+        let Transcoder { rpcs, peer, .. } = &self.transcoder;
         let frame = match self.reserved {
-            Some(_) => timeout(PAUSE_MAX, self.body.frame())
-                .await
-                .map_err(|_| stalled())?,
+            Some(_) => tokio::select! {
+                biased;
+                frame = self.body.frame() => frame,
+                error = rpcs.recalled(peer, self.length.unwrap_or(max).min(max)) => return Err(error.into()),
+            },
             None => self.body.frame().await,
         };
         match frame {

@@ -9,6 +9,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
@@ -21,9 +22,8 @@ use http::request::Parts;
 use http::{HeaderValue, Method, header};
 use http_body_util::BodyExt;
 use kvd_api::call::PeerInfo;
-use kvd_api::unread::PAUSE_MAX;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::call::{Rpcs, Stage};
 use crate::error::Error;
@@ -35,6 +35,8 @@ use crate::v3::{self, Gateway};
 const BEARER: &str = "Bearer";
 /// Size of a line above which its rest needs a share of the memory, because a message must be whole.
 const UNRESERVED_BYTES: usize = 4 << 20;
+/// Time for a client to take the end of a websocket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns true if the client asks for a websocket.
 pub(crate) fn is_wanted(request: &Request) -> bool {
@@ -84,7 +86,7 @@ async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
         () = answer(gateway, request, &mut to_client) => {}
     }
     // An error means that the client has gone.
-    let _gone = timeout(PAUSE_MAX, to_client.close()).await;
+    let _gone = timeout(CLOSE_TIMEOUT, to_client.close()).await;
 }
 
 /// Passes on the client's messages until it leaves. Without `is_stream`, only the first message
@@ -148,31 +150,33 @@ async fn answer(
         let end = data.strip_suffix(b"\n");
         line.extend_from_slice(end.unwrap_or(&data));
         if end.is_some() {
-            if !send(&*rpcs, to_client, std::mem::take(&mut line).freeze()).await {
+            if !send(&*rpcs, &peer, to_client, std::mem::take(&mut line).freeze()).await {
                 return;
             }
             reserved.clear();
         }
     }
     if !line.is_empty() {
-        send(&*rpcs, to_client, line.freeze()).await;
+        send(&*rpcs, &peer, to_client, line.freeze()).await;
     }
 }
 
 /// Sends a message. Returns false if the client has gone, or does not take a long one while others need its
 /// memory.
-async fn send(rpcs: &dyn Rpcs, to_client: &mut SplitSink<WebSocket, Message>, line: Bytes) -> bool {
-    let (is_long, began) = (line.len() > LONG_BYTES, Instant::now());
+async fn send(
+    rpcs: &dyn Rpcs,
+    peer: &PeerInfo,
+    to_client: &mut SplitSink<WebSocket, Message>,
+    line: Bytes,
+) -> bool {
+    let length = line.len();
     // JSON is always UTF-8.
     let Ok(text) = line.try_into() else {
         return false;
     };
-    let mut sending = to_client.send(Message::Text(text));
-    loop {
-        match timeout(PAUSE_MAX, &mut sending).await {
-            Ok(sent) => return sent.is_ok(),
-            Err(_) if is_long && rpcs.is_wanted_back(began.elapsed()) => return false,
-            Err(_) => {}
-        }
+    tokio::select! {
+        biased;
+        sent = to_client.send(Message::Text(text)) => sent.is_ok(),
+        _ = rpcs.recalled(peer, length), if length > LONG_BYTES => false,
     }
 }

@@ -14,7 +14,7 @@ use crate::error::{Error, Reason};
 use crate::frame::{Frame, PREFACE};
 use crate::handler::Handler;
 use crate::ping::{Due, Pinger};
-use crate::session::{CHECK, Session};
+use crate::session::Session;
 use crate::settings::Options;
 
 /// Size of the buffer that the connections of a thread read into.
@@ -41,8 +41,6 @@ pub struct Connection<S, H: Handler> {
     rest: Vec<u8>,
     has_preface: bool,
     pinger: Option<Pinger>,
-    /// The time of the next check of the session, while it keeps much.
-    check: Option<Pin<Box<Sleep>>>,
     ending: Option<Ending>,
 }
 
@@ -72,7 +70,6 @@ where
             rest: Vec::new(),
             has_preface: false,
             pinger,
-            check: None,
             ending: None,
         }
     }
@@ -203,24 +200,12 @@ where
         }
     }
 
-    /// Checks a session that keeps much at intervals.
-    fn check_memory(&mut self, context: &mut Context<'_>) {
-        while self.session.keeps_much() {
-            let check = self.check.get_or_insert_with(|| Box::pin(sleep(CHECK)));
-            if check.as_mut().poll(context).is_pending() {
-                return;
-            }
-            self.check = None;
-            self.session.check();
-        }
-    }
-
     /// Does one round. Returns true if there may be more to do at once.
     fn round(&mut self, context: &mut Context<'_>) -> Result<bool, Error> {
         let has_more = self.read(context)?;
         self.keep_alive(context)?;
         self.session.turn()?;
-        self.check_memory(context);
+        self.session.poll_recall(context);
         match self
             .session
             .wire

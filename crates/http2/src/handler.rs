@@ -1,6 +1,7 @@
 //! The services behind a connection.
 
 use std::future::Future;
+use std::pin::Pin;
 
 use bytes::Bytes;
 use http::{Request, Response};
@@ -10,6 +11,9 @@ use crate::body::Body;
 
 /// The answer to a short call: the body of a gRPC answer without an error, or any other answer.
 pub type Quick<B> = Result<Bytes, Response<B>>;
+
+/// The wait until the process wants memory back.
+pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Answers the requests of one connection.
 ///
@@ -33,4 +37,17 @@ pub trait Handler {
 
     /// Begins any other request, also a short call whose body is long.
     fn call(&self, request: Request<Body>) -> Self::Reply;
+
+    /// Waits until the process wants so many bytes back that wait for the client.
+    fn recalled(&self, _bytes: usize) -> Recall {
+        Box::pin(std::future::pending())
+    }
+
+    /// Returns true if the process has too much memory, or will with the bytes that are `expected`.
+    fn is_exhausted(&self, _expected: u64) -> bool {
+        false
+    }
+
+    /// Notes that a stream was refused or ended for that reason.
+    fn note_shed(&self) {}
 }

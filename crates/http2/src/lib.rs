@@ -42,5 +42,5 @@ pub use body::{Body, BodyError};
 pub use connection::Connection;
 pub use error::{Error, Reason};
 pub use frame::PREFACE;
-pub use handler::{Handler, Quick};
-pub use settings::{Options, Pressure, Throttle};
+pub use handler::{Handler, Quick, Recall};
+pub use settings::Options;

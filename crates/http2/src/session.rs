@@ -24,7 +24,6 @@ use crate::stream::{Reply, Request, Step, Stream};
 use crate::streams::Streams;
 use crate::wake::Woken;
 use crate::wire::Wire;
-pub(crate) use shedding::CHECK;
 use shedding::{Footprint, STREAM_BYTES};
 use throttle::TimeSlice;
 
@@ -312,7 +311,7 @@ impl<H: Handler> Session<H> {
                 inlet.push(data);
                 let unread = inlet.unread();
                 if self.must_drop_request(unread) {
-                    self.fail(place, Reason::EnhanceYourCalm);
+                    self.shed_stream(place);
                 }
             }
             Request::Complete => {}
@@ -450,7 +449,10 @@ impl<H: Handler> Session<H> {
             Block::Head(_) if self.streams.len() >= self.options.streams_max as usize => {
                 Reason::RefusedStream
             }
-            Block::Head(_) if self.has_too_many_streams() => Reason::EnhanceYourCalm,
+            Block::Head(_) if self.has_too_many_streams() => {
+                self.handler.note_shed();
+                Reason::EnhanceYourCalm
+            }
             // The client has said how long the body is, and sends none.
             Block::Head(head) if ends_stream && head.length.is_some_and(|length| length > 0) => {
                 Reason::Protocol
@@ -500,7 +502,6 @@ impl<H: Handler> Session<H> {
             credit: 0,
             is_widened: false,
             counted: 0,
-            idle_checks: 0,
             reply,
         };
         self.footprint.intake += STREAM_BYTES;

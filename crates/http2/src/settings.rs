@@ -37,28 +37,9 @@ pub struct Options {
     pub ping_interval: Option<Duration>,
     /// Time to answer a ping.
     pub ping_timeout: Duration,
-    /// Slows a client down whose requests wait. `None`: only `unread_max` does.
-    pub throttle: Option<Throttle>,
-}
-
-/// Bounds for a client that sends more than the server can take.
-#[derive(Clone, Copy, Debug)]
-pub struct Throttle {
-    /// Bytes of all streams that may wait for their readers before the windows of streams shrink.
-    pub unread_max: usize,
-    /// Returns the state of the process's memory, if connections may still add so many bytes.
-    pub pressure: fn(u64) -> Pressure,
-}
-
-/// The state of the process's memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pressure {
-    /// There is enough.
-    Low,
-    /// Little is left. A connection that keeps much loses the streams that have stalled.
-    Tight,
-    /// The process has too much. A connection that keeps much loses streams at once.
-    Short,
+    /// Bytes of all streams that may wait for their readers before the windows of streams shrink. `None`:
+    /// they never do.
+    pub throttle: Option<usize>,
 }
 
 impl Default for Options {

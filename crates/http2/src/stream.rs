@@ -49,6 +49,7 @@ pub(crate) struct Sending<B> {
     held: Bytes,
     /// The end of the answer, once it is known.
     end: Option<End>,
+    pub(crate) is_grpc: bool,
 }
 
 /// The end of an answer.
@@ -91,8 +92,6 @@ pub(crate) struct Stream<H: Handler> {
     pub(crate) is_widened: bool,
     /// The [kept bytes](Stream::kept_bytes) that the connection has counted.
     pub(crate) counted: usize,
-    /// Number of checks since they were counted.
-    pub(crate) idle_checks: u8,
     pub(crate) reply: Reply<H>,
 }
 
@@ -115,6 +114,7 @@ impl<H: Handler> Stream<H> {
                             body: None,
                             held: message,
                             end: Some(End::Grpc),
+                            is_grpc: true,
                         });
                     }
                     Poll::Ready(Err(response)) => {
@@ -182,7 +182,8 @@ impl<H: Handler> Stream<H> {
     ) -> Option<Sending<H::Body>> {
         let (mut parts, body) = response.into_parts();
         let kind = parts.headers.get(CONTENT_TYPE);
-        if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        if !is_grpc {
             complete(&mut parts.headers, body.size_hint().exact(), method);
         }
         let is_over = body.is_end_stream();
@@ -191,6 +192,7 @@ impl<H: Handler> Stream<H> {
             body: Some(body),
             held: Bytes::new(),
             end: None,
+            is_grpc,
         })
     }
 

@@ -1,13 +1,16 @@
 //! The RPCs that clients reach, directly or through the JSON gateway.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
 use kvd_server::admission::budget::Use;
+use kvd_server::admission::loans::Resource;
+use kvd_server::admission::refusal::Overload;
 use kvd_server::serve::ClientPort;
 use tonic::Status;
 
@@ -47,8 +50,22 @@ impl Rpcs for ThroughGateway {
         Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })
     }
 
-    fn is_wanted_back(&self, pause: Duration) -> bool {
-        self.port.is_wanted_back(pause)
+    fn lend(&self, peer: &PeerInfo, text: Bytes) -> Messages {
+        self.port
+            .lender(peer)
+            .bytes(text.len() as u64, Box::pin(stream::iter([Ok(text)])))
+    }
+
+    fn recalled(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {
+        Box::pin(
+            self.port
+                .lender(peer)
+                .recalled(Resource::Memory(bytes as u64)),
+        )
+    }
+
+    fn refuse(&self) -> Status {
+        Overload::Memory.refuse().into()
     }
 
     fn run_long(

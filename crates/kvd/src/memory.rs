@@ -7,12 +7,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
-use kvd_http2::Pressure;
 use kvd_server::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
-use kvd_server::telemetry::metrics::recent_private_bytes;
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capabilities};
@@ -27,33 +24,6 @@ pub(crate) const STORE_TO_INDEX: u64 = 8;
 
 /// Part of the memory that is for events which wait for their watchers.
 const EVENTS_PART: u64 = 8;
-/// Part of the limit by which the process may pass it before connections lose streams.
-const TOLERANCE_PART: u64 = 10;
-/// Part of the limit that is left when memory gets tight.
-const TIGHT_PART: u64 = 4;
-
-/// `--memory-limit`, in bytes.
-static LIMIT: OnceLock<u64> = OnceLock::new();
-
-/// Sets the limit for [`pressure`]. Only the first call counts.
-pub fn set_limit(limit: u64) {
-    LIMIT.get_or_init(|| limit);
-}
-
-/// Compares the memory of the process with its limit. It is short only clearly above the limit, when waiting
-/// has not been enough. Tight memory is also short if it would get there with the bytes that are `expected`.
-pub fn pressure(expected: u64) -> Pressure {
-    let Some(limit) = LIMIT.get() else {
-        return Pressure::Low;
-    };
-    match recent_private_bytes() {
-        bytes if bytes <= limit - limit / TIGHT_PART => Pressure::Low,
-        bytes if bytes + expected <= limit.saturating_add(limit / TOLERANCE_PART) => {
-            Pressure::Tight
-        }
-        _ => Pressure::Short,
-    }
-}
 
 /// Returns how many bytes of events may wait for their watchers, in a process with `limit` bytes.
 pub fn watch_bytes(limit: u64) -> usize {
@@ -112,17 +82,20 @@ fn total(machine: &str) -> Option<u64> {
 fn group_limit(groups: &str, root: &Path) -> u64 {
     let limits = groups.lines().flat_map(|line| {
         let mut fields = line.splitn(3, ':').skip(1);
-        let (folder, file) = match fields.next()? {
-            "" => (root.to_owned(), "memory.max"),
+        let (folder, files): (_, &[&str]) = match fields.next()? {
+            "" => (root.to_owned(), &["memory.max", "memory.high"]),
             kinds if kinds.split(',').any(|kind| kind == "memory") => {
-                (root.join("memory"), "memory.limit_in_bytes")
+                (root.join("memory"), &["memory.limit_in_bytes"])
             }
             _ => return None,
         };
         // In a container the path may be that of the host. Then only the topmost folder is there.
         let group = fields.next()?.trim_start_matches('/').to_owned();
-        let limits = Path::new(&group).ancestors().filter_map(|group| {
-            let limit = fs::read_to_string(folder.join(group).join(file)).ok()?;
+        let paths = Path::new(&group)
+            .ancestors()
+            .flat_map(|group| files.iter().map(|file| group.join(file)));
+        let limits = paths.filter_map(|path| {
+            let limit = fs::read_to_string(folder.join(path)).ok()?;
             limit.trim().parse::<u64>().ok()
         });
         limits.min()
@@ -176,6 +149,8 @@ mod tests {
         write("a.slice/kvd.service/memory.max", "max\n");
         write("a.slice/memory.max", "3000\n");
         assert_eq!(limit("0::/a.slice/kvd.service"), 3000);
+        write("a.slice/kvd.service/memory.high", "2500\n");
+        assert_eq!(limit("0::/a.slice/kvd.service"), 2500);
         write("memory.max", "2000\n");
         assert_eq!(limit("0::/of/the/host"), 2000);
         write("memory/b/memory.limit_in_bytes", "1000\n");

@@ -336,10 +336,11 @@ impl Run<'_> {
             && log.map_or(true, |files| !files.flatten().any(is_log))
     }
 
-    fn options(&self, protocols: Protocols, tls: Secure) -> Options {
+    fn options(&self, server: &Server, protocols: Protocols, tls: Secure) -> Options {
         Options {
             protocols,
             tls: Some(tls),
+            budget: Some(Arc::clone(&server.member().budget)),
             max_concurrent_streams: self.settings.max_concurrent_streams,
             keepalive_interval: self.settings.keepalive_interval,
             keepalive_timeout: self.settings.keepalive_timeout,
@@ -360,7 +361,7 @@ impl Run<'_> {
             // A peer that vanished during a snapshot must free its resources soon.
             keepalive_interval: Some(PEER_KEEPALIVE.0),
             keepalive_timeout: PEER_KEEPALIVE.1,
-            ..self.options(Protocols::Both, self.security.of_peers())
+            ..self.options(server, Protocols::Both, self.security.of_peers())
         };
         serve::start(
             listeners,
@@ -403,7 +404,7 @@ impl Run<'_> {
         let takes_grpc = protocols != Protocols::HttpOnly;
         let options = Options {
             opening: takes_grpc.then(|| Arc::clone(&self.opening)),
-            ..self.options(protocols, self.security.of_clients())
+            ..self.options(server, protocols, self.security.of_clients())
         };
         serve::start(
             listeners,
@@ -460,7 +461,7 @@ impl Run<'_> {
         let rpcs = self.through_gateway(&grpc);
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::alike(http);
-        let options = self.options(Protocols::HttpOnly, self.security.of_metrics());
+        let options = self.options(server, Protocols::HttpOnly, self.security.of_metrics());
         serve::start(
             listeners,
             &services,
@@ -553,13 +554,13 @@ fn config(settings: &Settings, security: &Security) -> Config {
         0 => memory::usual_limit(),
         limit => limit,
     };
-    memory::set_limit(memory_limit);
     let mut config = Config {
         peer_urls: texts(&settings.advertise_peer_urls),
         client_urls: texts(&settings.advertise_client_urls),
         initial_cluster: members(&settings.initial_cluster),
         dialer: security.dialer(),
         memory_limit,
+        memory_available: memory::available(),
         store: kvd_mvcc::Options {
             unflushed_bytes_max: memory::write_back_bytes(memory_limit),
             watch_bytes: memory::watch_bytes(memory_limit),

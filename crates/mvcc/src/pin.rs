@@ -38,7 +38,14 @@ impl Holds {
 
 /// Delays the physical part of compactions above a revision while it lives.
 #[derive(Clone)]
-pub struct Hold(#[expect(dead_code, reason = "what counts is when it is dropped")] Arc<Held>);
+pub struct Hold(Arc<Held>);
+
+impl Hold {
+    /// The revision that stays readable.
+    pub fn revision(&self) -> i64 {
+        self.0.revision
+    }
+}
 
 struct Held {
     holds: Arc<Holds>,

@@ -403,6 +403,35 @@ impl Store {
         self.parts().queue.wait(revision);
     }
 
+    /// Like [`wait_compacted`](Store::wait_compacted), but returns early when `gives_up` returns true.
+    pub fn wait_compacted_unless(&self, revision: i64, gives_up: impl Fn() -> bool) {
+        self.parts().queue.wait_unless(revision, gives_up);
+    }
+
+    /// Returns the number of open [contents](Store::content). Each holds compactions back.
+    pub fn open_contents(&self) -> usize {
+        self.parts()
+            .records
+            .write_back
+            .holds
+            .load(Ordering::Acquire)
+    }
+
+    /// Estimates the bytes that the requested compactions have yet to remove. Visits every key, so call it
+    /// from a thread that may block.
+    ///
+    /// Errors: [`Error::Compacted`] if another compaction comes at the same moment.
+    pub fn compactable_bytes(&self) -> Result<u64> {
+        let pin = self.pin(self.compacted_revision())?;
+        let kept = pin.measure(&[0], &[0], &RangeOptions::default())?.bytes;
+        let last = Revision::new(pin.revision(), i64::MAX);
+        let mut stored = 0;
+        self.parts()
+            .records
+            .each_summary(last, |record| stored += u64::from(record.length));
+        Ok(stored.saturating_sub(kept))
+    }
+
     /// Estimates the memory of the index in bytes: of the existing keys, and of the deleted ones. Visits
     /// every key, so call it from a thread that may block.
     pub fn index_bytes(&self) -> (u64, u64) {

@@ -82,6 +82,8 @@ pub struct Config {
     pub txn_ops_max: usize,
     /// Bytes of memory above which long requests and answers wait.
     pub memory_limit: u64,
+    /// The memory of the container or the machine, in bytes.
+    pub memory_available: u64,
     /// Automatic compaction.
     pub auto_compaction: AutoCompaction,
     /// Time between two progress notifications of a watcher.

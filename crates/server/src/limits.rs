@@ -56,29 +56,14 @@ pub const LONG_ANSWER_KEY_BYTES: u64 = 32;
 pub const SORTED_ANSWER_KEY_BYTES: u64 = 256;
 /// Memory that an answer through the JSON gateway takes, relative to its message.
 pub const JSON_ANSWER_FACTOR: u64 = 4;
-/// Time for which a long answer waits for memory.
-pub const MEMORY_WAIT: Duration = Duration::from_secs(5);
-/// Time for which a long request waits for memory. The window of its stream holds the client back.
-pub const REQUEST_MEMORY_WAIT: Duration = Duration::from_secs(30);
-/// Time for which a client may pause in the middle of an answer while others wait for memory.
-pub const PAUSE_IN_NEED_MAX: Duration = Duration::from_secs(10);
+/// Time for which a long request or answer waits for memory.
+pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// Part of the memory of the machine or the container that a member uses by default, in percent.
 pub const MEMORY_PERCENT: u64 = 80;
 /// Memory of a busy member besides its index, in bytes.
 pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
-/// Time for which compaction waits until a long range is sent. If the client takes longer, the rest
-/// may be compacted.
-pub const LONG_RANGE_HOLD: Duration = Duration::from_secs(60);
 /// Most hashes of the store that are computed at once.
 pub const HASHES_AT_ONCE: usize = 2;
-/// Time between two checks while the client of a snapshot does not read.
-pub const SNAPSHOT_CHECK: Duration = Duration::from_millis(100);
-/// Time in which the client of a snapshot must read 1 MiB while another one waits.
-pub const SNAPSHOT_STALL: Duration = Duration::from_secs(10);
-/// Time in which the client of a snapshot must read 1 MiB while a compaction waits.
-pub const SNAPSHOT_HOLD: Duration = Duration::from_secs(30);
-/// Time for which the client of a snapshot may delay a compaction in all, while the member lacks space.
-pub const SNAPSHOT_HOLD_WHEN_FULL: Duration = Duration::from_secs(3);
 /// Most times that a request is repeated because users or roles have changed under it.
 pub const AUTH_RETRIES_MAX: u8 = 64;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.

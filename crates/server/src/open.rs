@@ -75,7 +75,7 @@ pub(crate) async fn open(
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext {
             requests: Requests::new(&node, applied, waiters, &metrics),
-            budget: Budget::new(config.memory_limit, metrics::recent_private_bytes),
+            budget: budget(&config),
             upstream_link: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
@@ -102,6 +102,14 @@ pub(crate) async fn open(
         };
         Migration::new(Arc::new(member), following, settings.source.clone())
     }))
+}
+
+fn budget(config: &Config) -> Arc<Budget> {
+    Budget::new(
+        config.memory_limit,
+        config.memory_available,
+        metrics::recent_private_bytes,
+    )
 }
 
 /// Logs which member this is. Returns that, and the first members if this start founds the cluster.

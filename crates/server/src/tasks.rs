@@ -20,6 +20,7 @@ use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::shortage;
 use crate::state::apply::{self, STORAGE_VERSION};
 use crate::supervisor::{Ending, Supervisor};
 use crate::telemetry::metrics::SAMPLE_INTERVAL;
@@ -48,6 +49,7 @@ pub(crate) fn start(
         ("lease expiry", expiry_loop::run(member()).boxed()),
         ("compaction", compactor::run(member()).boxed()),
         ("disk space", no_space::run(member()).boxed()),
+        ("shortage", shortage::run(member()).boxed()),
         ("corruption check", corruption::periodic(member()).boxed()),
         ("compaction check", corruption::compaction(member()).boxed()),
         (

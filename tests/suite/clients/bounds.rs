@@ -234,18 +234,16 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
     member.check_longest_turn()
 }
 
-/// Without room for the list, the transaction is refused before it is proposed.
+/// The transaction is refused before it is proposed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_whose_list_does_not_fit_has_no_effect() -> Result<()> {
-    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
+async fn a_write_whose_lists_do_not_fit_has_no_effect() -> Result<()> {
+    let cluster = Cluster::start(1, &[MANY_OPS]).await?;
     let mut kv = client(&cluster.members[0]).await?;
     fill(&mut kv, 20, 500_000).await?;
-    let both = txn([
-        Op::RequestPut(put("many/new", "")),
-        Op::RequestRange(list()),
-    ]);
-    let refusal = kv.txn(both).await.err().context("there is no room")?;
-    assert_eq!(WireError::of(&refusal), Some(WireError::NoMemory));
+    let mut ops = vec![Op::RequestRange(list()); 500];
+    ops.push(Op::RequestPut(put("many/new", "")));
+    let refusal = kv.txn(txn(ops)).await.err().context("there is no room")?;
+    assert_eq!(WireError::of(&refusal), Some(WireError::AnswerTooLong));
     let count = RangeRequest {
         count_only: true,
         ..list()

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, try_join_all};
-use kvd_api::error::watch_paused;
 use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
@@ -244,13 +243,14 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
     for hog in hogs {
         hog.start(member, &mut tasks).await?;
     }
-    let (end, mut failures) = (Instant::now() + Duration::from_secs(8), 0);
+    let (end, mut failures) = (Instant::now() + Duration::from_secs(8), Vec::new());
     while Instant::now() < end {
         let answers = join_all(puts.clone().map(|put| {
             let mut kv = kv.clone();
             async move { kv.put(put).await }
         }));
-        failures += answers.await.iter().filter(|it| it.is_err()).count();
+        let errors = answers.await.into_iter().filter_map(Result::err);
+        failures.extend(errors.map(|it| it.message().to_owned()));
         sleep(Duration::from_millis(200)).await;
     }
     let mut peak = 0;
@@ -259,7 +259,7 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
         member.check_longest_turn()?;
     }
     println!(
-        "{hogs:?}: {} MiB; {failures} large puts of another client failed",
+        "{hogs:?}: {} MiB; errors of another client: {failures:?}",
         peak >> 20
     );
     Ok(peak)
@@ -286,7 +286,6 @@ async fn no_hog_and_no_mix_of_them_passes_the_cap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "waits for a deadline of 10 s: make hogs"]
 async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
     let member = &cluster.members[0];
@@ -298,20 +297,19 @@ async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     for _ in 0..20 {
         kv.put(put(LONG.0, vec![7; LONG.1])).await?;
     }
-    for is_held in [true, false] {
-        wait::until("the memory", Duration::from_secs(60), || async {
-            ensure!((member.metric("kvd_client_memory_bytes")? > 0.0) == is_held);
-            Ok(())
-        })
-        .await?;
-    }
+    wait::until("the memory", Duration::from_secs(60), || async {
+        ensure!(member.log().contains("ended the stream of a slow client"));
+        ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
+        Ok(())
+    })
+    .await?;
     let mut text = Vec::new();
     while !text.ends_with(b"\r\n0\r\n\r\n") {
         let read = timeout(Duration::from_secs(30), socket.read_buf(&mut text));
         ensure!(read.await?? > 0, "the answer has no end");
     }
     let end = String::from_utf8_lossy(&text[text.len().saturating_sub(400)..]);
-    ensure!(end.contains(watch_paused().message()), "{end}");
+    ensure!(end.contains("lacked memory"), "{end}");
     Ok(())
 }
 

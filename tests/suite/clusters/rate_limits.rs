@@ -90,6 +90,7 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
     limit("delete --user=root")?;
     root.set("a/1", "").await?;
     ensure!(member.metric("kvd_rate_limit_refusals_total")? >= 4.0);
+    ensure!(member.metric("kvd_too_many_requests_total{cause=\"rate_limit\"}")? >= 4.0);
     Ok(())
 }
 

@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
+use kvd_tests::wait;
 use rand::RngCore;
 use tonic::Streaming;
 
@@ -51,10 +52,10 @@ async fn read_to_end(mut snapshot: Streaming<SnapshotResponse>) -> Result<usize>
     Ok(bytes)
 }
 
-/// Compacts, and waits until the records are removed.
-async fn compact(member: &Member) -> Result<()> {
+/// Compacts, and waits until the records are removed or a slow client holds them.
+async fn compact(member: &Member, revision: i64) -> Result<()> {
     let request = CompactionRequest {
-        revision: STORE.into(),
+        revision,
         physical: true,
     };
     tokio::time::timeout(SOON, member.kv().await?.compact(request)).await??;
@@ -70,7 +71,7 @@ fn copies(member: &Member) -> Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<()> {
+async fn a_client_that_pauses_delays_no_other_snapshot_and_no_compaction() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
@@ -78,12 +79,28 @@ async fn a_client_that_does_not_read_gives_way_to_the_next_snapshot() -> Result<
     let next = tokio::time::timeout(SOON, open(member)).await??;
     assert_eq!(copies(member)?, 0);
     ensure!(read_to_end(next).await? > (STORE as usize) << 20);
-    let error = read_to_end(stalled).await.err().context("it is cut off")?;
-    ensure!(error.to_string().contains("another one waits"), "{error}");
+    compact(member, put_mebibyte(member, 0).await?).await?;
+    ensure!(read_to_end(stalled).await? > (STORE as usize) << 20);
+    Ok(())
+}
 
-    // A client that has left holds back no compaction.
-    drop(open(member).await?);
-    compact(member).await
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_snapshot_ends_before_a_write_is_refused() -> Result<()> {
+    let flag = format!("--quota-backend-bytes={}", (STORE + 8) << 20);
+    let cluster = Cluster::start(1, &[&flag]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let stalled = open(member).await?;
+    for _ in 0..2 * STORE {
+        let request = CompactionRequest {
+            revision: put_mebibyte(member, 0).await?,
+            physical: false,
+        };
+        member.kv().await?.compact(request).await?;
+    }
+    let error = read_to_end(stalled).await.err().context("it is cut off")?;
+    ensure!(error.to_string().contains("lacks space"), "{error}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -107,11 +124,12 @@ async fn history_that_waits_for_a_snapshot_does_not_fill_the_quota() -> Result<(
 
     // The quota holds for live data, also right after the compaction.
     drop(stalled);
-    let request = CompactionRequest {
-        revision: put_mebibyte(member, 0).await?,
-        physical: true,
-    };
-    member.kv().await?.compact(request).await?;
+    wait::until("the end of the download", SOON, || async {
+        ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
+        Ok(())
+    })
+    .await?;
+    compact(member, put_mebibyte(member, 0).await?).await?;
     for number in STORE..=QUOTA {
         if let Err(error) = put_mebibyte(member, number).await {
             ensure!(error.to_string().contains("space exceeded"), "{error}");
@@ -138,8 +156,17 @@ async fn a_full_member_sends_snapshots_but_lets_none_hold_back_a_compaction() ->
     let file = fs::File::create(data.join("others"))?;
     rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, others)?;
     ensure!(read_to_end(open(member).await?).await? > (STORE as usize) << 20);
+    // This compaction frees nothing.
+    let spared = open(member).await?;
+    compact(member, STORE.into()).await?;
+    ensure!(read_to_end(spared).await? > (STORE as usize) << 20);
     let slow = open(member).await?;
-    compact(member).await?;
+    compact(member, put_mebibyte(member, 0).await?).await?;
+    wait::until("the end of the stream", SOON, || async {
+        ensure!(member.log().contains("ended the stream of a slow client"));
+        Ok(())
+    })
+    .await?;
     let error = read_to_end(slow).await.err().context("it is cut off")?;
     ensure!(error.to_string().contains("lacks space"), "{error}");
     let put = member.kvctl(&["put", "after", "1"])?;

@@ -6,16 +6,14 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
-use kvd_api::error::{WireError, stalled};
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
-use kvd_api::unread::{PAUSE_MAX, keeping, with_deadline};
+use kvd_api::unread::keeping;
 use prost::Message;
-use tokio::time::timeout;
 use tonic::Status;
 
 use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
@@ -117,16 +115,22 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
                 .eq_ignore_ascii_case("application/x-www-form-urlencoded")
         });
     if is_form && [Method::PUT, Method::POST].contains(&head.method) {
-        let body = timeout(PAUSE_MAX, Limited::new(body, FORM_BYTES_MAX).collect())
-            .await
-            .map_err(|_| invalid(stalled().message().to_owned()))?
-            .map_err(|error| {
-                invalid(if error.is::<http_body_util::LengthLimitError>() {
-                    "http: POST too large".to_owned()
-                } else {
-                    error.to_string()
-                })
-            })?;
+        let length = body
+            .size_hint()
+            .upper()
+            .map_or(FORM_BYTES_MAX, |length| length as usize);
+        let body = tokio::select! {
+            biased;
+            body = Limited::new(body, FORM_BYTES_MAX).collect() => body,
+            error = api.rpcs.recalled(peer, length), if length > SHORT_BYTES => Err(error.message().into()),
+        };
+        let body = body.map_err(|error| {
+            invalid(if error.is::<http_body_util::LengthLimitError>() {
+                "http: POST too large".to_owned()
+            } else {
+                error.to_string()
+            })
+        })?;
         let body = body.to_bytes();
         let length = body.len();
         let parse = move || form.parse(&body).map(|()| form);
@@ -246,13 +250,12 @@ async fn long_reply(
     let (rpcs, bytes) = (Arc::clone(&api.rpcs), event.encoded_len() as u64);
     let reserved = (rpcs.reserve(peer, Stage::Answering, bytes * COPIES)).now_or_never();
     if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
-        return Err(WireError::NoMemory.into());
+        return Err(rpcs.refuse());
     }
     let write = move || keeping(json::event(&event, no_value), reserved);
     let text = run_long(&*rpcs, peer, bytes, write).await?;
     let length = HeaderValue::from(text.len());
-    let is_too_long = move |pause| pause >= PAUSE_MAX || rpcs.is_wanted_back(pause);
-    let pieces = with_deadline(stream::iter([Ok(text)]).boxed(), is_too_long, stalled);
+    let pieces = rpcs.lend(peer, text);
     let mut response = with_headers(api, Body::from_stream(pieces), index);
     (response.headers_mut()).insert(header::CONTENT_LENGTH, length);
     Ok(response)

@@ -3,16 +3,18 @@
 //! Windows do not bound everything: a client may open any number of streams, send before it learns of a
 //! narrow window, stop in the middle of a message, or leave answers unread. A connection that keeps more than
 //! a little in these ways is *heavy*. All heavy connections share one allowance, so more connections gain
-//! little. It applies only while the process is short of memory, and never to a light connection.
+//! little. It applies only while the memory is [exhausted](Handler::is_exhausted). Before that, the process
+//! can only [recall](Handler::recalled) the bytes of a client that has stalled.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::task::Context;
+
+use http::{HeaderMap, HeaderValue};
 
 use super::Session;
 use crate::error::Reason;
-use crate::handler::Handler;
-use crate::settings::Pressure;
-use crate::stream::{Request, Stream};
+use crate::handler::{Handler, Recall};
+use crate::stream::{Reply, Request, Stream};
 
 /// The most that a light connection keeps, if none of it waits for the client. It is also the least
 /// allowance, up to [`CROWD_BYTES`].
@@ -38,10 +40,6 @@ const STREAMS_MAX: usize = 256;
 const SMALL: usize = 4096;
 /// Memory that a stream takes besides its data, in bytes.
 pub(super) const STREAM_BYTES: usize = 2048;
-/// Time between two checks of a connection that keeps much for its client.
-pub(crate) const CHECK: Duration = Duration::from_secs(1);
-/// Number of checks after which a stream without progress has stalled.
-const STALLED_CHECKS: u8 = 30;
 
 /// Number of heavy connections in the process.
 static HEAVY: AtomicUsize = AtomicUsize::new(0);
@@ -87,7 +85,9 @@ pub(super) struct Footprint {
     /// Bytes that were added since the last look at the memory of the process, because a look is expensive.
     pub(super) intake: usize,
     heavy: Option<Heavy>,
-    /// `None` unless the process is short of memory and the connection is heavy.
+    /// Begins again whenever the client makes progress.
+    recall: Option<Recall>,
+    /// `None` unless the memory is exhausted and the connection is heavy.
     allowance: Option<Allowance>,
 }
 
@@ -101,7 +101,8 @@ impl<H: Handler> Session<H> {
         let (kept, footprint) = (kept.unwrap_or(0), &mut self.footprint);
         footprint.intake += kept.saturating_sub(stream.counted);
         footprint.kept = footprint.kept + kept - stream.counted;
-        (stream.counted, stream.idle_checks) = (kept, 0);
+        footprint.recall = None;
+        stream.counted = kept;
     }
 
     /// Ends streams if the connection is above its allowance. Called after each turn.
@@ -112,48 +113,73 @@ impl<H: Handler> Session<H> {
         if is_light {
             (self.footprint.heavy, self.footprint.allowance) = (None, None);
         } else if self.footprint.intake >= LOOK_BYTES || self.footprint.allowance.is_some() {
-            self.shed_by_pressure();
+            self.shed_if_exhausted();
         }
     }
 
-    /// Returns true if the connection needs [checks](Session::check), because its client may stay silent.
-    pub(crate) fn keeps_much(&self) -> bool {
-        self.footprint.kept > LIGHT.bytes
-    }
-
-    /// Ends streams like [`shed`](Session::shed), also those that have stalled.
-    pub(crate) fn check(&mut self) {
-        for (_, stream) in self.streams.all() {
-            stream.idle_checks = stream.idle_checks.saturating_add(1);
-        }
-        self.shed_by_pressure();
-    }
-
-    fn shed_by_pressure(&mut self) {
-        let intake = std::mem::take(&mut self.footprint.intake);
-        let Some(throttle) = self.options.throttle else {
+    /// Ends the streams that wait for the client, if the process wants their memory back.
+    pub(crate) fn poll_recall(&mut self, context: &mut Context<'_>) {
+        let Footprint { kept, recall, .. } = &mut self.footprint;
+        if *kept <= LIGHT.bytes {
+            *recall = None;
             return;
-        };
+        }
+        let recalled = recall.get_or_insert_with(|| self.handler.recalled(*kept));
+        if recalled.as_mut().poll(context).is_ready() {
+            *recall = None;
+            self.shed_down_to(0);
+        }
+    }
+
+    fn shed_if_exhausted(&mut self) {
+        let intake = std::mem::take(&mut self.footprint.intake);
+        if self.options.throttle.is_none() {
+            return;
+        }
         self.footprint.heavy.get_or_insert_with(Heavy::new);
         let heavy = HEAVY.load(Ordering::Relaxed);
-        let allowance = Allowance::among(heavy);
-        let pressure = (throttle.pressure)(heavy as u64 * OVERSHOOT_BYTES);
-        self.footprint.allowance = (pressure == Pressure::Short).then_some(allowance);
-        if pressure == Pressure::Short && intake > 0 {
-            self.shed_waiting_requests(allowance);
+        let is_exhausted = self.handler.is_exhausted(heavy as u64 * OVERSHOOT_BYTES);
+        self.footprint.allowance = is_exhausted.then(|| Allowance::among(heavy));
+        if let Some(allowance) = self.footprint.allowance {
+            if intake > 0 {
+                self.shed_waiting_requests(allowance);
+            }
+            self.shed_down_to(allowance.bytes);
         }
-        let idle_min = match pressure {
-            Pressure::Tight if self.footprint.kept > allowance.bytes => STALLED_CHECKS,
-            Pressure::Short if self.footprint.kept > allowance.bytes => 0,
-            _ => return,
-        };
-        let streams = self.streams.all();
-        let idle = streams.filter(|(_, it)| it.counted > 0 && it.idle_checks >= idle_min);
-        let mut places: Vec<u32> = idle.map(|(place, _)| place).collect();
-        while self.footprint.kept > allowance.bytes
+    }
+
+    /// Ends streams until at most so many bytes wait for the client.
+    fn shed_down_to(&mut self, bytes: usize) {
+        if self.footprint.kept <= bytes {
+            return;
+        }
+        let keeping = self.streams.all().filter(|(_, it)| it.counted > 0);
+        let mut places: Vec<u32> = keeping.map(|(place, _)| place).collect();
+        while self.footprint.kept > bytes
             && let Some(place) = places.pop()
         {
-            self.fail(place, Reason::EnhanceYourCalm);
+            self.shed_stream(place);
+        }
+    }
+
+    /// Ends a stream. A gRPC answer gets the status Unavailable, after which watchers resume.
+    pub(super) fn shed_stream(&mut self, place: u32) {
+        self.handler.note_shed();
+        let Some((stream, _)) = self.streams.get(place) else {
+            return;
+        };
+        if !matches!(&stream.reply, Reply::Sending(sending) if sending.is_grpc) {
+            return self.fail(place, Reason::EnhanceYourCalm);
+        }
+        let message = "the client paused while the member lacked memory: try again";
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from_static("14"));
+        trailers.insert("grpc-message", HeaderValue::from_static(message));
+        self.wire.headers(stream.id, None, &trailers, true);
+        if stream.is_complete() {
+            self.close(place);
+        } else {
+            self.fail(place, Reason::NoError);
         }
     }
 
@@ -171,7 +197,7 @@ impl<H: Handler> Session<H> {
         let mut places: Vec<_> = waiting.map(|(place, it)| (it.id, place)).collect();
         places.sort_unstable();
         for (_, place) in places.into_iter().skip(allowance.streams) {
-            self.fail(place, Reason::EnhanceYourCalm);
+            self.shed_stream(place);
         }
     }
 
@@ -179,7 +205,7 @@ impl<H: Handler> Session<H> {
     /// this cannot wait for the end of the turn.
     pub(super) fn has_too_many_streams(&mut self) -> bool {
         if self.streams.len() > LIGHT.streams && self.footprint.intake >= LOOK_BYTES {
-            self.shed_by_pressure();
+            self.shed_if_exhausted();
         }
         (self.footprint.allowance).is_some_and(|most| self.streams.len() >= most.streams)
     }

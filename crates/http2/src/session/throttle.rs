@@ -48,11 +48,11 @@ impl TimeSlice {
 impl<H: Handler> Session<H> {
     /// Shrinks the windows of streams if much waits for its readers, and widens them when nothing does.
     pub(super) fn throttle(&mut self) {
-        let Some(throttle) = self.options.throttle else {
+        let Some(unread_max) = self.options.throttle else {
             return;
         };
         match self.throttled_at {
-            None if self.unread() > throttle.unread_max => {
+            None if self.unread() > unread_max => {
                 // With one byte more than is collected, a long message reaches its reader.
                 let narrow = u32::try_from(self.options.quick_bytes_max + 1);
                 self.set_windows(narrow.unwrap_or(u32::MAX).min(STREAM_WINDOW));

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use kvd_http2::Pressure;
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -43,13 +42,13 @@ impl Addresses {
         self: &Arc<Self>,
         address: Option<IpAddr>,
         stop: Stop,
-        pressure: impl FnOnce() -> Pressure,
+        is_exhausted: impl FnOnce() -> bool,
     ) -> Admitted {
         let mut open = self.0.lock();
         open.next += 1;
         let (number, stops) = (open.next, open.stops.entry(address).or_default());
         if stops.len() >= CONNECTIONS_MIN
-            && pressure() == Pressure::Short
+            && is_exhausted()
             && let Some(victim) = stops.keys().nth_back(SPARED).copied()
             && let Some(Stop { drain, cut }) = stops.remove(&victim)
         {
@@ -88,19 +87,19 @@ mod tests {
     #[test]
     fn only_an_address_with_many_connections_loses_one_and_only_without_memory() {
         let (addresses, mut open) = (Arc::new(Addresses::default()), Vec::new());
-        let mut evicted_after = |address: &str, pressure| {
+        let mut evicted_after = |address: &str, is_exhausted| {
             let stop = Stop::default();
-            let admitted = addresses.admit(address.parse().ok(), stop.clone(), || pressure);
+            let admitted = addresses.admit(address.parse().ok(), stop.clone(), || is_exhausted);
             open.push((stop, admitted));
             open.iter().position(|(stop, _)| stop.cut.is_cancelled())
         };
         for _ in 0..CONNECTIONS_MIN {
-            assert_eq!(evicted_after("10.0.0.1", Pressure::Short), None);
+            assert_eq!(evicted_after("10.0.0.1", true), None);
         }
-        assert_eq!(evicted_after("10.0.0.1", Pressure::Tight), None);
-        let victim = evicted_after("10.0.0.1", Pressure::Short);
+        assert_eq!(evicted_after("10.0.0.1", false), None);
+        let victim = evicted_after("10.0.0.1", true);
         assert_eq!(victim, Some(CONNECTIONS_MIN - SPARED));
-        assert_eq!(evicted_after("10.0.0.2", Pressure::Short), victim);
+        assert_eq!(evicted_after("10.0.0.2", true), victim);
         drop(open);
         assert!(addresses.0.lock().stops.is_empty());
     }

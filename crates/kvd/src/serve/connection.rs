@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use kvd_api::call::PeerInfo;
 use kvd_gateway::HungUp;
 use kvd_raft::Connection;
+use kvd_server::admission::budget::Budget;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -34,11 +35,8 @@ use crate::tls::{Client, Closing, Live};
 /// Bytes of requests that a connection may send before their readers take them. This is only room: each
 /// stream has a window of 1 MiB of its own, which slow readers fill.
 const UNREAD_MAX: u32 = 256 * 1024 * 1024;
-/// The bounds of a client whose requests wait for memory.
-const THROTTLE: kvd_http2::Throttle = kvd_http2::Throttle {
-    unread_max: 1024 * 1024,
-    pressure: crate::memory::pressure,
-};
+/// Bytes of a client's requests that may wait for memory before it is slowed down.
+const THROTTLE: usize = 1024 * 1024;
 
 /// Time limit for the first request, as in etcd (`ReadHeaderTimeout`). If there are many silent clients, the
 /// oldest lose their connections sooner (`pending_max`).
@@ -58,7 +56,7 @@ pub struct Secure {
 }
 
 /// Settings and limits of the connections of a listener.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Options {
     /// The protocols that the listener serves.
     pub protocols: Protocols,
@@ -88,15 +86,15 @@ pub struct Options {
     pub head_bytes_max: u32,
     /// The start of the member. HTTP/2 connections wait until it serves requests.
     pub opening: Option<Arc<Opening>>,
-    /// True if clients that send more than the member can take are slowed down.
-    pub throttles: bool,
+    /// The memory for clients. Without it, no connection is slowed down or loses streams.
+    pub budget: Option<Arc<Budget>>,
 }
 
 impl Options {
     /// Adds the limits of the peer port.
     pub fn for_peers(self) -> Options {
         Options {
-            throttles: false,
+            budget: None,
             pending_max: limits::PEERS_PENDING,
             pending_until_request: true,
             ..self
@@ -141,7 +139,7 @@ impl Default for Options {
             reserved: None,
             head_timeout: SILENCE_MAX,
             head_bytes_max: 64 * 1024,
-            throttles: true,
+            budget: None,
             opening: None,
         }
     }
@@ -333,6 +331,7 @@ impl<S: Connection> SniffedConnection<S> {
             services,
             protocols: options.protocols,
             peer: self.peer,
+            budget: options.budget.clone(),
             ticket: Cell::new(self.ticket),
         };
         let bounds = kvd_http2::Options {
@@ -342,7 +341,7 @@ impl<S: Connection> SniffedConnection<S> {
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
             quick_bytes_max: kvd_server::limits::SHORT_REQUEST_BYTES,
-            throttle: options.throttles.then_some(THROTTLE),
+            throttle: options.budget.is_some().then_some(THROTTLE),
         };
         let mut connection = kvd_http2::Connection::new(self.stream, handler, bounds);
         let Stop { drain, cut } = &self.stop;

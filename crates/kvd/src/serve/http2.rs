@@ -3,14 +3,18 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::TryFutureExt;
 use futures_util::future::MapErr;
+use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
+use kvd_server::admission::budget::Budget;
+use kvd_server::admission::loans::Resource;
+use kvd_server::admission::refusal::Overload;
 use tonic::body::Body as GrpcBody;
 
 use super::body::RequestBody;
@@ -22,6 +26,7 @@ pub(super) struct Handler<G, H> {
     pub(super) services: Services<G, H>,
     pub(super) protocols: Protocols,
     pub(super) peer: PeerInfo,
+    pub(super) budget: Option<Arc<Budget>>,
     /// The connection's place among the silent ones. The first request frees it.
     pub(super) ticket: Cell<Option<Ticket>>,
 }
@@ -46,6 +51,24 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         let mut request = request.map(RequestBody::Http2);
         request.extensions_mut().insert(self.peer.clone());
         Infallible(self.services.serve(self.protocols, request))
+    }
+
+    fn recalled(&self, bytes: usize) -> kvd_http2::Recall {
+        let Some(budget) = &self.budget else {
+            return Box::pin(std::future::pending());
+        };
+        let lender = budget.loans.to(&self.peer);
+        Box::pin(lender.recalled(Resource::Memory(bytes as u64)).map(drop))
+    }
+
+    fn is_exhausted(&self, expected: u64) -> bool {
+        self.budget
+            .as_ref()
+            .is_some_and(|budget| budget.is_exhausted(expected))
+    }
+
+    fn note_shed(&self) {
+        Overload::Streams.refuse();
     }
 }
 

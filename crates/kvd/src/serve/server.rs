@@ -24,7 +24,6 @@ use super::pending::Pending;
 use super::services::{Serve, Services};
 use super::stop::Stop;
 use super::workers::{Runtimes, Workers};
-use crate::memory;
 
 /// Pause after a failed accept, so that a lack of descriptors does not keep a thread busy.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -244,9 +243,10 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
             Accepted::Unix(_) => None,
         };
         let stop = self.stop.child();
-        let admitted = self
-            .clients
-            .admit(address, stop.clone(), || memory::pressure(0));
+        let budget = self.context.options.budget.as_ref();
+        let admitted = self.clients.admit(address, stop.clone(), || {
+            budget.is_some_and(|it| it.is_exhausted(0))
+        });
         let services = self.services.clone();
         let context = Arc::clone(&self.context);
         let serve = async move {

@@ -4,12 +4,15 @@
 //! compares the limit with the memory that the process has. Memory that is promised and not used yet is
 //! added.
 //!
-//! Nothing can take a share back at once, so some memory always stays free for others: a connection may hold
-//! twice of what it leaves, and a client with all its connections 16 times.
+//! A client may hold as much as it leaves free. The first share of each connection passes beyond that,
+//! because several programs may be one client.
 //!
 //! Each connection has a line and an account for each [`Use`], so a read of one key never waits behind a
-//! list. Every use but lists also has a small overdraft. A member at its limit therefore goes on with one
-//! long message at a time for each connection.
+//! list. Each use also has a small overdraft. A member at its limit therefore goes on with one long message
+//! at a time for each connection, and with one list in all.
+//!
+//! Memory is short while the process is above its limit, or a share finds none free. The budget then takes
+//! back [loans](super::loans).
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -17,33 +20,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_api::error::WireError;
-use kvd_api::unread::{PAUSE_MAX, keeping};
+use kvd_api::unread::keeping;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
-use crate::admission::ClientId;
+use super::ClientId;
+use super::loans::Loans;
+use super::refusal::Overload;
 use crate::error::Result;
 use crate::limits;
 
 /// Time after which the memory is read again, because the allocator returns it late.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// Most memory that a connection holds, relative to what it leaves free.
-const CONNECTION_FACTOR: u64 = 2;
-/// The same for a client. The first share of each connection passes up to four times that.
+/// Most memory that a client gets through the first shares of its connections, relative to what is free.
 const CLIENT_FACTOR: u64 = 16;
-/// Most bytes of requests that a connection holds. More would only wait for the log.
-const REQUESTS_MAX: u64 = 32 << 20;
-/// Part of the limit that the requests of a client hold, if that is more. The first of each connection
-/// passes.
-const REQUESTS_PART: u64 = 8;
+/// Part of the limit by which the process may pass it before the memory is exhausted.
+const TOLERANCE_PART: u64 = 10;
 /// Largest share of an answer that is a [`Use::Page`], in bytes.
-const PAGE_MAX: u64 = 8 << 20;
+pub(crate) const PAGE_MAX: u64 = 8 << 20;
 /// Part of the limit that each use may overdraw, and the least number of bytes.
 const OVERDRAFT_PART: u64 = 32;
 const OVERDRAFT_MIN: u64 = 4 << 20;
-/// Largest share that may be an overdraft, in bytes.
+/// Largest share that may be an overdraft, in bytes. A list may take all that the machine has.
 const OVERDRAWN_SHARE_MAX: u64 = 32 << 20;
 
 /// The purpose of a share.
@@ -77,7 +76,11 @@ impl Use {
 pub struct Budget {
     /// Bytes that the process may have.
     limit: u64,
-    /// Returns the bytes that it has.
+    /// Bytes at which the process would be killed.
+    available: u64,
+    /// The memory and history that wait for clients.
+    pub loans: Loans,
+    /// Returns the bytes that the process has.
     resident: fn() -> u64,
     state: Mutex<MemoryUse>,
     freed: Notify,
@@ -111,8 +114,10 @@ struct MemoryUse {
     accounts: HashMap<Account, u64>,
     /// The lines that have waiters, with their number. Only the first of a line looks for memory.
     lines: HashMap<(ClientId, Use), (Line, usize)>,
-    /// The last time that a share did not fit.
-    lacked_at: Option<Instant>,
+    /// The size of the share that each line found no memory for, since memory was last taken back.
+    lacking: HashMap<(ClientId, Use), u64>,
+    /// Number of the shares of lists.
+    lists: usize,
 }
 
 impl MemoryUse {
@@ -122,10 +127,12 @@ impl MemoryUse {
 }
 
 impl Budget {
-    /// Makes the budget of a process with `limit` bytes. `resident` returns the bytes that it has.
-    pub fn new(limit: u64, resident: fn() -> u64) -> Arc<Budget> {
+    /// Makes the budget of a process with `limit` of the `available` bytes. `resident` returns its size.
+    pub fn new(limit: u64, available: u64, resident: fn() -> u64) -> Arc<Budget> {
         Arc::new(Budget {
             limit,
+            available,
+            loans: Loans::default(),
             resident,
             state: Mutex::default(),
             freed: Notify::new(),
@@ -134,16 +141,10 @@ impl Budget {
 
     /// Waits for a share of so many bytes, for a limited time.
     ///
-    /// Errors: [`WireError::NoMemory`] if there is none in time.
+    /// Errors: `too many requests` if there is none in time.
     pub async fn share(self: &Arc<Self>, id: ClientId, kind: Use, bytes: u64) -> Result<Share> {
-        let patience = match kind {
-            Use::Request | Use::Decoded if bytes <= OVERDRAWN_SHARE_MAX => {
-                limits::REQUEST_MEMORY_WAIT
-            }
-            _ => limits::MEMORY_WAIT,
-        };
-        let share = timeout(patience, self.wait(id, kind, bytes)).await;
-        Ok(share.map_err(|_| WireError::NoMemory)?)
+        let share = timeout(limits::MEMORY_WAIT, self.wait(id, kind, bytes)).await;
+        Ok(share.map_err(|_| Overload::Memory.refuse())?)
     }
 
     /// Waits for a share of so many bytes, however long it takes.
@@ -171,32 +172,34 @@ impl Budget {
         if state.shared == 0 || resident < state.idle {
             state.idle = resident;
         }
-        let own = state.balance(Account::Held(id, kind));
-        let of_client = state.balance(Account::Held(id.whole(), kind));
-        let has_enough = own >= REQUESTS_MAX
-            || (own > 0 && of_client >= REQUESTS_MAX.max(self.limit / REQUESTS_PART));
-        if kind == Use::Request && has_enough {
-            return None;
+        // Events have no deadline, so one unread watch must not stall the others of its connection.
+        let is_first = state.balance(Account::Held(id, kind)) == 0 || kind == Use::Events;
+        let held = state.balance(Account::Held(id.whole(), kind));
+        let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
+        let needed = resident
+            .max(state.idle + state.shared)
+            .saturating_add(bytes);
+        if needed.saturating_add(kept_free) <= self.limit {
+            return Some(self.grant(&mut state, id, kind, bytes, false));
         }
-        let taken = resident.max(state.idle + state.shared);
-        let client_factor = CLIENT_FACTOR * if own == 0 { 4 } else { 1 };
-        let left = self.limit.checked_sub(taken.saturating_add(bytes));
-        let fits = left.is_some_and(|left| {
-            own / CONNECTION_FACTOR <= left && of_client / client_factor <= left
-        });
-        if !fits {
-            state.lacked_at = Some(Instant::now());
+        let (has_overdraft, bytes_max) = if kind == Use::List {
+            let has_room = state.lists == 0 && needed <= self.available;
+            (has_room, self.available.saturating_sub(state.idle))
+        } else {
             let overdraft = OVERDRAFT_MIN.max(self.limit / OVERDRAFT_PART);
-            // Events have no deadline, so one unread watch would stall the others of its connection.
-            let is_next = own == 0 || kind == Use::Events;
-            let may_overdraw = (is_next && kind != Use::List && bytes <= OVERDRAWN_SHARE_MAX)
-                && state.balance(Account::Overdrawn(Some(id.whole()), kind)) < overdraft / 2
-                && state.balance(Account::Overdrawn(None, kind)) < overdraft;
-            if !may_overdraw {
-                return None;
-            }
+            let has_room = state.balance(Account::Overdrawn(None, kind)) < overdraft
+                && state.balance(Account::Overdrawn(Some(id.whole()), kind)) < overdraft / 2;
+            (has_room, OVERDRAWN_SHARE_MAX)
+        };
+        if is_first && has_overdraft && bytes <= bytes_max {
+            return Some(self.grant(&mut state, id, kind, bytes, true));
         }
-        Some(self.grant(&mut state, id, kind, bytes, !fits))
+        // No stream ends for a share that can never fit, or that only waits for those of its own client.
+        let can_fit = bytes <= bytes_max.max(self.limit.saturating_sub(state.idle));
+        if can_fit && (is_first || needed > self.limit) {
+            state.lacking.insert((id, kind), bytes);
+        }
+        None
     }
 
     /// Returns a share even above the limit, for work that must not be refused.
@@ -213,6 +216,8 @@ impl Budget {
         is_overdraft: bool,
     ) -> Share {
         state.shared += bytes;
+        state.lists += usize::from(kind == Use::List);
+        state.lacking.remove(&(id, kind));
         for account in accounts(id, kind, is_overdraft) {
             *state.accounts.entry(account).or_default() += bytes;
         }
@@ -235,10 +240,26 @@ impl Budget {
         (self.resident)() > self.limit
     }
 
-    /// Returns true if a client that has not read for `pause` keeps memory from others.
-    pub fn is_wanted_back(&self, pause: Duration) -> bool {
-        let lacked_at = self.state.lock().lacked_at;
-        pause >= limits::PAUSE_IN_NEED_MAX && lacked_at.is_some_and(|at| at.elapsed() < PAUSE_MAX)
+    /// Returns true if the process is clearly above its limit, or is near it and would get there with the
+    /// bytes that are `expected`.
+    pub fn is_exhausted(&self, expected: u64) -> bool {
+        let tolerance = self.limit / TOLERANCE_PART;
+        (self.resident)() + expected.min(self.limit / 3) > self.limit.saturating_add(tolerance)
+    }
+
+    /// Takes as much memory back from slow clients as is lacking.
+    pub(crate) fn take_back(&self) {
+        let wanted: u64 = self
+            .state
+            .lock()
+            .lacking
+            .drain()
+            .map(|(_, bytes)| bytes)
+            .sum();
+        let lacking = wanted + (self.resident)().saturating_sub(self.limit);
+        if lacking > 0 {
+            self.loans.take_back_memory(lacking);
+        }
     }
 }
 
@@ -294,6 +315,7 @@ impl Drop for Share {
     fn drop(&mut self) {
         let mut state = self.budget.state.lock();
         state.shared -= self.bytes;
+        state.lists -= usize::from(self.kind == Use::List);
         for account in accounts(self.id, self.kind, self.is_overdraft) {
             match state.accounts.get_mut(&account) {
                 Some(balance) if *balance > self.bytes => *balance -= self.bytes,
@@ -307,6 +329,8 @@ impl Drop for Share {
 
 #[cfg(test)]
 mod tests {
+    use kvd_api::error::WireError;
+
     use super::*;
     use crate::error::Error;
 
@@ -316,7 +340,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn answers_wait_for_memory_and_are_refused_in_the_end() {
-        let budget = Budget::new(1000, || 300);
+        let budget = Budget::new(1000, 1000, || 300);
         let share = |client, bytes| budget.share(ClientId::of(client, 0), Use::List, bytes);
         let first = share(1, 400).await.expect("memory is free");
         let second = share(2, 300).await.expect("memory is free");
@@ -332,41 +356,32 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_unread_answer_gives_its_share_back() {
-        use futures_util::stream::{self, StreamExt};
-        let budget = Budget::new(1000, || 0);
-        let share = budget.take(ClientId::default(), Use::List, 1000);
-        let piece = share.expect("memory is free").attach(vec![0; 1 << 20]);
-        let pieces = stream::iter([Ok(piece)]).boxed();
-        let mut answer = kvd_api::unread::with_deadline(
-            pieces,
-            |pause| pause >= PAUSE_MAX,
-            kvd_api::error::stalled,
-        );
-        let mut read = Vec::new();
-        for _ in 0..3 {
-            tokio::time::sleep(PAUSE_MAX / 2).await;
-            read.push(answer.next().await.expect("more").expect("in time"));
+    async fn an_unread_answer_loses_its_share_only_to_a_share_that_then_fits() {
+        let budget = Budget::new(1000, 1000, || 0);
+        let share = budget.take(ClientId::default(), Use::List, 900);
+        let piece = share.expect("memory is free").attach(vec![0; 9]);
+        let lender = budget.loans.to(&Default::default());
+        let _unread = lender.bytes(900, Box::pin(futures_util::stream::iter([Ok(piece)])));
+        tokio::time::sleep(Duration::from_secs(3600)).await;
+        for (wanted, kept) in [(100, 900), (1001, 900), (101, 0)] {
+            drop(budget.take(ClientId::of(1, 1), Use::List, wanted));
+            budget.take_back();
+            assert_eq!(budget.shared(), kept);
         }
-        assert_eq!(budget.shared(), 1000);
-        tokio::time::sleep(PAUSE_MAX * 2).await;
-        assert_eq!(budget.shared(), 0);
-        assert!(answer.next().await.expect("the end").is_err());
     }
 
-    /// It would take the memory that the process does not have.
     #[test]
-    fn a_single_answer_gets_no_more_than_there_is() {
-        let budget = Budget::new(1000, || 900);
+    fn a_single_list_gets_no_more_than_the_machine_has() {
+        let budget = Budget::new(500, 1000, || 900);
         assert!(budget.take(ClientId::default(), Use::List, 100).is_some());
         assert!(budget.take(ClientId::default(), Use::List, 101).is_none());
     }
 
     #[test]
     fn a_client_leaves_memory_for_others_however_many_connections_it_has() {
-        let budget = Budget::new(10_000, || 0);
+        let budget = Budget::new(10_000, 10_000, || 0);
         let mut held = take_all(&budget, ClientId::of(1, 0), Use::List);
-        assert_eq!(held.len(), 667);
+        assert_eq!(held.len(), 500);
         for connection in 1..1_000 {
             held.extend(take_all(&budget, ClientId::of(1, connection), Use::List));
         }
@@ -374,19 +389,9 @@ mod tests {
     }
 
     #[test]
-    fn the_requests_of_a_client_hold_a_part_of_the_limit_and_one_share_for_each_connection() {
-        let budget = Budget::new(2 * REQUESTS_PART * REQUESTS_MAX, || 0);
-        let take =
-            |connection| budget.take(ClientId::of(1, connection), Use::Request, REQUESTS_MAX / 2);
-        let held = [1, 1, 1, 2, 2, 3, 3].map(take);
-        let is_taken = held.each_ref().map(Option::is_some);
-        assert_eq!(is_taken, [true, true, false, true, true, true, false]);
-    }
-
-    #[test]
-    fn above_the_limit_a_connection_gets_one_share_at_a_time_and_none_for_lists() {
-        let budget = Budget::new(1000, || 2000);
+    fn above_the_limit_a_connection_gets_one_share_at_a_time() {
+        let budget = Budget::new(1000, 3000, || 2000);
         let count = |kind| take_all(&budget, ClientId::default(), kind).len();
-        assert_eq!([Use::Request, Use::Key, Use::List].map(count), [1, 1, 0]);
+        assert_eq!([Use::Request, Use::Key, Use::List].map(count), [1, 1, 1]);
     }
 }

@@ -1,18 +1,31 @@
-//! Lets clients take turns at something scarce.
+//! Shares a member among its clients.
+//!
+//! Without a setting, a guard may reorder work. It never delays, refuses or ends work while the resource is
+//! free. A request passes these gates in order:
+//!
+//! | Gate | Mechanism | Called by |
+//! |---|---|---|
+//! | memory for a long request | [`budget`] | `serve/incoming.rs` |
+//! | the client's rate limit | `state/rate_limits.rs` | `serve/throttle.rs` |
+//! | a turn to check a password | [`Turns`] | `state/auth/password.rs` |
+//! | memory for a long answer | [`budget`] | `services/reads.rs` |
+//! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
+//! | a turn to write | [`Turns`], sized by `window` | `replica/admit.rs` |
+//! | the quota of a prefix | `state/apply/quotas` | the applier |
+//! | a turn for each piece of a long read | [`Turns`] | `replica/off_thread.rs` |
+//! | taking back from a slow client | [`loans`] | every stream that waits for its client |
+//!
+//! Rate limits and quotas are replicated, so they live in `state`. Streams and connections take memory that
+//! no share covers, so their number is limited while the budget is [exhausted](budget::Budget::is_exhausted).
 //!
 //! A client is a user, else a certificate, else an address. Clients take turns, and so do the connections of
-//! one client. More connections therefore gain nothing over other clients, and programs at one address are
-//! still kept apart.
-//!
-//! ```text
-//!   alice ─┬─ connection ─ ▪ ▪ ▪ ▪ ▪ ─┐
-//!          └─ connection ─ ▪ ─────────┤
-//!   10.0.0.7 ─ connection ─ ▪ ▪ ──────┴─► Turns: so many places or bytes at once
-//! ```
+//! one client. More connections therefore gain nothing over other clients.
 
 pub mod budget;
 mod client;
+pub mod loans;
 mod queue;
+pub mod refusal;
 mod turns;
 pub(crate) mod window;
 

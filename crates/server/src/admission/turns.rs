@@ -1,7 +1,6 @@
 //! A semaphore whose waiters take fair turns. While it has room, a turn costs two uncontended locks.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -9,8 +8,6 @@ use tokio::sync::oneshot;
 use super::ClientId;
 use super::queue::FairQueue;
 
-/// Time without another connection after which a connection is alone.
-const ALONE_AFTER: Duration = Duration::from_secs(10);
 /// Part of the capacity up to which a turn is light.
 const LIGHT_PART: u64 = 128;
 
@@ -19,13 +16,8 @@ pub struct Turns(Mutex<Admitted>);
 
 struct Admitted {
     capacity: u64,
-    /// Factor by which the capacity grows for a connection that is alone.
-    alone_factor: u64,
     /// Weight of all turns.
     used: u64,
-    /// The connection that asked last, and when another one had asked before it.
-    last: Option<ClientId>,
-    shared_at: Option<Instant>,
     /// The weights and receivers of the waiters.
     queue: FairQueue<(u64, oneshot::Sender<Turn>)>,
 }
@@ -34,42 +26,33 @@ impl Admitted {
     /// Returns true if one more turn may begin. Its weight may pass the capacity, so any weight gets a turn.
     fn has_room(&self) -> bool {
         self.used < self.capacity
-            || (self.used < self.capacity * self.alone_factor
-                && self.shared_at.is_none_or(|at| at.elapsed() >= ALONE_AFTER))
     }
 
     /// Returns true if a light turn may pass the waiters, because none of them is of its connection.
     fn may_pass(&self, client: ClientId, weight: u64) -> bool {
-        weight <= self.capacity / LIGHT_PART
+        !self.queue.is_empty()
+            && weight <= self.capacity / LIGHT_PART
             && self.used < 2 * self.capacity
             && self.queue.length(client) == 0
     }
 
-    fn admit(&mut self, client: ClientId, weight: u64) -> bool {
-        if self.last.replace(client).is_some_and(|last| last != client) {
-            self.shared_at = Some(Instant::now());
+    /// Begins a turn if it need not wait. Returns the weight of the turns before it.
+    fn admit(&mut self, client: ClientId, weight: u64) -> Option<u64> {
+        let ahead = self.used;
+        if !(self.queue.is_empty() && self.has_room() || self.may_pass(client, weight)) {
+            return None;
         }
-        let is_admitted = match self.queue.is_empty() {
-            true => self.has_room(),
-            false => self.may_pass(client, weight),
-        };
-        if is_admitted {
-            self.used += weight;
-        }
-        is_admitted
+        self.used += weight;
+        Some(ahead)
     }
 }
 
 impl Turns {
-    /// Makes turns for a total weight of `capacity`, or `alone_factor` times that for a connection that is
-    /// alone.
-    pub fn new(capacity: u64, alone_factor: u64) -> Arc<Turns> {
+    /// Makes turns for a total weight of `capacity`.
+    pub fn new(capacity: u64) -> Arc<Turns> {
         Arc::new(Turns(Mutex::new(Admitted {
             capacity,
-            alone_factor,
             used: 0,
-            last: None,
-            shared_at: None,
             queue: FairQueue::new(),
         })))
     }
@@ -77,13 +60,13 @@ impl Turns {
     /// Makes one place of weight 1 for each CPU.
     pub fn for_each_cpu() -> Arc<Turns> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        Turns::new(cpus as u64, 1)
+        Turns::new(cpus as u64)
     }
 
     /// Returns a turn if it need not wait.
     pub fn try_take(self: &Arc<Self>, client: ClientId, weight: u64) -> Option<Turn> {
-        let is_admitted = self.0.lock().admit(client, weight);
-        is_admitted.then(|| self.turn(weight))
+        let ahead = self.0.lock().admit(client, weight)?;
+        Some(self.turn(weight, ahead))
     }
 
     /// Waits for a turn. Clients get equal `cost` over time.
@@ -91,8 +74,8 @@ impl Turns {
         let (sender, receiver) = oneshot::channel();
         {
             let mut admitted = self.0.lock();
-            if admitted.admit(client, weight) {
-                return self.turn(weight);
+            if let Some(ahead) = admitted.admit(client, weight) {
+                return self.turn(weight, ahead);
             }
             admitted.queue.push(client, cost, (weight, sender));
         }
@@ -104,6 +87,10 @@ impl Turns {
         self.0.lock().queue.length(client)
     }
 
+    pub(super) fn has_waiters(&self) -> bool {
+        !self.0.lock().queue.is_empty()
+    }
+
     /// Changes the capacity.
     pub fn resize(self: &Arc<Self>, capacity: u64) {
         let mut admitted = self.0.lock();
@@ -111,9 +98,13 @@ impl Turns {
         self.wake(admitted);
     }
 
-    fn turn(self: &Arc<Self>, weight: u64) -> Turn {
+    fn turn(self: &Arc<Self>, weight: u64, ahead: u64) -> Turn {
         let turns = Some(Arc::clone(self));
-        Turn { turns, weight }
+        Turn {
+            turns,
+            weight,
+            ahead,
+        }
     }
 
     /// Gives turns to waiters while there is room.
@@ -121,7 +112,7 @@ impl Turns {
         while admitted.has_room()
             && let Some((weight, waiter)) = admitted.queue.pop()
         {
-            match waiter.send(self.turn(weight)) {
+            match waiter.send(self.turn(weight, admitted.used)) {
                 Ok(()) => admitted.used += weight,
                 // The waiter has left. Ending this turn would take the lock again.
                 Err(mut unused) => unused.turns = None,
@@ -134,6 +125,8 @@ impl Turns {
 pub struct Turn {
     turns: Option<Arc<Turns>>,
     weight: u64,
+    /// Weight of the other turns when this one began.
+    pub(super) ahead: u64,
 }
 
 impl Drop for Turn {
@@ -155,7 +148,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_newcomer_passes_a_backlog_and_a_waiter_that_left_takes_nothing() {
-        let turns = Turns::new(1, 1);
+        let turns = Turns::new(1);
         let (noisy, quiet) = (ClientId::of(1, 1), ClientId::of(2, 1));
         let first = turns.try_take(noisy, 1).expect("there is room");
         let mut backlog: Vec<_> = (0..9).map(|_| turns.take(noisy, 1, 1).boxed()).collect();
@@ -172,20 +165,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_light_turn_passes_the_backlog_of_other_connections() {
-        let turns = Turns::new(128, 1);
+        let turns = Turns::new(128);
         let (noisy, quiet) = (ClientId::of(1, 1), ClientId::of(1, 2));
         let _full = turns.try_take(noisy, 128).expect("there is room");
         let mut waiter = turns.take(noisy, 1, 1).boxed();
         assert!(poll!(&mut waiter).is_pending());
         let passes = |id, weight| turns.try_take(id, weight).is_some();
         assert!(passes(quiet, 1) && !passes(quiet, 2) && !passes(noisy, 1));
-    }
-
-    #[test]
-    fn a_connection_gets_more_while_it_is_alone() {
-        let turns = Turns::new(2, 3);
-        let take_all = |id| Vec::from_iter(std::iter::from_fn(|| turns.try_take(id, 1))).len();
-        assert_eq!(take_all(ClientId::of(1, 1)), 6);
-        assert_eq!(take_all(ClientId::of(1, 2)), 2);
     }
 }

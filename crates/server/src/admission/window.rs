@@ -1,107 +1,141 @@
 //! Limits the proposals that a member has in flight, so that clients take turns before the log.
 //!
-//! The log is first come, first served. So each member lets only a short window of bytes into it, and keeps
-//! the rest in a [fair queue](super). Followers do the same before they forward. A quiet client thus
-//! waits for one window of each member, however much others have sent.
+//! The log is first come, first served. So each member lets only a window of bytes into it, and keeps the
+//! rest in a fair queue. A quiet client waits for one window of each member, however much others have sent.
 //!
-//! The window must cover a round trip, or it would limit the throughput. So it grows with the shortest time
-//! that a proposal has taken under this leader.
+//! The window must cover a round trip, or it would limit the throughput. Its size follows the last proposal
+//! that found it nearly empty. Other proposals also wait for the window's own content, so their times would
+//! make it grow without end. A window that stays full drains from time to time, to get such a proposal.
+//!
+//! Source: Cardwell et al., "BBR: congestion-based congestion control", 2016 (ProbeRTT).
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvd_api::error::WireError;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
-use crate::admission::{ClientId, Turn, Turns};
+use super::refusal::Overload;
+use super::{ClientId, Turn, Turns};
 use crate::error::Result;
 use crate::limits;
 
-/// Smallest window, in bytes.
-const WINDOW_MIN: u64 = 512 * 1024;
-/// Largest window, in bytes: all that the log takes at once.
-const WINDOW_MAX: u64 = (limits::BATCH_BYTES_MAX * limits::INFLIGHT_ENTRIES_MAX) as u64;
+/// Smallest window, in bytes: a full log entry.
+const WINDOW_MIN: u64 = limits::BATCH_BYTES_MAX as u64;
 /// Bytes of the window for each microsecond of a round trip.
-const BYTES_PER_MICROSECOND: u64 = 100;
-/// Factor by which the window grows for a connection that is alone.
-const ALONE_FACTOR: u64 = 8;
+const BYTES_PER_MICROSECOND: u128 = 200;
+/// Bytes in flight below which the window is nearly empty.
+const DRAINED: u64 = 32 * 1024;
+/// Number of round trips after which a full window drains.
+const DRAIN_AFTER: u32 = 32;
 /// Cost of a proposal besides its bytes.
 const FIXED_COST: u64 = 256;
-/// Cost of a proposal that takes long to apply. It fills the smallest window.
-const HEAVY_COST: u64 = WINDOW_MIN;
-/// Most that any other proposal takes of the window. So one can be sent while another is synced.
-const WEIGHT_MAX: u64 = WINDOW_MIN * 3 / 4;
 
 /// The window of a member.
 pub(crate) struct Window {
     turns: Arc<Turns>,
-    /// The size that the fastest proposal asks for.
-    bytes: AtomicU64,
-    /// The term and the number of voters that the size is for.
-    epoch: AtomicU64,
+    /// The time from which the last round trip is outdated.
+    outdated_at: Mutex<Instant>,
 }
 
 impl Window {
     pub(crate) fn new() -> Window {
         Window {
-            turns: Turns::new(WINDOW_MIN, ALONE_FACTOR),
-            bytes: AtomicU64::new(WINDOW_MIN),
-            epoch: AtomicU64::new(0),
+            turns: Turns::new(WINDOW_MIN),
+            outdated_at: Mutex::new(Instant::now()),
         }
     }
 
-    /// Waits for the turn of a proposal of so many bytes.
+    /// Waits for the turn of a proposal of so many bytes. A heavy one takes long to apply.
     ///
-    /// Errors: [`WireError::NoMemory`], which says "too many requests", if the turn does not come in time.
+    /// Errors: `too many requests` if the turn does not come within `patience`.
     pub(crate) async fn enter(
         &self,
         client: ClientId,
         bytes: usize,
         is_heavy: bool,
-    ) -> Result<Turn> {
-        let cost = bytes as u64 + if is_heavy { HEAVY_COST } else { FIXED_COST };
-        let weight = cost.min(if is_heavy { HEAVY_COST } else { WEIGHT_MAX });
-        if let Some(turn) = self.turns.try_take(client, weight) {
-            return Ok(turn);
-        }
-        let turn = self.turns.take(client, weight, cost);
-        let turn = Box::pin(tokio::time::timeout(limits::REQUEST_TIMEOUT_BASE, turn)).await;
-        Ok(turn.map_err(|_| WireError::NoMemory)?)
+        patience: Duration,
+    ) -> Result<(Turn, RoundTrip<'_>)> {
+        let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
+        // One proposal can be sent while another is synced.
+        let weight = cost.min(WINDOW_MIN - 1);
+        let turn = match self.turns.try_take(client, weight) {
+            Some(turn) => turn,
+            None => Box::pin(timeout(patience, self.turns.take(client, weight, cost)))
+                .await
+                .map_err(|_| Overload::Writes.refuse())?,
+        };
+        let started = (turn.ahead < DRAINED).then(Instant::now);
+        Ok((
+            turn,
+            RoundTrip {
+                window: self,
+                started,
+            },
+        ))
     }
+}
 
-    /// Notes the time that a proposal `took`. Another `epoch` forgets all earlier times.
-    pub(crate) fn observe(&self, epoch: u64, took: Duration) {
-        let is_known = self.epoch.load(Ordering::Relaxed) == epoch;
-        let before = self.bytes.load(Ordering::Relaxed);
-        if is_known && before == WINDOW_MIN {
-            return;
-        }
-        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let bytes = (micros.saturating_mul(BYTES_PER_MICROSECOND)).clamp(WINDOW_MIN, WINDOW_MAX);
-        if !is_known || bytes < before {
-            self.epoch.store(epoch, Ordering::Relaxed);
-            self.bytes.store(bytes, Ordering::Relaxed);
-            self.turns.resize(bytes);
+/// A proposal in flight. Dropping it sizes the window.
+pub(crate) struct RoundTrip<'a> {
+    window: &'a Window,
+    /// `None` unless the window was nearly empty.
+    started: Option<Instant>,
+}
+
+impl Drop for RoundTrip<'_> {
+    fn drop(&mut self) {
+        let Window { turns, outdated_at } = self.window;
+        if let Some(started) = self.started {
+            let took = started.elapsed();
+            *outdated_at.lock() = started + took * DRAIN_AFTER;
+            let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
+            let bytes = u64::try_from(took.as_micros() * BYTES_PER_MICROSECOND);
+            turns.resize(bytes.unwrap_or(most).clamp(WINDOW_MIN, most));
+        } else if turns.has_waiters() && *outdated_at.lock() <= Instant::now() {
+            turns.resize(DRAINED);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
     use super::*;
 
-    #[test]
-    fn the_window_follows_the_fastest_proposal_of_an_epoch() {
+    #[tokio::test(start_paused = true)]
+    async fn a_full_window_follows_a_disk_that_turns_slow_and_quick_again() {
         let window = Window::new();
-        for (epoch, millis, bytes) in [
-            (1, 240, WINDOW_MAX),
-            (1, 20, 2_000_000),
-            (1, 500, 2_000_000),
-            (1, 1, WINDOW_MIN),
-            (2, 30, 3_000_000),
-        ] {
-            window.observe(epoch, Duration::from_millis(millis));
-            assert_eq!(window.bytes.load(Ordering::Relaxed), bytes);
+        let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
+        let flood = join_all((0..200).map(async |_| {
+            let patience = Duration::from_secs(7);
+            while let Ok(_turn) = window
+                .enter(ClientId::default(), 100_000, false, patience)
+                .await
+            {
+                in_flight.set(in_flight.get() + 1);
+                peak.set(peak.get().max(in_flight.get()));
+                sleep(Duration::from_millis(sync_millis.get())).await;
+                in_flight.set(in_flight.get() - 1);
+            }
+            panic!("a proposal was refused");
+        }));
+        let phases = async {
+            for (millis, proposals) in [(5, 11), (50, 100), (5, 11)] {
+                sync_millis.set(millis);
+                sleep(Duration::from_secs(2)).await;
+                peak.set(0);
+                sleep(Duration::from_millis(200)).await;
+                assert_eq!(peak.get(), proposals);
+            }
+        };
+        tokio::select! {
+            _ = flood => {}
+            () = phases => {}
         }
     }
 }

@@ -123,6 +123,11 @@ impl Monitor {
             }
             self.index_bytes = bytes;
         }
+        let is_tight = !has_margin(self.index_bytes, bytes_max);
+        member
+            .requests
+            .index_is_tight
+            .store(is_tight, Ordering::Relaxed);
         let is_full = self.index_bytes > bytes_max;
         member
             .requests

@@ -498,6 +498,7 @@ pub(crate) mod tests {
             request_bytes_max: 1 << 20,
             txn_ops_max: 128,
             memory_limit: u64::MAX,
+            memory_available: u64::MAX,
             auto_compaction: AutoCompaction::Off,
             auth: crate::state::auth::Settings::default(),
             audit: crate::telemetry::audit::Settings::Off,

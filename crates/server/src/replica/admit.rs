@@ -48,8 +48,13 @@ impl MemberContext {
                 command::Request::DeleteRange(_) | command::Request::Txn(_)
             ) && !commands::is_small(&self.store, &self.leases, &request, &mut Work::new(false));
         let window = &self.requests.window;
-        let turn = window
-            .enter(client, request.encoded_len(), is_heavy)
+        let (turn, _round_trip) = window
+            .enter(
+                client,
+                request.encoded_len(),
+                is_heavy,
+                self.request_timeout(),
+            )
             .await?;
         match self.upstream() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {

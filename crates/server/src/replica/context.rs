@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use crate::admission::Turn;
 use crate::admission::budget::Budget;
+use crate::admission::refusal::Overload;
 use crate::admission::window::Window;
 use crate::config::Config;
 use crate::datadir::space::Space;
@@ -98,6 +99,8 @@ pub struct MemberContext {
 pub(crate) struct Requests {
     /// True while writes are refused because the index takes more memory than it may.
     pub(crate) index_is_full: AtomicBool,
+    /// True while the index is near that size, or above it.
+    pub(crate) index_is_tight: AtomicBool,
     /// True from a write above the quota during a compaction until the store is within its quota again.
     pub(super) is_overdrawn: AtomicBool,
     status: watch::Receiver<Status>,
@@ -124,6 +127,7 @@ impl Requests {
     ) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
+            index_is_tight: AtomicBool::new(false),
             is_overdrawn: AtomicBool::new(false),
             status: node.status(),
             applied,
@@ -277,15 +281,9 @@ impl MemberContext {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
         }
-        let (committed, epoch) = {
-            let status = self.requests.status.borrow();
-            (
-                status.commit_index,
-                status.term << 8 | status.voters.len() as u64,
-            )
-        };
+        let committed = self.requests.status.borrow().commit_index;
         if committed > self.applied_index() + limits::APPLY_GAP_MAX {
-            return Err(WireError::TooManyRequests.into());
+            return Err(Overload::Apply.refuse().into());
         }
         let (row, started) = (commands::row(&request), Instant::now());
         if row.level > 0 {
@@ -299,9 +297,6 @@ impl MemberContext {
         );
         let took = started.elapsed();
         self.requests.durations.observe(row, ok, took);
-        if result.is_ok() {
-            self.requests.window.observe(epoch, took);
-        }
         result
     }
 
@@ -330,7 +325,10 @@ impl MemberContext {
         let pending = self.metrics.proposal_started();
         let timeout = self.request_timeout();
         let deadline = Instant::now() + timeout;
-        self.node.propose(request_id, command, deadline)?;
+        match self.node.propose(request_id, command, deadline) {
+            Err(kvd_raft::Error::Overloaded) => return Err(Overload::Proposals.refuse().into()),
+            proposed => proposed?,
+        }
         waiting.keep(turn, deadline);
         ticks::before_limit();
         let outcome = tokio::time::timeout(timeout, waiting.result()).await;

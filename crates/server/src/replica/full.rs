@@ -8,7 +8,7 @@
 //!
 //! No member raises it for history that a compaction is about to remove. A compaction may wait long for a
 //! snapshot or a full backup to be read, so the store may take [`OVERDRAFT`] times its quota until it ends.
-//! Transfers to other members give way before that is used up.
+//! Slow clients and transfers to other members give way before that is used up.
 //!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
@@ -25,8 +25,10 @@ use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use super::off_thread::off_thread;
+use crate::admission::refusal::Overload;
 use crate::datadir::space::Room;
 use crate::error::Result;
+use crate::limits;
 
 /// Time between two checks if a compaction has ended.
 const COMPACTION_CHECK: Duration = Duration::from_millis(20);
@@ -105,24 +107,28 @@ impl MemberContext {
         }
     }
 
-    /// Returns false if this member follows or may overdraw, and its data is within the quota once it has
+    /// Returns false if this member follows or is overdrawn, and its data is within the quota once it has
     /// caught up.
     async fn stays_full(&self, cost: u64) -> Result<bool> {
         let may_overdraw = self.may_overdraw(cost);
-        if self.is_leader() && !may_overdraw || self.alarms.is_active(AlarmType::Nospace) {
+        let is_overdrawn = self.requests.is_overdrawn.load(Ordering::Relaxed);
+        if self.is_leader() && !is_overdrawn || self.alarms.is_active(AlarmType::Nospace) {
             return Ok(true);
         }
         if may_overdraw && self.store.is_compacting() {
             return Ok(false);
         }
         let is_full = || self.passes_quota(self.store.size_in_use(), cost);
-        let deadline = Instant::now() + self.request_timeout() / 2;
+        let deadline = Instant::now() + limits::REQUEST_TIMEOUT_BASE;
         if is_full() {
             self.read_barrier().await?;
         }
         while is_full() && self.store.is_compacting() {
             if Instant::now() > deadline {
-                return Err(WireError::TooManyRequests.into());
+                if self.is_leader() {
+                    return Ok(true);
+                }
+                return Err(Overload::Compaction.refuse().into());
             }
             sleep(COMPACTION_CHECK).await;
         }

@@ -20,6 +20,7 @@ pub(crate) mod lease_link;
 pub(crate) mod off_thread;
 pub(crate) mod protocol;
 pub mod scans;
+pub(crate) mod shortage;
 pub(crate) mod standings;
 pub(crate) mod status;
 pub mod throttle;

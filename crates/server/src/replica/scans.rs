@@ -4,7 +4,6 @@
 //! a thread, and one that leaves before its turn costs nothing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kvd_mvcc::Store;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -15,9 +14,9 @@ use crate::limits;
 
 /// The queues of a member.
 pub struct Scans {
-    /// Hashes, for clients and for other members.
+    /// Hashes, and the layouts of snapshots.
     pub hashes: ScanQueue,
-    /// Snapshots for clients. A turn lasts until the last byte is sent.
+    /// Stores for members that repair theirs. A turn lasts until the last byte is sent.
     pub(crate) snapshots: ScanQueue,
     pub(crate) defragmentations: ScanQueue,
 }
@@ -35,37 +34,19 @@ impl Default for Scans {
 /// Lets a fixed number of scans run, in the order of their arrival.
 pub struct ScanQueue {
     turns: Arc<Semaphore>,
-    waiting: AtomicUsize,
-}
-
-/// Counts a caller as waiting until it is dropped.
-struct Queued<'a>(&'a AtomicUsize);
-
-impl Drop for Queued<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl ScanQueue {
     fn new(at_once: usize) -> ScanQueue {
         ScanQueue {
             turns: Arc::new(Semaphore::new(at_once)),
-            waiting: AtomicUsize::new(0),
         }
     }
 
     /// Waits for a turn, which lasts until the permit is dropped.
     pub(crate) async fn turn(&self) -> OwnedSemaphorePermit {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _queued = Queued(&self.waiting);
         let turn = Arc::clone(&self.turns).acquire_owned().await;
         turn.expect("the semaphore is never closed")
-    }
-
-    /// Returns true if a caller waits for its turn.
-    pub(crate) fn has_waiters(&self) -> bool {
-        self.waiting.load(Ordering::Relaxed) > 0
     }
 
     /// Waits for a turn, and runs `scan` on a thread that may block.

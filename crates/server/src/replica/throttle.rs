@@ -4,16 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvd_api::error::WireError;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
+use crate::admission::refusal::Overload;
 use crate::error::Result;
 use crate::limits::RATE_WAIT_MAX;
 use crate::state::rate_limits::Sender;
 
-/// ResourceExhausted with etcd's `too many requests`. Clients would repeat a request after Unavailable.
-const REFUSAL: WireError = WireError::NoMemory;
 /// Time between two tries of a request that is never refused.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -158,6 +156,6 @@ impl MemberContext {
 
     fn refuse_for_rate(&self) -> Result<()> {
         self.metrics.rate_limit_refusals.inc();
-        Err(REFUSAL.into())
+        Err(Overload::RateLimit.refuse().into())
     }
 }

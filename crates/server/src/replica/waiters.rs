@@ -224,7 +224,7 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_proposal_keeps_its_turn_until_its_result() {
         use crate::admission::{ClientId, Turns};
-        let (waiters, turns) = (Arc::new(Waiters::default()), Turns::new(1, 1));
+        let (waiters, turns) = (Arc::new(Waiters::default()), Turns::new(1));
         let client = ClientId::default();
         let (id, mut waiting) = waiters.register();
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);

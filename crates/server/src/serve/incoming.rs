@@ -11,14 +11,14 @@ use flate2::bufread::GzDecoder;
 use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use kvd_api::call::{PREFIX_BYTES, PeerInfo};
-use kvd_api::error::{internal, message_too_long, stalled};
-use kvd_api::unread::PAUSE_MAX;
+use kvd_api::error::{internal, message_too_long};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::head::Head;
 use crate::admission::ClientId;
 use crate::admission::budget::{Budget, Share, Use};
+use crate::admission::loans::{Lender, Resource};
 use crate::limits::SHORT_REQUEST_BYTES;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
@@ -36,6 +36,7 @@ struct Reader {
     /// Bytes that have arrived and are not read.
     rest: Bytes,
     budget: Arc<Budget>,
+    lender: Lender,
     client: ClientId,
     /// Maximum size of a message.
     limit: usize,
@@ -54,6 +55,7 @@ pub(super) fn messages(
         body,
         rest: Bytes::new(),
         budget: Arc::clone(&member.budget),
+        lender: member.budget.loans.to(peer),
         client: head.client(member, peer),
         limit: member.config.message_bytes_max(),
         has_encoding: head.encoding.is_some(),
@@ -142,14 +144,26 @@ impl Reader {
         }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
-            let filled = Box::pin(tokio::time::timeout(PAUSE_MAX, self.fill())).await;
-            if !filled.map_err(|_| stalled())?? {
+            if !Box::pin(self.fill_holding(length * COPIES)).await? {
                 return Err(internal("Unexpected EOF decoding stream."));
             }
             let count = self.rest.len().min(length - bytes.len());
             bytes.extend_from_slice(&self.rest.split_to(count));
         }
         Ok(bytes.into())
+    }
+
+    /// Waits like [`Reader::fill`], unless the member wants the `memory` of the message back.
+    async fn fill_holding(&mut self, memory: usize) -> Result<bool, Status> {
+        let recalled = self
+            .lender
+            .clone()
+            .recalled(Resource::Memory(memory as u64));
+        tokio::select! {
+            biased;
+            filled = self.fill() => filled,
+            error = recalled => Err(error),
+        }
     }
 
     /// Waits until there are unread bytes. Returns false at the end of the body.

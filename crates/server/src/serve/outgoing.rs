@@ -6,23 +6,22 @@
 
 use std::io::Write;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{self, Stream, StreamExt};
 use http::{HeaderMap, HeaderValue};
 use http_body::Frame;
 use kvd_api::call::{PREFIX_BYTES, prefix};
-use kvd_api::error::{WireError, internal, watch_paused};
+use kvd_api::error::{WireError, internal};
 use kvd_api::unread;
 use prost::Message;
 use tonic::Status;
 
 use crate::admission::ClientId;
-use crate::admission::budget::Budget;
+use crate::admission::loans::Lender;
 use crate::limits::SHORT_REQUEST_BYTES;
 use crate::replica::off_thread::in_turn;
 use crate::services::long::Answer;
@@ -74,21 +73,17 @@ pub(super) struct Framed<S> {
     /// The client, if it wants compression.
     compresses_for: Option<ClientId>,
     /// Bytes that come before the next reply.
-    pending: Option<unread::Pieces>,
-    budget: Arc<Budget>,
+    pending: Option<unread::Items<Bytes>>,
+    lender: Lender,
 }
 
 impl<S> Framed<S> {
-    pub(super) fn new(
-        replies: S,
-        compresses_for: Option<ClientId>,
-        budget: Arc<Budget>,
-    ) -> Framed<S> {
+    pub(super) fn new(replies: S, compresses_for: Option<ClientId>, lender: Lender) -> Framed<S> {
         Framed {
             replies: Some(replies),
             compresses_for,
             pending: None,
-            budget,
+            lender,
         }
     }
 
@@ -106,10 +101,7 @@ impl<S> Framed<S> {
             Answer::Short(message) => (message, None),
             Answer::Held(held) => (held.0, Some(held.1)),
             Answer::Long(pieces) => {
-                let pieces = pieces.framed().map_err(Status::from).boxed();
-                let budget = Arc::clone(&self.budget);
-                let is_too_long = move |pause| budget.is_wanted_back(pause);
-                self.pending = Some(unread::with_deadline(pieces, is_too_long, watch_paused));
+                self.pending = Some(pieces.framed(&self.lender));
                 return Ok(());
             }
         };

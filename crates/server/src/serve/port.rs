@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
@@ -24,6 +23,7 @@ use super::streams::{self, Opening};
 use super::unary::{self, BoxError, Route};
 use crate::admission::ClientId;
 use crate::admission::budget::{Share, Use};
+use crate::admission::loans::Lender;
 use crate::error::{Error, Result};
 use crate::features::Features;
 use crate::replica::off_thread::in_turn;
@@ -116,9 +116,9 @@ impl ClientPort {
         Box::pin(async move { Ok(budget.share(client, kind, bytes).await?) })
     }
 
-    /// Returns true if a client that has not read for `pause` keeps memory from others.
-    pub fn is_wanted_back(&self, pause: Duration) -> bool {
-        self.0.host.member.budget.is_wanted_back(pause)
+    /// Returns the lender for the client at `peer`.
+    pub fn lender(&self, peer: &PeerInfo) -> Lender {
+        self.0.host.member.budget.loans.to(peer)
     }
 
     /// Runs `work` on so many bytes on another thread, in a turn of the client at `peer`.

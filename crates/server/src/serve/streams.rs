@@ -10,8 +10,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
 use kvd_api::call::{PIECES_MARK, PeerInfo, before};
-use kvd_api::error::{deadline_exceeded, stalled, undecodable};
-use kvd_api::unread;
+use kvd_api::error::{deadline_exceeded, undecodable};
 use prost::Message;
 use tokio::time::sleep_until;
 use tonic::body::Body;
@@ -23,6 +22,7 @@ use super::incoming;
 use super::outgoing::Framed;
 use super::unary::{only, whole};
 use crate::admission::ClientId;
+use crate::admission::budget::PAGE_MAX;
 use crate::limits;
 use crate::replica::off_thread::in_turn;
 use crate::services::call::{Call, Requests};
@@ -126,30 +126,33 @@ where
     let respond = move |opening: Opening, body| -> BoxFuture<'static, Response<Body>> {
         let (member, head) = (&opening.host.member, &opening.head);
         let (encoding, client) = (head.encoding, head.client(member, &opening.peer));
-        let (budget, keeps_share) = (Arc::clone(&member.budget), head.rpc.path == RANGE_STREAM);
+        let lender = member.budget.loans.to(&opening.peer);
+        let keeps_share = head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));
         let opened = open(opening, requests);
         Box::pin(async move {
             let framed = match opened.await {
-                Ok(replies) => Framed::new(replies, encoding.map(|_| client), Arc::clone(&budget)),
+                Ok(replies) => Framed::new(replies, encoding.map(|_| client), lender.clone()),
                 Err(status) => return status.into_http(),
             };
             if !keeps_share {
                 return whole(encoding, framed);
             }
-            let is_too_long = move |pause| budget.is_wanted_back(pause);
-            whole(
-                encoding,
-                unread::with_deadline(framed.boxed(), is_too_long, stalled),
-            )
+            whole(encoding, lender.bytes(PAGE_MAX, framed.boxed()))
         })
     };
     let pass = move |opening: Opening, messages: Requests<Bytes>| -> Passing {
+        let lender = opening.host.member.budget.loans.to(&opening.peer);
+        let keeps_share = opening.head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(messages);
         let opened = open(opening, requests);
         Box::pin(async move {
             let replies = opened.await?.map_ok(|(reply, _)| for_gateway(reply));
-            Ok(replies.try_flatten().boxed())
+            let replies = replies.try_flatten().boxed();
+            if !keeps_share {
+                return Ok(replies);
+            }
+            Ok(lender.items(PAGE_MAX, replies))
         })
     };
     Handler {

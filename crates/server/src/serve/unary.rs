@@ -1,8 +1,7 @@
 //! RPCs with one message each way.
 //!
 //! A short answer is encoded at once, together with its prefix. A [long](crate::services::long) one is sent
-//! in pieces. An answer is compressed if the request names a compression, as in gRPC for Go. A client that
-//! stops reading an answer with a share of the memory loses it after a [deadline](kvd_api::unread).
+//! in pieces. An answer is compressed if the request names a compression, as in gRPC for Go.
 
 use std::future::Future;
 use std::pin::pin;
@@ -16,8 +15,7 @@ use http::{HeaderValue, Response};
 use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
 use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
-use kvd_api::error::{internal, stalled, undecodable};
-use kvd_api::unread;
+use kvd_api::error::{internal, undecodable};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -256,33 +254,30 @@ impl Route {
         peer: PeerInfo,
         message: Incoming,
     ) -> Result<Bytes, Response<Body>> {
-        let client = self.head.encoding.map(|_| ClientId::new(None, &peer));
-        match self.answer(peer, message).await {
+        match self.answer(peer.clone(), message).await {
             Ok(Encoded::Whole(framed))
-                if client.is_none() && framed.len() <= limits::SHORT_ANSWER_BYTES =>
+                if self.head.encoding.is_none() && framed.len() <= limits::SHORT_ANSWER_BYTES =>
             {
                 Ok(framed)
             }
-            Ok(answer) => Err(self.long_response(answer, client)),
+            Ok(answer) => Err(self.long_response(answer, &peer)),
             Err(status) => Err(status.into_http()),
         }
     }
 
     /// Makes the response for an answer that is long, or that is compressed for a client.
-    fn long_response(&self, answer: Encoded, compresses_for: Option<ClientId>) -> Response<Body> {
-        let is_short = answer.length() <= limits::SHORT_ANSWER_BYTES as u64;
-        let mut pieces = match (answer, compresses_for) {
-            (Encoded::Whole(framed), Some(client)) => {
-                stream::once(outgoing::compress(client, framed)).boxed()
+    fn long_response(&self, answer: Encoded, peer: &PeerInfo) -> Response<Body> {
+        let lender = self.host.member.budget.loans.to(peer);
+        let length = answer.length();
+        let mut pieces = match answer {
+            Encoded::Whole(framed) if self.head.encoding.is_some() => {
+                stream::once(outgoing::compress(ClientId::new(None, peer), framed)).boxed()
             }
-            (Encoded::Whole(framed), None) => stream::iter([Ok(framed)]).boxed(),
-            (Encoded::Long(pieces), _) => pieces.framed().map_err(Status::from).boxed(),
+            Encoded::Whole(framed) => stream::iter([Ok(framed)]).boxed(),
+            Encoded::Long(pieces) => return whole(self.head.encoding, pieces.framed(&lender)),
         };
-        if !is_short {
-            let budget = Arc::clone(&self.host.member.budget);
-            let is_too_long =
-                move |pause| pause >= unread::PAUSE_MAX || budget.is_wanted_back(pause);
-            pieces = unread::with_deadline(pieces, is_too_long, stalled);
+        if length > limits::SHORT_ANSWER_BYTES as u64 {
+            pieces = lender.bytes(length, pieces);
         }
         whole(self.head.encoding, pieces)
     }

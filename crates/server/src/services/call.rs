@@ -12,6 +12,7 @@ use kvd_api::error::WireError;
 use tonic::Status;
 
 use crate::admission::ClientId;
+use crate::admission::loans::Lender;
 use crate::error::Result;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
@@ -48,6 +49,11 @@ pub struct Call {
 }
 
 impl Call {
+    /// Returns the lender for the client.
+    pub(crate) fn lender(&self) -> Lender {
+        self.member.budget.loans.to(&self.peer)
+    }
+
     /// Identifies the caller, and checks the permission for the RPC.
     ///
     /// Errors: those of [`MemberContext::identify`] and [`Rule::check`].

@@ -9,18 +9,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use kvd_api::wire::WatchResponse;
-use kvd_mvcc::Event;
+use kvd_mvcc::{Event, Hold, LongRange};
 use prost::Message;
 
 use super::call::Call;
 use super::fragments::fragments;
-use super::long::{Answer, Pieces, begin_field, cuts, field_length};
-use super::previous::PreviousPairs;
+use super::long::{Answer, Pieces, begin_field, cuts, field_length, read_lent};
 use crate::admission::ClientId;
 use crate::admission::budget::Use;
+use crate::admission::loans::Loan;
 use crate::error::Result;
 use crate::limits;
-use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
 
 /// Number of the field `events` in a `WatchResponse`.
@@ -28,11 +27,17 @@ const EVENTS: u32 = 11;
 /// Number of the field `prev_kv` in an `Event`.
 const PREV_KV: u32 = 3;
 
+/// Pairs that stay in the store until the watcher has read them.
+struct PreviousPairs {
+    range: LongRange,
+    history: Loan<Vec<Hold>>,
+}
+
 /// The events of one delivery.
 pub(super) struct LongEvents {
     events: Arc<[Arc<Event>]>,
     /// The previous pair of each event, if the watcher wants them.
-    previous: Option<Arc<PreviousPairs>>,
+    previous: Option<PreviousPairs>,
     /// The length of each event's field.
     lengths: Vec<usize>,
 }
@@ -42,18 +47,20 @@ impl LongEvents {
     ///
     /// Errors: those of [`in_turn`].
     pub(super) async fn new(
-        member: &MemberContext,
+        call: &Call,
         client: ClientId,
         events: Arc<[Arc<Event>]>,
         wants_previous: bool,
     ) -> Result<LongEvents> {
-        let (store, budget) = (member.store.clone(), Arc::clone(&member.budget));
-        let (count, runtime) = (events.len(), tokio::runtime::Handle::current());
+        let store = call.member.store.clone();
+        let lender = call.lender();
+        let count = events.len();
         let measure = move || {
-            // The task that supervises the pairs needs a runtime that runs tasks.
-            let _entered = runtime.enter();
-            let keep = || PreviousPairs::keep(store.previous_pairs(&events), store, budget, client);
-            let previous = wants_previous.then(keep);
+            let previous = wants_previous.then(|| {
+                let mut range = store.previous_pairs(&events);
+                let history = lender.history(range.hold.take().into_iter().collect());
+                PreviousPairs { range, history }
+            });
             Ok(LongEvents::measure(events, previous))
         };
         match count <= limits::INLINE_RANGE_KEYS {
@@ -69,7 +76,7 @@ impl LongEvents {
         }
     }
 
-    fn measure(events: Arc<[Arc<Event>]>, previous: Option<Arc<PreviousPairs>>) -> LongEvents {
+    fn measure(events: Arc<[Arc<Event>]>, previous: Option<PreviousPairs>) -> LongEvents {
         let mut long = LongEvents {
             events,
             previous,
@@ -86,7 +93,7 @@ impl LongEvents {
     }
 
     fn previous_length(&self, place: usize) -> usize {
-        (self.previous.as_ref()).map_or(0, |pairs| pairs.lengths()[place] as usize)
+        (self.previous.as_ref()).map_or(0, |pairs| pairs.range.lengths[place] as usize)
     }
 
     fn content(&self, place: usize) -> usize {
@@ -157,9 +164,10 @@ impl LongEvents {
         }
         if let Some(previous) = &self.previous {
             let first = places.start;
-            previous.read(places, |place, pair| {
+            let read = previous.range.read(places, |place, pair| {
                 piece[starts[place - first]..][..pair.len()].copy_from_slice(pair);
-            })?;
+            });
+            read_lent(&previous.history, read.map_err(Into::into))?;
         }
         Ok(piece)
     }

@@ -124,7 +124,7 @@ async fn long_range(
     let (client, context) = (call.client(), Arc::clone(member));
     let lay_out = move |store: &Store| Layout::of_range(store, &request, |at| context.header(at));
     let layout = read_off_thread(&member.store, client, lay_out).await?;
-    Ok(Answer::Long(layout.pieces(client, share)?))
+    Ok(Answer::Long(layout.pieces(call, share)?))
 }
 
 /// Answers RangeStream.
@@ -321,8 +321,10 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
         Err(_) => None,
     };
     if let Some(revision) = scrubbed.filter(|_| physical) {
+        let loans = member.budget.loans.clone();
         off_thread(&member.store, move |store| {
-            store.wait_compacted(revision);
+            // As in etcd, a slow reader delays the return of the space, but not the answer.
+            store.wait_compacted_unless(revision, || !loans.blocking(revision).is_empty());
             // After a crash the compaction must not run again: its hash was reported.
             Ok(store.flush()?)
         })

@@ -20,8 +20,8 @@ use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use prost::Message;
 
-use super::long::{Pieces, begin_field, cuts, field_length, hold_for_a_while};
-use crate::admission::ClientId;
+use super::call::Call;
+use super::long::{Pieces, begin_field, cuts, field_length, read_lent};
 use crate::admission::budget::Share;
 use crate::error::Result;
 use crate::limits;
@@ -274,17 +274,21 @@ impl Layout {
         }
     }
 
-    /// Returns the message. Its pieces are read and encoded in the turns of `client`.
+    /// Returns the message. Its pieces are read and encoded in the turns of the caller.
     ///
     /// Errors: those of [`Pieces::new`].
-    pub(super) fn pieces(self, client: ClientId, share: Option<Share>) -> Result<Pieces> {
-        let sending = hold_for_a_while(self.holds);
+    pub(super) fn pieces(self, call: &Call, share: Option<Share>) -> Result<Pieces> {
+        let client = call.client();
+        let history = Arc::new(call.lender().history(self.holds));
         let pieces = stream::iter(self.parts).map(move |(part, length)| {
-            let _until_sent = &sending;
+            let history = Arc::clone(&history);
             async move {
                 match part {
                     Part::Encoded(encoded) => Ok(encoded.into()),
-                    part => in_turn(client, length as u64, move || part.encode(length)).await,
+                    part => {
+                        let reading = in_turn(client, length as u64, move || part.encode(length));
+                        read_lent(&history, reading.await)
+                    }
                 }
             }
         });

@@ -18,12 +18,13 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
+use kvd_api::unread::Items;
 use kvd_mvcc::Hold;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
-use tokio::sync::oneshot;
 
 use crate::admission::budget::Share;
+use crate::admission::loans::{Lender, Loan};
 use crate::error::{Error, Result};
 use crate::limits;
 
@@ -90,9 +91,12 @@ impl Pieces {
     }
 
     /// Returns the gRPC prefix and the pieces. The stream holds the memory for them.
-    pub(crate) fn framed(self) -> impl Stream<Item = Result<Bytes>> + Send + 'static {
+    pub(crate) fn framed(self, lender: &Lender) -> Items<Bytes> {
+        let piece = self.length.min(limits::EVENTS_PIECE_BYTES as u64);
+        let memory = self.share.as_ref().map_or(piece, Share::bytes);
         let prefix = prefix(self.length).map(|prefix| Ok(Bytes::from_owner(prefix)));
-        futures_util::stream::iter(prefix).chain(self.unframed())
+        let framed = futures_util::stream::iter(prefix).chain(self.unframed());
+        lender.bytes(memory, framed.err_into().boxed())
     }
 
     /// Returns the pieces. The stream holds the memory for them.
@@ -121,17 +125,13 @@ impl Pieces {
     }
 }
 
-/// Delays compaction until the result is dropped, but not for long: the client may never read.
-pub(super) fn hold_for_a_while(holds: Vec<Hold>) -> oneshot::Sender<()> {
-    let (sending, sent) = oneshot::channel();
-    if !holds.is_empty() {
-        tokio::spawn(async move {
-            // The result does not matter: the holds end in any case.
-            let _over = tokio::time::timeout(limits::LONG_RANGE_HOLD, sent).await;
-            drop(holds);
-        });
-    }
-    sending
+/// Returns the result of a `read` of lent `history`. If it has failed because that was taken back, the error
+/// says so.
+pub(super) fn read_lent<T>(history: &Loan<Vec<Hold>>, read: Result<T>) -> Result<T> {
+    read.map_err(|error| match history.check() {
+        Ok(()) => error,
+        Err(taken_back) => Error::Peer(Box::new(taken_back)),
+    })
 }
 
 /// Divides fields of these lengths into pieces of up to `most` bytes, and returns the places of each piece.

@@ -19,7 +19,6 @@ pub(crate) mod long;
 pub(crate) mod maintenance;
 mod on_behalf;
 pub(crate) mod operations;
-mod previous;
 mod queue;
 pub(crate) mod quota;
 mod range_stream;

@@ -6,7 +6,6 @@
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
-use kvd_api::unread::PAUSE_MAX;
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
 use prost::Message;
 use tokio::time::timeout;
@@ -15,6 +14,7 @@ use super::call::Call;
 use super::layout::{AHEAD, Layout};
 use super::long::Answer;
 use crate::admission::budget::{Share, Use};
+use crate::admission::refusal::Overload;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::off_thread::read_off_thread;
@@ -107,7 +107,7 @@ pub(super) fn keep<M: Message>(call: &Call, message: M) -> Result<Answer<M>> {
     let share = (call.member.budget).take(call.client(), Use::of_answer(bytes), bytes);
     Ok(Answer::new(
         message,
-        Some(share.ok_or(WireError::NoMemory)?),
+        Some(share.ok_or_else(|| Overload::Memory.refuse())?),
     ))
 }
 
@@ -205,11 +205,15 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Share>> {
 async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Share> {
     let (budget, client, kind) = (&call.member.budget, call.client(), Use::of_answer(bytes));
     if bytes <= FORCED_MAX {
-        let share = budget.share(client, kind, bytes).await;
+        let share = timeout(
+            limits::REQUEST_TIMEOUT_BASE,
+            budget.wait(client, kind, bytes),
+        )
+        .await;
         return Ok(share.unwrap_or_else(|_| budget.force(client, kind, bytes)));
     }
     if prefix(needs.content).is_some()
-        && let Ok(share) = timeout(PAUSE_MAX, budget.wait(client, kind, bytes)).await
+        && let Ok(share) = timeout(limits::MEMORY_WAIT, budget.wait(client, kind, bytes)).await
     {
         return Ok(share);
     }
@@ -263,5 +267,5 @@ pub(super) async fn complete<M>(
         };
     }
     let layout = read_off_thread(store, client, move |_| lay_out(reads)).await?;
-    Ok(Answer::Long(layout.pieces(client, share)?))
+    Ok(Answer::Long(layout.pieces(call, share)?))
 }

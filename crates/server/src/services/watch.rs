@@ -273,14 +273,14 @@ impl Session {
                 let Some(wish) = self.wishes.get(&id) else {
                     return Ok(());
                 };
-                let (member, count) = (&self.call.member, events.len());
+                let count = events.len();
                 let client = ClientId::new(wish.held.user().as_deref(), &self.call.peer);
                 let limit = if wish.fragment {
                     self.message_max()
                 } else {
                     usize::MAX
                 };
-                let long = LongEvents::new(member, client, events, wish.prev_kv).await?;
+                let long = LongEvents::new(&self.call, client, events, wish.prev_kv).await?;
                 self.count(id, count, || long.bytes());
                 let empty = WatchResponse {
                     watch_id: id,

@@ -36,6 +36,7 @@ pub use grpc::{Method, OpenCall};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, recent_private_bytes};
 pub use slow::Slow;
+pub(crate) use table::REFUSALS;
 pub use table::Table;
 
 use crate::limits;

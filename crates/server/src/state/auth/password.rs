@@ -21,11 +21,11 @@ use aws_lc_rs::rand;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bcrypt::Version;
-use kvd_api::error::WireError;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
+use crate::admission::refusal::Overload;
 use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
 
@@ -119,7 +119,7 @@ impl Passwords {
 
     /// Hashes a password for the log: bcrypt's text in base64.
     ///
-    /// Errors: [`Error::Unknown`] for a password above 72 bytes; [`WireError::TooManyRequests`].
+    /// Errors: [`Error::Unknown`] for a password above 72 bytes; `too many requests`.
     pub async fn hash(&self, client: ClientId, password: String) -> Result<String> {
         if password.len() > BYTES_MAX {
             let text = "bcrypt: password length exceeds 72 bytes";
@@ -132,7 +132,7 @@ impl Passwords {
 
     /// Returns true if `password` matches `hash`. Takes as long without a hash.
     ///
-    /// Errors: [`WireError::TooManyRequests`].
+    /// Errors: `too many requests`.
     pub async fn verify(
         &self,
         client: ClientId,
@@ -173,7 +173,7 @@ impl Passwords {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T> {
         if self.places.waiting(client) >= WAITING_MAX {
-            return Err(WireError::TooManyRequests.into());
+            return Err(Overload::Passwords.refuse().into());
         }
         let turn = self.places.take(client, 1, 1).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.

@@ -2,11 +2,20 @@
 //!
 //! A row is `field: Type = "name" [labels], buckets;` with its help text as the comment.
 
+use std::sync::LazyLock;
+
 use prometheus::core::Collector;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
     Registry, Result, exponential_buckets,
 };
+
+/// The refusals of this process. Some arise where no member is at hand.
+pub(crate) static REFUSALS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    let help = "Requests that were refused with 'too many requests'.";
+    IntCounterVec::new(Opts::new("kvd_too_many_requests_total", help), &["cause"])
+        .expect("the metric is well formed")
+});
 
 /// The definition of a metric.
 struct Row {
@@ -103,6 +112,7 @@ macro_rules! metrics {
         impl Table {
             /// Makes and registers all metrics.
             pub(super) fn register(registry: &Registry) -> Table {
+                register(registry, Ok(REFUSALS.clone()));
                 Table {
                     $($field: register(registry, $type::make(&Row {
                         name: $name,

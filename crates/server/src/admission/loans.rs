@@ -1,0 +1,270 @@
+//! Takes memory and history back from slow clients, but only while the member is short of them.
+//!
+//! A connection does not poll a stream while its client does not read. So everything that the stream holds
+//! is a [`Loan`], which the member can drop from outside. The stream then ends with Unavailable.
+//!
+//! A loan is overdue when its client has kept the member waiting for `PATIENCE`. Each step of the client
+//! renews a loan of memory. Nothing renews a loan of history, because it is needed until the last byte.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_api::call::PeerInfo;
+use kvd_api::error::passed_on;
+use kvd_api::unread::Items;
+use kvd_mvcc::Hold;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::limits::SHORT_ANSWER_BYTES;
+
+/// Time after which a loan is overdue. A client that is quicker gives it back soon enough by itself.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The resource that a loan holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    /// About so many bytes of memory.
+    Memory(u64),
+    /// The records that a compaction above this revision would remove.
+    History(i64),
+    /// The records that any compaction would remove.
+    Snapshot,
+}
+
+impl Resource {
+    fn error(self) -> Status {
+        let text = match self {
+            Resource::Memory(_) => {
+                "kvd: the client paused while the member lacked memory: try again, or raise --memory-limit"
+            }
+            Resource::History(_) | Resource::Snapshot => {
+                "kvd: the member lacks space, and a compaction waited for this client: try again"
+            }
+        };
+        passed_on(Code::Unavailable, text.to_owned())
+    }
+}
+
+struct Lent<T> {
+    /// `None` after it was taken back.
+    value: Option<T>,
+    /// `None` while the client waits for the member.
+    idle_since: Option<Instant>,
+}
+
+/// A [`Lent`] of any type.
+trait Revocable: Send {
+    fn overdue_since(&self) -> Option<Instant>;
+    fn revoke(&mut self);
+}
+
+impl<T: Send> Revocable for Lent<T> {
+    fn overdue_since(&self) -> Option<Instant> {
+        self.idle_since
+            .filter(|since| self.value.is_some() && since.elapsed() >= PATIENCE)
+    }
+
+    fn revoke(&mut self) {
+        self.value = None;
+    }
+}
+
+/// The member's record of a loan.
+#[derive(Clone)]
+pub(crate) struct Claim {
+    pub(crate) resource: Resource,
+    address: Option<SocketAddr>,
+    lent: Arc<Mutex<dyn Revocable>>,
+}
+
+impl Claim {
+    /// Takes the loan back, unless the client has renewed it.
+    pub(crate) fn take_back(&self) {
+        let mut lent = self.lent.lock();
+        let Some(since) = lent.overdue_since() else {
+            return;
+        };
+        lent.revoke();
+        tracing::warn!(
+            address = self.address.map(tracing::field::display),
+            waited = ?since.elapsed(),
+            error = self.resource.error().message(),
+            "ended the stream of a slow client"
+        );
+    }
+}
+
+/// The loans of a member, by their addresses in memory.
+#[derive(Clone, Default)]
+pub struct Loans(Arc<Mutex<HashMap<usize, Claim>>>);
+
+impl Loans {
+    /// Returns the lender for the client at `peer`.
+    pub fn to(&self, peer: &PeerInfo) -> Lender {
+        Lender {
+            loans: self.clone(),
+            address: peer.address,
+        }
+    }
+
+    /// Returns the overdue loans, those of the slowest clients first.
+    fn overdue(&self) -> impl Iterator<Item = Claim> {
+        let mut overdue = Vec::new();
+        for claim in self.0.lock().values() {
+            // A locked loan is in use.
+            let since = claim.lent.try_lock().and_then(|lent| lent.overdue_since());
+            overdue.extend(since.map(|since| (since, claim.clone())));
+        }
+        overdue.sort_by_key(|(since, _)| *since);
+        overdue.into_iter().map(|(_, claim)| claim)
+    }
+
+    /// Takes overdue loans back until they have freed the `lacking` bytes of memory.
+    pub(super) fn take_back_memory(&self, mut lacking: u64) {
+        for claim in self.overdue() {
+            if let Resource::Memory(bytes) = claim.resource
+                && lacking > 0
+            {
+                claim.take_back();
+                lacking = lacking.saturating_sub(bytes);
+            }
+        }
+    }
+
+    /// Returns the overdue loans that a compaction at `revision` waits for.
+    pub(crate) fn blocking(&self, revision: i64) -> Vec<Claim> {
+        let blocking = self.overdue().filter(|claim| match claim.resource {
+            Resource::Memory(_) => false,
+            Resource::History(held) => held < revision,
+            Resource::Snapshot => true,
+        });
+        blocking.collect()
+    }
+}
+
+/// A value that the member may take back.
+pub struct Loan<T> {
+    loans: Loans,
+    resource: Resource,
+    lent: Arc<Mutex<Lent<T>>>,
+}
+
+impl<T> Loan<T> {
+    /// Fails with the error for the client if the loan was taken back.
+    pub(crate) fn check(&self) -> Result<(), Status> {
+        match self.lent.lock().value {
+            Some(_) => Ok(()),
+            None => Err(self.resource.error()),
+        }
+    }
+}
+
+impl<T> Drop for Loan<T> {
+    fn drop(&mut self) {
+        self.loans.0.lock().remove(&Arc::as_ptr(&self.lent).addr());
+    }
+}
+
+/// Lends to one client.
+#[derive(Clone)]
+pub struct Lender {
+    loans: Loans,
+    address: Option<SocketAddr>,
+}
+
+impl Lender {
+    fn lend<T: Send + 'static>(&self, resource: Resource, value: T) -> Loan<T> {
+        let Lender { loans, address } = self.clone();
+        let lent = Arc::new(Mutex::new(Lent {
+            value: Some(value),
+            idle_since: Some(Instant::now()),
+        }));
+        let claim = Claim {
+            resource,
+            address,
+            lent: lent.clone(),
+        };
+        loans.0.lock().insert(Arc::as_ptr(&lent).addr(), claim);
+        Loan {
+            loans,
+            resource,
+            lent,
+        }
+    }
+
+    /// Lends the history that `holds` keep.
+    pub(crate) fn history(&self, holds: Vec<Hold>) -> Loan<Vec<Hold>> {
+        let oldest = holds.iter().map(Hold::revision).min();
+        self.lend(Resource::History(oldest.unwrap_or(i64::MAX)), holds)
+    }
+
+    /// Waits until the member wants a resource back that the caller holds. Returns the error for the client.
+    pub async fn recalled(self, resource: Resource) -> Status {
+        let (mut sender, receiver) = oneshot::channel::<()>();
+        let _loan = self.lend(resource, receiver);
+        sender.closed().await;
+        resource.error()
+    }
+
+    /// Lends a stream that holds so many bytes of memory.
+    pub(crate) fn items<T: 'static>(&self, memory: u64, items: Items<T>) -> Items<T> {
+        let loan = self.lend(Resource::Memory(memory), items);
+        let mut has_ended = false;
+        Box::pin(stream::poll_fn(move |context| {
+            let lent = &mut *loan.lent.lock();
+            let Some(items) = &mut lent.value else {
+                let is_first = !std::mem::replace(&mut has_ended, true);
+                return Poll::Ready(is_first.then(|| Err(loan.resource.error())));
+            };
+            lent.idle_since = None;
+            let item = ready!(items.poll_next_unpin(context));
+            lent.idle_since = item.is_some().then(Instant::now);
+            Poll::Ready(item)
+        }))
+    }
+
+    /// Does the same for bytes. The connection gets short copies, because a slice would keep a whole piece.
+    pub fn bytes(&self, memory: u64, pieces: Items<Bytes>) -> Items<Bytes> {
+        let copies = pieces.map_ok(|piece| {
+            stream::iter((0..piece.len()).step_by(SHORT_ANSWER_BYTES)).map(move |start| {
+                let end = piece.len().min(start + SHORT_ANSWER_BYTES);
+                Ok(Bytes::copy_from_slice(&piece[start..end]))
+            })
+        });
+        self.items(memory, copies.try_flatten().boxed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_slowest_holders_of_the_short_resource_lose_it() {
+        let loans = Loans::default();
+        let lender = loans.to(&PeerInfo::default());
+        let history = lender.lend(Resource::History(5), ());
+        let mut streams = [(); 3].map(|()| lender.items(10, stream::repeat(Ok(())).boxed()));
+        for stream in &mut streams {
+            tokio::time::sleep(PATIENCE).await;
+            stream.next().await;
+        }
+        loans.take_back_memory(10);
+        assert!(matches!(streams[0].next().await, Some(Err(_))));
+        assert!(matches!(streams[1].next().await, Some(Ok(()))));
+        loans.take_back_memory(u64::MAX);
+        assert!(matches!(streams[2].next().await, Some(Ok(()))));
+        assert!(history.check().is_ok());
+        assert_eq!([5, 6].map(|at| loans.blocking(at).len()), [0, 1]);
+        drop((history, streams));
+        assert!(loans.0.lock().is_empty());
+    }
+}
