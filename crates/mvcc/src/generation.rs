@@ -30,6 +30,9 @@ use crate::segments::Segments;
 use crate::tail::Chunk;
 use crate::verify;
 
+/// Bytes that an engine needs for an entry besides its key and value.
+const ENTRY_OVERHEAD: u64 = 16;
+
 /// The files of a generation, for the thread that writes to them.
 pub(crate) struct Generation {
     pub(crate) engine: Arc<dyn Backend>,
@@ -220,6 +223,12 @@ impl Generation {
     /// choose it for etcd, whose overhead is only a few pages.
     pub(crate) fn engine_bytes(&self) -> Result<u64> {
         Ok(self.engine.size()?.saturating_sub(self.engine.overhead()))
+    }
+
+    /// Estimates the bytes that the engine's entries take, such as leases and users.
+    pub(crate) fn entry_bytes(&self) -> u64 {
+        let entries = self.committed.as_ref().map(|it| it.entries);
+        entries.map_or(0, |it| it.bytes + it.count * ENTRY_OVERHEAD)
     }
 
     /// Checks that the engine holds the last commit.

@@ -46,7 +46,10 @@ pub(crate) struct WriteBack {
     pub(crate) wake_rewriter: Condvar,
     pub(crate) failed: AtomicBool,
     pub(crate) purgeable: Arc<AtomicU64>,
-    engine_bytes: AtomicU64,
+    pub(crate) engine_bytes: AtomicU64,
+    /// The part of them that is in use, and its peak since the engine was last shrunk.
+    pub(crate) entry_bytes: AtomicU64,
+    pub(crate) entry_bytes_peak: AtomicU64,
     segment_bytes: AtomicU64,
     pub(crate) live_bytes: AtomicU64,
     pub(crate) tombstone_bytes: AtomicU64,
@@ -139,6 +142,9 @@ impl WriteBack {
         let cache_bytes = options.cache_bytes;
         let write_back = WriteBack {
             engine_bytes: AtomicU64::new(0),
+            entry_bytes: AtomicU64::new(0),
+            // The last process may have filled the engine.
+            entry_bytes_peak: AtomicU64::new(generation.engine_bytes()? / 2),
             segment_bytes: AtomicU64::new(0),
             live_bytes: AtomicU64::new(0),
             tombstone_bytes: AtomicU64::new(0),
@@ -244,6 +250,9 @@ impl WriteBack {
         self.update_segment_sizes(generation);
         let bytes = generation.engine_bytes()?;
         self.engine_bytes.store(bytes, Ordering::Relaxed);
+        let in_use = generation.entry_bytes().min(bytes);
+        self.entry_bytes.store(in_use, Ordering::Relaxed);
+        self.entry_bytes_peak.fetch_max(in_use, Ordering::Relaxed);
         Ok(())
     }
 

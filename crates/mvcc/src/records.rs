@@ -403,8 +403,8 @@ impl Records {
 
     /// Number of those bytes that are not dead.
     pub(crate) fn size_in_use(&self) -> u64 {
-        let waiting = self.waiting_bytes();
-        self.write_back.live_bytes.load(Ordering::Relaxed) + waiting
+        let entries = self.write_back.entry_bytes.load(Ordering::Relaxed);
+        self.write_back.live_bytes.load(Ordering::Relaxed) + entries + self.waiting_bytes()
     }
 
     /// The log index up to which the log may be purged: that of the flush before the last one, or 0

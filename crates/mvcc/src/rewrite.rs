@@ -69,9 +69,7 @@ impl Records {
                 write_back.rewrite(&segments, number, Pace::Full)?;
             }
         }
-        let generation = write_back.lock_generation()?;
-        write_back.fail_unless_closed(generation.engine.shrink())?;
-        write_back.update_sizes(&generation)?;
+        write_back.shrink_engine()?;
         let after = write_back.disk_bytes();
         Ok(Defragmented { before, after })
     }
@@ -80,11 +78,35 @@ impl Records {
 impl WriteBack {
     /// Wakes the rewrite thread if it has work.
     pub(crate) fn request_rewrite(&self) -> Result<()> {
-        if self.segment_due(&self.segments())?.is_some() {
+        if self.segment_due(&self.segments())?.is_some() || self.is_shrink_due()? {
             self.control.lock().is_rewrite_wanted = true;
             self.wake_rewriter.notify_all();
         }
         Ok(())
+    }
+
+    /// Returns true if the store is half full, and the engine has lost many entries, such as leases. Commits
+    /// wait while it shrinks, so an emptier store leaves their space to later entries.
+    fn is_shrink_due(&self) -> Result<bool> {
+        let peak = self.entry_bytes_peak.load(Ordering::Relaxed);
+        let freed = peak.saturating_sub(self.entry_bytes.load(Ordering::Relaxed));
+        let size = self.disk_bytes();
+        if freed <= (peak / 8).max(size / 200) {
+            return Ok(false);
+        }
+        let free = self.segments().free_bytes()?;
+        let capacity = size
+            .saturating_add(free)
+            .min(self.quota.load(Ordering::Relaxed));
+        // The engine moves its entries, and a full disk would fail the store.
+        Ok(size > capacity / 2 && free > 4 * (peak - freed) + STEP.bytes as u64)
+    }
+
+    fn shrink_engine(&self) -> Result<()> {
+        let generation = self.lock_generation()?;
+        self.fail_unless_closed(generation.engine.shrink())?;
+        self.entry_bytes_peak.store(0, Ordering::Relaxed);
+        self.update_sizes(&generation)
     }
 
     /// Returns the number of the segment that should be rewritten next.
@@ -139,6 +161,7 @@ impl WriteBack {
         let segments = self.segments();
         match self.segment_due(&segments)? {
             Some(number) => self.rewrite(&segments, number, Pace::Background),
+            None if self.is_shrink_due()? => self.shrink_engine(),
             None => Ok(()),
         }
     }

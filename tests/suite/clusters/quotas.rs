@@ -4,6 +4,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::{join_all, try_join_all};
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use kvd_client::{Client, Code, DeleteOptions, Op, PutOptions, QuotaUsage, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
@@ -378,4 +381,30 @@ async fn a_limit_of_history_warns_unless_the_member_compacts_by_time() -> Result
         ensure!(output.status.success() && warns == must_warn, "{output:?}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_count_as_in_use_and_their_space_returns() -> Result<()> {
+    let cluster = Cluster::start(1, &["--quota-backend-bytes=300000"]).await?;
+    let member = &cluster.members[0];
+    let leases = LeaseClient::new(member.channel().await?);
+    let mut ids = Vec::new();
+    while !member.log().contains("raising NOSPACE") {
+        let request = LeaseGrantRequest { ttl: 9000, id: 0 };
+        let grants = join_all((0..200).map(async |_| leases.clone().lease_grant(request).await));
+        ids.extend(grants.await.iter().flatten().map(|it| it.get_ref().id));
+    }
+    wait::until("the leases are in use", SOON, || async {
+        ensure!(member.status().await?.db_size_in_use > 30_000);
+        Ok(())
+    })
+    .await?;
+    for ids in ids.chunks(200) {
+        let requests = ids.iter().map(|id| LeaseRevokeRequest { id: *id });
+        try_join_all(requests.map(async |it| leases.clone().lease_revoke(it).await)).await?;
+    }
+    wait::until("a put", SOON, || async {
+        kvctl(member, "put a 1").map(drop)
+    })
+    .await
 }
