@@ -43,7 +43,6 @@ pub(crate) async fn open(
     // The directories come before the identity, so they are durable if it exists.
     directories::prepare(&config)?;
     let space = Space::new(&config.member_dir(), &config.wal_path());
-    // The lock of the store keeps a second process out, so the store comes first.
     let (store, writer) = open_store(&config, &metrics, supervisor).await?;
     let (identity, bootstrap) = identify(&config, &store)?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
@@ -70,6 +69,7 @@ pub(crate) async fn open(
     });
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
+    let level_requests = LevelRequests::new(bootstrap.is_some());
     let node = Node::start(options, applier, bootstrap).await?;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
@@ -84,7 +84,7 @@ pub(crate) async fn open(
             lease_link: LeaseLink::new(),
             standings: Standings::default(),
             reporters: Reporters::default(),
-            level_requests: LevelRequests::default(),
+            level_requests,
             leaderless: Leaderless::new(),
             changes: tokio::sync::Mutex::default(),
             is_tied: watch::Sender::new(false),
@@ -134,7 +134,7 @@ fn identify(
 }
 
 /// Opens the store, and defragments it if the settings want that. It reports flushes to `metrics` and
-/// faults to `supervisor`.
+/// faults to `supervisor`. Its lock keeps a second process out, so it is opened before any other file.
 ///
 /// Errors: those of the store; [`Error::Identity`] if the log of the store is missing.
 async fn open_store(

@@ -174,7 +174,6 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
         let text = fails(member, &format!("limit {line}"))?;
         ensure!(text.contains(error), "{line}: {text}");
     }
-    ensure!(member.metric("kvd_protocol_level")? == 0.0);
     kvctl(member, "limit set --address=127.0.0.1 --requests=0")?;
     cluster.members[0].kill()?;
     let initial_cluster = cluster.initial_cluster().to_owned();
@@ -223,4 +222,18 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
         .build()?
         .set("a/1", "")
         .await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_takes_its_first_limit_while_a_member_is_down() -> Result<()> {
+    let mut cluster = Cluster::start(3, &[]).await?;
+    let leader = cluster.leader().await?;
+    wait::until("the newest level", SOON, || async {
+        let level = cluster.members[leader].metric("kvd_protocol_level")?;
+        ensure!(level == f64::from(kvd_api::PROTOCOL_LEVEL));
+        Ok(())
+    })
+    .await?;
+    cluster.members[(leader + 1) % 3].kill()?;
+    kvctl(&cluster.members[leader], "limit set --user=a --requests=0").map(drop)
 }

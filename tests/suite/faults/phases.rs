@@ -126,15 +126,21 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
 async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirmed_it() -> Result<()>
 {
     let level = |member: &Member| member.metric("kvd_protocol_level");
-    let mut cluster = Cluster::start(3, &[]).await?;
-    ensure!(level(&cluster.members[0])? == 0.0);
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    cluster.members[0].start(&initial_cluster)?;
+    cluster.restart(1).await?;
+    // The third founder starts after the first has gone, so none hears from all.
+    cluster.members[0].kill()?;
+    cluster.restart(2).await?;
+    ensure!(level(&cluster.members[1])? == 0.0);
     let destination = tempfile::tempdir()?;
     let to = format!("--backup-to=file://{}", destination.path().display());
+    cluster.members[1].kill()?;
+    cluster.members[2].kill()?;
     for member in &mut cluster.members {
-        member.kill()?;
         member.add_arguments(&[&to, "--backup-interval=100ms"]);
     }
-    let initial_cluster = cluster.initial_cluster().to_owned();
     cluster.members[0].start(&initial_cluster)?;
     cluster.restart(1).await?;
     // The silent member could be of any version.

@@ -1,8 +1,9 @@
-//! Raises the cluster's protocol level when a command needs it and all members support it.
+//! Raises the cluster's protocol level at its founding or when a command needs it, if all members support it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
@@ -16,14 +17,53 @@ use crate::state::apply;
 
 /// Time between two checks for members below the level.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two questions to the founders.
+const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Serves this member's requests for a higher level until the task is aborted.
+/// Runs until the task is aborted.
 pub(crate) async fn run(member: Arc<MemberContext>) {
+    tokio::join!(
+        start_at_newest(&member),
+        serve_requests(Arc::clone(&member))
+    );
+}
+
+/// Gives a new cluster the newest level once all founders answer, so that no feature needs all of them later.
+/// Gives up if one is older, because its upgrade must leave a way back.
+async fn start_at_newest(member: &MemberContext) {
+    let mut status = member.subscribe_raft_status();
+    if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
+    {
+        return;
+    }
+    while apply::protocol_level(&member.store) < PROTOCOL_LEVEL {
+        let standings = members::ask_all(member, Default::default())
+            .await
+            .unwrap_or_default();
+        let mut answers = standings.iter().flat_map(|it| &it.answer);
+        if answers.any(|answer| answer.protocol_level < PROTOCOL_LEVEL) {
+            return;
+        }
+        if member.is_leader()
+            && !standings.is_empty()
+            && let Err(error) = raise(member, &standings, PROTOCOL_LEVEL).await
+        {
+            tracing::debug!(%error, "the new cluster is below the newest protocol level; trying again");
+        }
+        sleep(FOUNDING_INTERVAL).await;
+    }
+}
+
+/// Serves this member's requests for a higher level. Never returns.
+async fn serve_requests(member: Arc<MemberContext>) {
     let mut requests = member.level_requests.wanted.subscribe();
     loop {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
-            let raised = raise(&member, level).await;
+            let raised = match members::standings(&member).await {
+                Ok(standings) => raise(&member, &standings, level).await,
+                Err(error) => Err(error),
+            };
             *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
         }
         tokio::select! {
@@ -70,8 +110,8 @@ async fn stop_older_members(member: &MemberContext) {
     }
 }
 
-async fn raise(member: &MemberContext, level: u32) -> Result<()> {
-    let members = supporters(&members::standings(member).await?, level)?;
+async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
+    let members = supporters(standings, level)?;
     member
         .propose(Request::SetProtocolLevel(SetProtocolLevel {
             level,

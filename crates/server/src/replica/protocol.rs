@@ -16,10 +16,21 @@ use crate::state::apply;
 /// This member's requests for a higher level.
 #[derive(Default)]
 pub(crate) struct LevelRequests {
+    /// True if this start of the member founds the cluster.
+    pub(crate) is_founder: bool,
     /// The highest level that a command has needed. Each request notifies the receiver.
     pub(crate) wanted: watch::Sender<u32>,
     /// The reason why the last attempt to raise the level failed.
     pub(crate) obstacle: Mutex<Option<String>>,
+}
+
+impl LevelRequests {
+    pub(crate) fn new(is_founder: bool) -> LevelRequests {
+        LevelRequests {
+            is_founder,
+            ..LevelRequests::default()
+        }
+    }
 }
 
 impl MemberContext {
