@@ -1,11 +1,10 @@
 //! A quiet client alone, and beside a neighbour that does one thing at full speed.
 //!
 //! Both use the same member, a follower if there is one, except in [`Noise::PutsElsewhere`]. Each has
-//! connections and threads of its own. The goal holds if the quiet client has no error, and its p99 is within
-//! three times its own alone, or 25 ms.
+//! connections and threads of its own. The report has the times and errors of both.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -34,11 +33,9 @@ use crate::servers::{Cluster, Kind, Start};
 
 /// Time between two requests of the quiet client, and after a refusal of the neighbour.
 const PAUSE: Duration = Duration::from_millis(10);
-/// The goal: a p99 of at most this factor of the one alone, or of this many microseconds.
-const GOAL: (u64, u64) = (3, 25_000);
 /// Number of pairs in a page.
 const PAGE: i64 = 500;
-/// Time for the disk to finish the writes of the start. They would raise the p99 alone, and with it the goal.
+/// Time for the disk to finish the writes of the start. They would raise the p99 alone.
 const SETTLE: Duration = Duration::from_millis(1_500);
 /// Time for the neighbour to reach its full speed. The quiet client goes on, and only its errors count.
 const RAMP_UP: Duration = Duration::from_millis(500);
@@ -111,12 +108,48 @@ enum Probe {
     Login,
 }
 
-/// The quiet client's times in one phase.
-#[derive(Clone, Copy, Debug, Serialize)]
+/// The duration and the result of a request.
+type Outcome = (Duration, Result<(), tonic::Status>);
+
+/// The requests of one client in one phase.
+#[derive(Clone, Debug, Serialize)]
 struct Phase {
     p50_us: u64,
     p99_us: u64,
-    errors: u64,
+    /// Successful requests a second.
+    per_second: f64,
+    /// The number of errors with each text.
+    errors: BTreeMap<String, u64>,
+}
+
+impl Phase {
+    fn of(outcomes: impl IntoIterator<Item = Outcome>, length: Duration) -> Result<Phase> {
+        let mut times = Histogram::<u64>::new(3)?;
+        let mut errors = BTreeMap::new();
+        for (took, result) in outcomes {
+            times.record(u64::try_from(took.as_micros())?)?;
+            if let Err(status) = result {
+                *errors.entry(status.message().to_owned()).or_default() += 1;
+            }
+        }
+        let successes = times.len() - errors.values().sum::<u64>();
+        Ok(Phase {
+            p50_us: times.value_at_quantile(0.5),
+            p99_us: times.value_at_quantile(0.99),
+            per_second: successes as f64 / length.as_secs_f64(),
+            errors,
+        })
+    }
+
+    /// Returns the cells for p99, throughput and errors.
+    fn cells(&self) -> String {
+        let errors = self
+            .errors
+            .iter()
+            .map(|(text, count)| format!("{count} × {text}"));
+        let errors = errors.collect::<Vec<_>>().join("; ");
+        format!("{} | {:.1} | {errors}", self.p99_us, self.per_second)
+    }
 }
 
 /// The effect of one neighbour on one request to one server.
@@ -128,15 +161,10 @@ pub struct Neighbour {
     members: usize,
     alone: Phase,
     beside: Phase,
+    /// The neighbour's own requests. It has none if it reads no answers.
+    noisy: Phase,
     /// Resident bytes of all members at the end.
     memory: u64,
-}
-
-impl Neighbour {
-    fn meets_goal(&self) -> bool {
-        let (alone, beside) = (self.alone, self.beside);
-        alone.errors + beside.errors == 0 && beside.p99_us <= (GOAL.0 * alone.p99_us).max(GOAL.1)
-    }
 }
 
 /// Measures each kind of neighbour with a cluster of its own, for `length` alone and `length` beside it.
@@ -178,12 +206,13 @@ async fn measure_one(
             history_bytes: Some(20_000_000),
             ..Quota::default()
         };
-        OperationsClient::new(connection.clone())
-            .set_quota(quota)
-            .await?;
+        let mut operations = OperationsClient::new(connection.clone());
+        operations.set_quota(quota).await?;
     }
     tokio::time::sleep(SETTLE).await;
     let alone = quiet(&connection, noise, length).await?;
+    let (outcomes, noisy_outcomes) = mpsc::channel();
+    let began = Instant::now();
     let (mut loops, (connections, each)) = (JoinSet::new(), noise.loops());
     for _ in 0..connections {
         let _entered = threads.enter();
@@ -193,14 +222,17 @@ async fn measure_one(
         };
         let connection = cluster.connect(place).await?;
         for _ in 0..each {
-            loops.spawn(noisy(connection.clone(), noise));
+            loops.spawn(noisy(connection.clone(), noise, outcomes.clone()));
         }
     }
     let rising = quiet(&connection, noise, RAMP_UP).await?;
     let mut beside = quiet(&connection, noise, length).await?;
     for (phase, earlier) in beside.iter_mut().zip(rising) {
-        phase.errors += earlier.errors;
+        for (error, count) in earlier.errors {
+            *phase.errors.entry(error).or_default() += count;
+        }
     }
+    let noisy = Phase::of(noisy_outcomes.try_iter(), began.elapsed())?;
     let memory = cluster.memory()?;
     // A neighbour that has ended has not been measured.
     if let Some(ended) = loops.try_join_next() {
@@ -215,6 +247,7 @@ async fn measure_one(
         members: start.members,
         alone,
         beside,
+        noisy: noisy.clone(),
         memory,
     });
     Ok(results.inspect(|result| eprintln!("{result:?}")).collect())
@@ -254,10 +287,10 @@ async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
 /// Returns the times of each of the [probes](Noise::probes).
 async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Result<Vec<Phase>> {
     let mut kv = KvClient::new(connection.clone()).max_decoding_message_size(usize::MAX);
-    let mut tallies = vec![(Histogram::<u64>::new(3)?, 0); noise.probes().len()];
-    let end = Instant::now() + length;
-    while Instant::now() < end {
-        for (probe, (times, errors)) in noise.probes().iter().zip(&mut tallies) {
+    let mut tallies = vec![Vec::new(); noise.probes().len()];
+    let start = Instant::now();
+    while start.elapsed() < length {
+        for (probe, outcomes) in noise.probes().iter().zip(&mut tallies) {
             let began = Instant::now();
             let result = match probe {
                 Probe::Put => kv.put(put(QUIET_KEY, "value".into())).await.map(drop),
@@ -265,21 +298,22 @@ async fn quiet(connection: &Connection, noise: Noise, length: Duration) -> Resul
                 Probe::Page => kv.range(page()).await.map(drop),
                 Probe::Login => log_in(connection).await,
             };
-            times.record(u64::try_from(began.elapsed().as_micros())?)?;
-            *errors += u64::from(result.is_err());
+            outcomes.push((began.elapsed(), result));
             tokio::time::sleep(PAUSE).await;
         }
     }
-    let phases = tallies.into_iter().map(|(times, errors)| Phase {
-        p50_us: times.value_at_quantile(0.5),
-        p99_us: times.value_at_quantile(0.99),
-        errors,
-    });
-    Ok(phases.collect())
+    tallies
+        .into_iter()
+        .map(|outcomes| Phase::of(outcomes, start.elapsed()))
+        .collect()
 }
 
 /// Makes noise until it is aborted. It repeats requests that the server refuses.
-async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
+async fn noisy(
+    connection: Connection,
+    noise: Noise,
+    outcomes: mpsc::Sender<Outcome>,
+) -> Result<()> {
     let mut kv = KvClient::new(connection.clone()).max_decoding_message_size(usize::MAX);
     let value = Bytes::from(vec![7; 100_000]);
     let ops = [
@@ -291,6 +325,7 @@ async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
         ..TxnRequest::default()
     };
     loop {
+        let began = Instant::now();
         let result = match noise {
             Noise::Puts | Noise::PutsElsewhere | Noise::Quota => {
                 kv.put(put("noisy", value.clone())).await.map(drop)
@@ -306,7 +341,9 @@ async fn noisy(connection: Connection, noise: Noise) -> Result<()> {
             }
             Noise::Watches => return watch_without_reading(connection).await,
         };
-        if result.is_err() {
+        let has_failed = result.is_err();
+        outcomes.send((began.elapsed(), result))?;
+        if has_failed {
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -329,47 +366,25 @@ pub fn markdown(results: &[Neighbour]) -> String {
     if results.is_empty() {
         return String::new();
     }
-    let mut text = String::from(
-        "\n| neighbour | request | members | server | alone p50 us | alone p99 us | beside p50 us | \
-         beside p99 us | errors | MiB | goal |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
+    let mut text = format!(
+        "\n| neighbour | request | members | server | alone p99 us | op/s | errors | beside p99 us | op/s | \
+         errors | neighbour's p99 us | op/s | errors | MiB |\n{}|\n",
+        "|---".repeat(14)
     );
     let mut rows: Vec<_> = results.iter().collect();
     rows.sort_by_key(|one| (one.members, &one.noise, &one.request));
-    let mut misses: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for one in rows {
-        let Neighbour {
-            noise,
-            request,
-            server,
-            members,
-            alone,
-            beside,
-            memory,
-        } = one;
-        let row = writeln!(
-            text,
-            "| {noise} | {request} | {members} | {server} | {} | {} | {} | {} | {} | {} | {} |",
-            alone.p50_us,
-            alone.p99_us,
-            beside.p50_us,
-            beside.p99_us,
-            alone.errors + beside.errors,
-            memory >> 20,
-            if one.meets_goal() { "holds" } else { "MISSED" },
-        );
-        row.unwrap_or_default();
-        let missed = (!one.meets_goal()).then(|| format!("{request} beside {noise}"));
-        misses.entry((members, server)).or_default().extend(missed);
-    }
-    text.push_str(
-        "\nThe goal is no error, and a p99 within three times the one alone or 25 ms.\n\n",
-    );
-    for ((members, server), missed) in misses {
-        let verdict = match missed.is_empty() {
-            true => "holds".to_owned(),
-            false => format!("missed for {}", missed.join(", ")),
-        };
-        writeln!(text, "- {server}, {members} members: {verdict}").unwrap_or_default();
+    for row in rows {
+        let phases = [&row.alone, &row.beside, &row.noisy]
+            .map(Phase::cells)
+            .join(" | ");
+        text.push_str(&format!(
+            "| {} | {} | {} | {} | {phases} | {} |\n",
+            row.noise,
+            row.request,
+            row.members,
+            row.server,
+            row.memory >> 20
+        ));
     }
     text
 }
