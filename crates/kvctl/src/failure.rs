@@ -193,6 +193,8 @@ pub(crate) fn advice(error: &Error) -> String {
                     `kvctl compaction now` frees history.\n".to_owned();
         }
         _ if error.wire() == Some(WireError::NoSpace) => return no_space_remedy() + "\n",
+        // tonic drops the status that follows a partial message.
+        _ if error.to_string().contains("Unexpected EOF decoding") => return CUT_OFF.to_owned(),
         _ => return error.wire().and_then(remedy).unwrap_or_default().to_owned(),
     };
     let mut advice = format!(
@@ -209,6 +211,10 @@ pub(crate) fn advice(error: &Error) -> String {
     }
     advice
 }
+
+/// Advice for an answer that ends in the middle.
+const CUT_OFF: &str = "The member has ended the answer, and its log says why. It does that to a slow reader \
+    while it lacks memory or space. Try again, or list in pages with --limit.\n";
 
 /// Returns what to do about an answer that does not say so itself.
 fn remedy(error: WireError) -> Option<&'static str> {
