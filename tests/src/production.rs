@@ -70,6 +70,13 @@ impl Production {
         Ok(member)
     }
 
+    /// Returns a client with the certificate that `kvctl certs user` has made for `user`.
+    ///
+    /// Errors: there is none.
+    pub fn identity(&self, user: &str) -> Result<Identity> {
+        identity(self.cluster.folder(), user)
+    }
+
     /// Returns the destination of the backup.
     pub fn backup_url(&self) -> String {
         backup_url(self.cluster.folder())
@@ -107,14 +114,14 @@ fn backup_url(folder: &Path) -> String {
     format!("file://{}/backup", folder.display())
 }
 
-fn root_identity(folder: &Path) -> Result<Identity> {
-    let root = Issued {
-        cert: fs::read_to_string(folder.join("certs/root.crt"))?,
-        key: fs::read_to_string(folder.join("certs/root.key"))?,
+fn identity(folder: &Path, user: &str) -> Result<Identity> {
+    let issued = Issued {
+        cert: fs::read_to_string(folder.join(format!("certs/{user}.crt")))?,
+        key: fs::read_to_string(folder.join(format!("certs/{user}.key")))?,
     };
     Identity::new(
         &fs::read_to_string(folder.join("certs/ca.crt"))?,
-        Some(&root),
+        Some(&issued),
     )
 }
 
@@ -138,7 +145,7 @@ fn configure(member: &mut Member, folder: &Path) -> Result<()> {
         "--backup-interval=1s",
         "--bcrypt-cost=4",
     ]);
-    member.set_identity(root_identity(folder)?);
+    member.set_identity(identity(folder, "root")?);
     Ok(())
 }
 
@@ -149,7 +156,7 @@ fn start_traffic(cluster: &Cluster) -> Result<oneshot::Sender<()>> {
         .enable_all()
         .build()?;
     for member in &cluster.members {
-        let identity = root_identity(cluster.folder())?;
+        let identity = identity(cluster.folder(), "root")?;
         let address = member.client_address();
         runtime.spawn(async move {
             // Tests stop members, so a failure only leads to another connection.

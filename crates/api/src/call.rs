@@ -15,9 +15,11 @@ pub struct PeerInfo {
     pub common_name: Option<Arc<str>>,
     /// True if the connection uses TLS.
     pub tls: bool,
-    /// True if the request came through the JSON gateway. As in etcd, a certificate does not stand
-    /// for a user there.
+    /// True if the request came through the HTTP gateway.
     pub gateway: bool,
+    /// True if the certificate may stand for a user although the request came through the gateway. As in
+    /// etcd, it does not under `/v3`.
+    pub logs_in_by_certificate: bool,
     /// Tells apart the connections that have no address.
     pub serial: u32,
 }

@@ -13,8 +13,16 @@ use axum::response::Response;
 use http::{HeaderValue, Method, header};
 use kvd_api::call::PeerInfo;
 
-use crate::error;
 use crate::member::Member;
+use crate::{error, rest};
+
+/// The headers that can carry a token.
+const TOKEN_HEADERS: [&str; 4] = [
+    "authorization",
+    "grpc-metadata-authorization",
+    "grpc-metadata-token",
+    "sec-websocket-protocol",
+];
 
 /// The settings and the member that requests are checked against.
 pub(crate) struct Access {
@@ -43,13 +51,22 @@ impl Access {
         allows(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
     }
 
-    /// Returns true if the request has a certificate with a common name that would name a user. The
-    /// gateway ignores that name, so it must refuse the request.
+    /// Returns true if the request relies on a certificate's common name for its user. `/v3` ignores that
+    /// name, so it must refuse the request.
+    ///
+    /// Differs from etcd, which also refuses logins and requests with a token.
     fn ignores_cert_name(&self, request: &Request) -> bool {
         let path = request.uri().path();
+        let rpc = path
+            .strip_prefix("/v3/")
+            .or_else(|| path.strip_prefix("/v3beta/"));
         self.client_cert_auth
             && self.gateway_enabled
-            && (path.starts_with("/v3/") || path.starts_with("/v3beta/"))
+            && rpc.is_some_and(|rpc| !matches!(rpc, "auth/authenticate" | "auth/status"))
+            && request.method() != Method::OPTIONS
+            && !TOKEN_HEADERS
+                .iter()
+                .any(|name| request.headers().contains_key(*name))
             && request
                 .extensions()
                 .get::<PeerInfo>()
@@ -80,8 +97,12 @@ pub(crate) async fn control(
     if access.ignores_cert_name(&request) {
         return error::refused(
             "CommonName of client sending a request against gateway will be ignored and not used \
-             as expected",
+             as expected: send a token from /v3/auth/authenticate, or use /v1/kv",
         );
+    }
+    if request.uri().path().starts_with(rest::PATH) {
+        // It has stricter rules for other origins.
+        return next.run(request).await;
     }
     let origin = access.allowed_origin(&request);
     let mut response = if request.method() == Method::OPTIONS {

@@ -16,7 +16,7 @@ use kvd_api::call::PeerInfo;
 use tonic::Code;
 
 use crate::member::Member;
-use crate::{call, form};
+use crate::{call, form, rest};
 
 /// An HTTP request that has ended.
 pub struct HttpCall {
@@ -97,7 +97,7 @@ pub(crate) async fn record(
     next: Next,
 ) -> Response {
     let (method, path) = (request.method(), request.uri().path());
-    let is_gateway = path.starts_with("/v3");
+    let is_gateway = path.starts_with("/v3") || path.starts_with(rest::PATH);
     let report = Report {
         member,
         route: format!("{method} {path}"),

@@ -27,6 +27,11 @@ impl Form {
         Ok(())
     }
 
+    /// The names in order.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().map(|(name, _)| &name[..])
+    }
+
     /// The value of `name`, if present.
     pub(crate) fn get(&self, name: &str) -> Option<&Bytes> {
         let mut values = self.0.iter();

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use crate::error::Error;
+use crate::rest;
 
 /// RPCs that wait for an event or for their turn, below `/v3/` and `/v3beta/`.
 const WAITING: [&str; 5] = [
@@ -53,6 +54,9 @@ fn waits(uri: &Uri) -> bool {
     let path = uri.path();
     if path.starts_with("/v2/keys") {
         return uri.query().is_some_and(|query| query.contains("wait="));
+    }
+    if path.starts_with(rest::PATH) {
+        return rest::is_watch(uri);
     }
     let rpc = path
         .strip_prefix("/v3/")

@@ -331,7 +331,12 @@ impl<'de> Visitor<'de> for SingularSeed<'_> {
     fn visit_str<E: serde::de::Error>(self, text: &str) -> std::result::Result<Option<Value>, E> {
         let value = match self.0.kind() {
             Kind::String => Some(Value::String(text.to_string())),
-            Kind::Bytes => from_base64(text).map(|bytes| Value::Bytes(bytes.into())),
+            Kind::Bytes => {
+                let advice = "/v3 takes base64; /v1/kv/KEY takes plain keys and values";
+                let bytes = from_base64(text)
+                    .ok_or_else(|| self.invalid::<E>(format_args!("{text:?} ({advice})")))?;
+                Some(Value::Bytes(bytes.into()))
+            }
             Kind::Enum(descriptor) => {
                 // An unknown name counts as an unknown field, which is skipped.
                 let number = descriptor

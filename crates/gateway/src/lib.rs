@@ -19,7 +19,7 @@
 //! [`peer_router`] HTTP requests between members.
 //!
 //! The v2 API also needs a [`V2`]. The paths under `/v1` are kvd's own. They answer what etcd's API
-//! cannot. `/openapi.json` describes `/v3` and `/v1`.
+//! cannot, and `/v1/kv` has the keys without base64. `/openapi.json` describes `/v3` and `/v1`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -43,6 +43,7 @@ mod paths;
 mod peer;
 mod pprof;
 mod probes;
+mod rest;
 mod router;
 pub mod routes;
 mod transcoder;

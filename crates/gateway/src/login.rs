@@ -6,9 +6,11 @@
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use http::request::Parts;
-use http::{Version, header};
+use http::{HeaderMap, Version, header};
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::etcdserverpb::StatusRequest;
 use prost::Message;
@@ -18,6 +20,8 @@ use tokio::time::Instant;
 use crate::call::{self, Rpcs};
 use crate::member::Member;
 
+/// The RPC that returns a token for a password.
+pub(crate) const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 /// An RPC that any user may call, and that needs no leader.
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
@@ -53,6 +57,18 @@ impl Logins {
         self.member.opened().now_or_never().is_some()
             && (!self.member.requires_login() || self.is_user(head).await)
     }
+}
+
+/// Returns the name and password of HTTP's Basic authentication, or `None` for any other header.
+pub(crate) fn basic_credentials(headers: &HeaderMap) -> Option<(String, String)> {
+    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, encoded) = value.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
+    let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let (name, password) = decoded.split_once(':')?;
+    Some((name.to_owned(), password.to_owned()))
 }
 
 /// The fields of autopilot's status that decide what a caller without a login gets.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_api::call::PeerInfo;
 use kvd_api::folders::{FolderQuery, Folders};
@@ -142,6 +143,9 @@ pub trait Member: Send + Sync + 'static {
         query: FolderQuery,
     ) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
 
+    /// Returns the lease that a key had at `revision`, or 0 if it had none. Checks no permission.
+    fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>>;
+
     /// Returns the hash of this member's own data at `revision`, or at the current revision if it
     /// is 0. The error has etcd's text.
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>>;
@@ -167,8 +171,7 @@ pub trait Member: Send + Sync + 'static {
         Box::pin(async { r#"{"enabled":false}"#.to_owned() })
     }
 
-    /// Returns true if users and roles are enabled. The JSON gateway then refuses client
-    /// certificates with a common name, because the name would be taken for a user.
+    /// Returns true if users and roles are enabled.
     fn auth_enabled(&self) -> bool {
         false
     }

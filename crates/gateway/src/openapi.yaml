@@ -65,6 +65,91 @@ summaries:
   Resign: Stop leading an election
 
 paths:
+  /v1/kv/{key}:
+    get:
+      operationId: GetKey
+      summary: Get a value, list a prefix, or watch either
+      tags: [Keys]
+      security: &logins [{}, {token: []}, {password: []}, {certificate: []}]
+      parameters:
+        - &key {name: key, in: path, required: true, schema: &text {type: string}, description: It may have slashes.}
+        - &prefix {name: prefix, in: query, schema: &flag {type: boolean}, description: All keys that begin with the key.}
+        - {name: watch, in: query, schema: *flag, description: Streams the changes.}
+        - {name: keys_only, in: query, schema: *flag, description: Omits the values of a list or watch.}
+        - {name: limit, in: query, schema: &integer {type: integer, format: int64}, description: Most keys of a list.}
+        - {name: from, in: query, schema: *text, description: The first key of a list.}
+        - {name: revision, in: query, schema: *integer, description: 'The revision to read, or the first one to watch.'}
+        - {name: Last-Event-ID, in: header, schema: *text, description: Resumes a watch behind this `id`.}
+        - &if-match {name: If-Match, in: header, schema: *text, description: 'The ETag that the key must have, or `*`.'}
+        - &if-none-match {name: If-None-Match, in: header, schema: *text, description: 'An ETag that it must not have, or `*`.'}
+      responses:
+        default: &problem {$ref: '#/components/responses/Problem'}
+        '304': {description: The key matches `If-None-Match`.}
+        '200':
+          description: The value, a list in JSON, or the events `put`, `delete` and `error`.
+          headers: &etag {ETag: {schema: *text, description: The mod revision of a single key.}}
+          content:
+            text/plain: {schema: *text}
+            application/octet-stream: {}
+            text/event-stream: {}
+            application/json:
+              schema:
+                type: object
+                required: [revision, kvs]
+                properties:
+                  revision: *integer
+                  next: {type: string, description: 'The path and query of the next page, if there is one.'}
+                  kvs:
+                    type: array
+                    items:
+                      type: object
+                      description: A key or value that is not UTF-8 is in `key_base64` or `value_base64`.
+                      properties:
+                        key: *text
+                        key_base64: &bytes {$ref: '#/components/schemas/Bytes'}
+                        value: *text
+                        value_base64: *bytes
+                        create_revision: *integer
+                        mod_revision: *integer
+                        version: *integer
+                        lease: *text
+    put:
+      operationId: PutKey
+      summary: Put a value
+      tags: [Keys]
+      security: *logins
+      parameters:
+        - *key
+        - {name: ttl, in: query, schema: *text, description: 'Deletes the key after this time, such as `30s`.'}
+        - *if-match
+        - *if-none-match
+      requestBody: {description: 'The value, of any content type.', content: {application/octet-stream: {}}}
+      responses:
+        default: *problem
+        '200':
+          description: The new revision, and the granted `ttl` in seconds.
+          headers: *etag
+          content:
+            application/json:
+              schema: {type: object, required: [revision], properties: {revision: *integer, ttl: *integer}}
+    delete:
+      operationId: DeleteKey
+      summary: Delete a key or a prefix
+      tags: [Keys]
+      security: *logins
+      parameters:
+        - *key
+        - *prefix
+        - {name: all, in: query, schema: *flag, description: Allows a prefix that is empty or only slashes.}
+        - *if-match
+        - *if-none-match
+      responses:
+        default: *problem
+        '200':
+          description: The revision, and the number of deleted keys.
+          content:
+            application/json:
+              schema: {type: object, required: [revision, deleted], properties: {revision: *integer, deleted: *integer}}
   /v1/members:
     get:
       operationId: GetMembers
@@ -85,7 +170,7 @@ paths:
                   leader_id: *id
                   alarms:
                     type: array
-                    items: {type: object, properties: {member_id: *id, alarm: &text {type: string}}}
+                    items: {type: object, properties: {member_id: *id, alarm: *text}}
                   members:
                     type: array
                     items:
@@ -96,11 +181,11 @@ paths:
                         id: *id
                         name: *text
                         role: {type: string, enum: [leader, follower, learner, unknown]}
-                        healthy: &flag {type: boolean}
+                        healthy: *flag
                         problems: &texts {type: array, items: *text}
                         version: *text
                         kvd_version: *text
-                        revision: &integer {type: integer, format: int64}
+                        revision: *integer
                         db_size: *integer
                         db_size_in_use: *integer
                         db_size_quota: *integer
@@ -268,7 +353,7 @@ paths:
                 required: [revision, folders]
                 properties:
                   revision: *integer
-                  next: &bytes {$ref: '#/components/schemas/Bytes'}
+                  next: *bytes
                   folders:
                     type: array
                     items:
@@ -284,7 +369,7 @@ paths:
       responses:
         default: *error
         '200':
-          description: The quotas with their usage. A limit of 0 is none.
+          description: The quotas with their usage. A limit that is not set is null.
           content:
             application/json:
               schema:
@@ -298,7 +383,7 @@ paths:
                       properties:
                         prefix: *bytes
                         warn_only: *flag
-                        bytes: &usage {type: object, properties: {used: *integer, limit: *integer}}
+                        bytes: &usage {type: object, properties: {used: *integer, limit: *integer-or-null}}
                         keys: *usage
                         history_bytes: *usage
   /v1/defragment:
@@ -437,7 +522,17 @@ components:
       in: header
       name: Authorization
       description: The token from `/v3/auth/authenticate`. Needed while authentication is on.
+    password: {type: http, scheme: basic}
+    certificate: {type: mutualTLS, description: The common name is the user.}
   responses:
+    Problem:
+      description: |
+        400 malformed, 401 no valid login, 403 no permission, 404 no such key, 410 compacted, 412 a condition
+        fails, 413 too large, 429 rate limit, 503 unavailable, 507 quota. `error` ends with the remedy.
+      content:
+        application/json:
+          schema: {type: object, required: [status, error], properties: {status: *integer, error: *text}}
+        text/plain: {schema: *text}
     Error:
       description: The call failed. A refused host name or certificate, or a member that is starting, gets text.
       content:

@@ -17,7 +17,8 @@ use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
 use crate::{
-    audit, autopilot, error, hangup, info, metrics, openapi, peer, pprof, probes, v1, websocket,
+    audit, autopilot, error, hangup, info, metrics, openapi, peer, pprof, probes, rest, v1,
+    websocket,
 };
 
 /// Settings of the client port.
@@ -28,7 +29,7 @@ pub struct Options {
     /// Host names that clients may use without TLS (`--host-whitelist`). Empty, or with `*`, it
     /// allows all.
     pub host_whitelist: BTreeSet<String>,
-    /// Enables `/v3/*` (`--enable-grpc-gateway`).
+    /// Enables `/v3/*` and `/v1/kv` (`--enable-grpc-gateway`).
     pub gateway_enabled: bool,
     /// Maximum size of a request (`--max-request-bytes`). The gateway accepts 512 KiB more for the
     /// message around it, and twice that size as JSON.
@@ -91,6 +92,11 @@ pub fn client_router(
     }
     if options.gateway_enabled {
         let gateway = Arc::new(Gateway::new(rpcs, options.max_request_bytes));
+        router = router.merge(rest::router(
+            gateway.clone(),
+            member.clone(),
+            options.cors.clone(),
+        ));
         let paths = ["/v3/", "/v3/{*rest}", "/v3beta/", "/v3beta/{*rest}"];
         let routes = paths
             .iter()

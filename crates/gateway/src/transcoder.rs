@@ -5,7 +5,10 @@
 
 use std::sync::Arc;
 
+use axum::body::Body;
+use axum::response::Response;
 use bytes::Bytes;
+use http::header;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::internal;
 use kvd_api::unread::keeping;
@@ -24,7 +27,7 @@ pub(crate) const LONG_BYTES: usize = 64 * 1024;
 /// Memory that a request takes relative to its JSON: the text, the message and the command.
 pub(crate) const COPIES: u64 = 3;
 /// Memory that a value takes while it is decoded, in bytes.
-const VALUE_BYTES: u64 = 128;
+pub(crate) const VALUE_BYTES: u64 = 128;
 
 /// Converts for one client.
 #[derive(Clone)]
@@ -83,18 +86,44 @@ impl Transcoder {
         message: Bytes,
         [before, after]: [&'static str; 2],
     ) -> Result<Bytes> {
-        let (output, length) = (output.clone(), message.len());
-        let encode = move || {
-            let mut text = Vec::with_capacity(length * 2 + 16);
+        let output = output.clone();
+        self.convert(message, move |message| {
+            let mut text = Vec::with_capacity(message.len() * 2 + 16);
             text.extend_from_slice(before.as_bytes());
             json::encode(&output, message.clone(), &mut text)?;
             text.extend_from_slice(after.as_bytes());
             Ok(keeping(text, message))
-        };
-        match length <= SHORT_BYTES {
-            true => encode(),
-            false => run_long(&*self.rpcs, &self.peer, length as u64, encode).await?,
+        })
+        .await?
+    }
+
+    /// Runs `work` on a message, and leaves the thread of the connection if that is long.
+    ///
+    /// Errors: those of [`Rpcs::run_long`].
+    pub(crate) async fn convert<T: Send + 'static>(
+        &self,
+        message: Bytes,
+        work: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> Result<T> {
+        if message.len() <= SHORT_BYTES {
+            return Ok(work(message));
         }
+        Ok(run_long(&*self.rpcs, &self.peer, message.len() as u64, || {
+            work(message)
+        })
+        .await?)
+    }
+
+    /// Returns an answer with this body. A client that does not read a long one may lose it.
+    pub(crate) fn respond(&self, body: Bytes) -> Response {
+        let length = body.len();
+        let mut response = Response::new(if length <= LONG_BYTES {
+            Body::from(body)
+        } else {
+            Body::from_stream(self.rpcs.lend(&self.peer, body))
+        });
+        (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
+        response
     }
 }
 

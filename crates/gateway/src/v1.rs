@@ -91,7 +91,7 @@ impl V1 {
     }
 }
 
-fn answer(body: &Value) -> Response {
+pub(crate) fn answer(body: &Value) -> Response {
     uncached(JSON, format!("{body}\n"))
 }
 

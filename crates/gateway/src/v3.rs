@@ -5,7 +5,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use http::request::Parts;
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
 use crate::routes;
-use crate::transcoder::{LONG_BYTES, Transcoder};
+use crate::transcoder::Transcoder;
 use crate::v3_stream::{self, Requests};
 
 /// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
@@ -68,7 +67,7 @@ impl Gateway {
     }
 
     /// Returns the head of a request, the converter for its client, and its body.
-    fn open(&self, request: Request) -> (Parts, Transcoder, Requests) {
+    pub(crate) fn open(&self, request: Request) -> (Parts, Transcoder, Requests) {
         let (head, body) = request.into_parts();
         let transcoder = Transcoder {
             rpcs: Arc::clone(&self.rpcs),
@@ -119,13 +118,7 @@ impl Gateway {
             return Err(Error::BadReply("the call ended without a reply".into()));
         };
         let text = transcoder.encode(&rpc.output, message, ["", ""]).await?;
-        let length = text.len();
-        let mut response = Response::new(if length <= LONG_BYTES {
-            Body::from(text)
-        } else {
-            Body::from_stream(self.rpcs.lend(&transcoder.peer, text))
-        });
-        (response.headers_mut()).insert(header::CONTENT_LENGTH, length.into());
+        let mut response = transcoder.respond(text);
         v3_stream::set_headers(&mut response);
         Ok(response)
     }

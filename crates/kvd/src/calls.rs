@@ -84,7 +84,6 @@ impl Rpcs for ThroughGateway {
         peer: PeerInfo,
         messages: Messages,
     ) -> BoxFuture<'static, Result<Messages, Status>> {
-        // A certificate does not identify a user here.
         let peer = PeerInfo {
             gateway: true,
             ..peer

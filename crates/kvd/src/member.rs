@@ -173,6 +173,10 @@ impl Member for ServedMember {
         Box::pin(async move { Ok(folders::folders(&self.member, client, query).await?) })
     }
 
+    fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {
+        Box::pin(async move { Ok(self.member.lease_at(key, revision).await?) })
+    }
+
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
         Box::pin(async move {
             let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision));

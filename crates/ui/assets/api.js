@@ -25,7 +25,7 @@ export class ApiError extends Error {
   get needsUser() {
     return (
       this.code === UNAUTHENTICATED ||
-      /user name is empty|invalid auth token|revision of auth store is old/.test(this.message)
+      /user name is empty|invalid auth token|revision of auth store is old|CommonName of client/.test(this.message)
     );
   }
 

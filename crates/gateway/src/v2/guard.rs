@@ -3,15 +3,12 @@
 //! kvd's v2 API has no users of its own. It would bypass the permissions of v3, so only root may
 //! use it, with its password as HTTP basic authentication.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use http::{HeaderMap, header};
+use http::HeaderMap;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 use super::Api;
+use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::{audit, call};
-
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// The identity of an admitted caller.
 pub(super) enum Passed {
@@ -28,7 +25,7 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
     if !api.member.auth_enabled() {
         return Some(Passed::Anybody);
     }
-    let (name, password) = credentials(headers)?;
+    let (name, password) = basic_credentials(headers)?;
     if name != "root" {
         return None;
     }
@@ -43,15 +40,4 @@ pub(super) async fn admit(api: &Api, headers: &HeaderMap) -> Option<Passed> {
             None
         }
     }
-}
-
-fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
-    let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-    let (scheme, encoded) = value.split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") {
-        return None;
-    }
-    let decoded = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
-    let (name, password) = decoded.split_once(':')?;
-    Some((name.to_owned(), password.to_owned()))
 }

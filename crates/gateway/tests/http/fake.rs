@@ -128,6 +128,10 @@ impl Member for FakeMember {
         })
     }
 
+    fn lease_at(&self, _: bytes::Bytes, _: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {
+        Box::pin(async { Ok(0) })
+    }
+
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
         Box::pin(async move {
             match revision {

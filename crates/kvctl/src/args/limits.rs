@@ -94,21 +94,7 @@ fn count(text: &str) -> Result<u64, String> {
 
 /// Reads bytes, or a number with a unit.
 fn size(text: &str) -> Result<u64, String> {
-    let wrong = || "give a size such as 4096, 500kB, 200MB or 1.5GiB".to_owned();
-    let end = text.find(|it: char| !it.is_ascii_digit() && it != '.');
-    let (number, unit) = text.split_at(end.unwrap_or(text.len()));
-    let unit = unit.trim_start().to_ascii_lowercase();
-    let unit = unit.strip_suffix('b').unwrap_or(&unit);
-    let (letter, base) = match unit.strip_suffix('i') {
-        Some(letter) if !letter.is_empty() => (letter, 1024_f64),
-        _ => (unit, 1000.0),
-    };
-    let power = (0..)
-        .zip(["", "k", "m", "g", "t"])
-        .find(|(_, it)| *it == letter);
-    let bytes = number.parse::<f64>().map_err(|_| wrong())? * base.powi(power.ok_or_else(wrong)?.0);
-    let is_valid = (bytes == 0.0 || bytes >= 1.0) && bytes < i64::MAX as f64;
-    is_valid.then_some(bytes.round() as u64).ok_or_else(wrong)
+    kvd_api::amounts::parse_size(text).ok_or_else(|| kvd_api::amounts::SIZE_ADVICE.to_owned())
 }
 
 /// Renames the `--user` that names the limited user of `limit set` or `limit delete`. `sorted` has the names

@@ -15,6 +15,7 @@ pub mod folders;
 pub(crate) mod full;
 mod gauges;
 pub mod health;
+mod key_lease;
 pub(crate) mod leaderless;
 pub(crate) mod lease_link;
 pub(crate) mod off_thread;

@@ -155,21 +155,17 @@ async fn a_certificates_name_is_the_user_except_through_the_gateway() -> Result<
     let reason = refusal(wrong.put("k", "v").await);
     ensure!(reason == "etcdserver: invalid auth token", "{reason}");
 
-    // An HTTP connection may come from a proxy. So a certificate with a name is refused, in etcd's
-    // words. One without a name is accepted but identifies no user.
+    // An HTTP connection may come from a proxy. So under /v3 only a token identifies a user.
     let token = bob.token.as_deref().context("bob's token")?;
     let header = format!("Authorization: {token}\r\n");
     let identity = setup.identity("alice")?;
-    for headers in ["", &header] {
+    for (headers, answer) in [
+        ("", "CommonName of client sending a request against gateway"),
+        ("Authorization: wrong.1\r\n", "invalid auth token"),
+        (&header, "\"count\":\"1\""),
+    ] {
         let reply = post(&identity, second, headers).await?;
-        ensure!(
-            reply.starts_with("HTTP/1.1 400")
-                && reply.contains(
-                    "CommonName of client sending a request against gateway will be ignored and \
-                     not used as expected"
-                ),
-            "{reply}"
-        );
+        ensure!(reply.contains(answer), "{reply}");
     }
     let nameless = setup.identity("")?;
     let reply = post(&nameless, second, "").await?;

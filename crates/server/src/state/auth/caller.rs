@@ -68,12 +68,12 @@ impl Credentials {
 
     /// Returns the name in a client's certificate, if it may stand for a user.
     ///
-    /// It counts only with `--client-cert-auth`, and never through the gateway, where the certificate may
-    /// belong to a proxy.
+    /// It counts only with `--client-cert-auth`. Through the gateway it counts only under `/v1/kv`, because
+    /// the certificate may belong to a proxy for etcd's routes.
     pub fn name(peer: &PeerInfo, by_certificate: bool) -> Option<Arc<str>> {
         let name = peer.common_name.as_ref();
-        let name = name.filter(|name| by_certificate && !peer.gateway && !name.is_empty());
-        name.cloned()
+        let counts = by_certificate && (!peer.gateway || peer.logs_in_by_certificate);
+        name.filter(|name| counts && !name.is_empty()).cloned()
     }
 }
 

@@ -1,0 +1,91 @@
+//! `/v1/kv`: the keys of the store, without base64.
+//!
+//! ```text
+//! PUT /v1/kv/app/color   If-Match: "2"   red
+//!   browser   refuses the pages of other sites
+//!   query     reads the key, the parameters and the conditions
+//!   read, write, watch   make etcd's messages, and the answer
+//!   session   calls the RPCs as the client's user
+//! ```
+//!
+//! So permissions, quotas, rate limits, the audit log and a migration apply as they do for gRPC.
+
+mod browser;
+mod lease;
+mod problem;
+mod query;
+mod read;
+mod session;
+mod watch;
+mod write;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use http::{Method, StatusCode};
+
+use crate::member::Member;
+use crate::v3::Gateway;
+use problem::Result;
+pub(crate) use query::is_watch;
+use query::{Operation, Query};
+use session::{Session, TokenCache};
+
+/// The path before the key and its slash.
+pub(crate) const PATH: &str = "/v1/kv";
+
+struct Rest {
+    gateway: Arc<Gateway>,
+    member: Arc<dyn Member>,
+    /// The value of `--cors`.
+    origins: BTreeSet<String>,
+    tokens: TokenCache,
+}
+
+/// Creates the routes. The pages of `origins` may call them.
+pub(crate) fn router(
+    gateway: Arc<Gateway>,
+    member: Arc<dyn Member>,
+    origins: BTreeSet<String>,
+) -> Router {
+    let rest = Rest {
+        gateway,
+        member,
+        origins,
+        tokens: TokenCache::new(),
+    };
+    Router::new()
+        .route(PATH, any(serve))
+        .route(&format!("{PATH}/"), any(serve))
+        .route("/v1/kv/{*key}", any(serve))
+        .with_state(Arc::new(rest))
+}
+
+async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {
+    match browser::admit(&request, &rest.origins) {
+        Ok(origin) => browser::protect(answer(&rest, request).await.into_response(), origin),
+        Err(problem) => browser::protect(problem.into_response(), None),
+    }
+}
+
+async fn answer(rest: &Rest, request: Request) -> Result<Response> {
+    if request.method() == Method::OPTIONS {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let (head, transcoder, body) = rest.gateway.open(request);
+    // First, because a client that is sending may miss an early answer.
+    let value = body.whole().await?;
+    let query = Query::read(&head)?;
+    let mut session = Session::open(head, transcoder, &*rest.member, &rest.tokens).await?;
+    match query.operation {
+        Operation::Get => read::get(&mut session, &query).await,
+        Operation::List => read::list(&mut session, query).await,
+        Operation::Watch => watch::watch(&mut session, &query).await,
+        Operation::Put => write::put(&mut session, &query, &value).await,
+        Operation::Delete => write::delete(&mut session, &query).await,
+    }
+}

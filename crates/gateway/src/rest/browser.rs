@@ -1,0 +1,79 @@
+//! Keeps other sites away from the keys, and keeps browsers from running a value.
+//!
+//! A browser adds its client certificate and a remembered password to the requests of any page. So only an
+//! origin that `--cors` names may call. The default, `*`, names none.
+
+use std::collections::BTreeSet;
+
+use axum::extract::Request;
+use axum::response::Response;
+use http::{HeaderValue, StatusCode, header};
+
+use super::problem::{METHODS, Problem, Result};
+
+const PROTECTION: [(&str, &str); 4] = [
+    ("cache-control", "no-store"),
+    (
+        "content-security-policy",
+        "sandbox; default-src 'none'; frame-ancestors 'none'",
+    ),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+/// It has no `Access-Control-Allow-Credentials`, so a page must send a password or token of its own.
+const CORS: [(&str, &str); 3] = [
+    ("access-control-allow-methods", METHODS),
+    (
+        "access-control-allow-headers",
+        "authorization, content-type, if-match, if-none-match, last-event-id",
+    ),
+    ("access-control-expose-headers", "etag"),
+];
+
+/// Returns the origin of the calling page if it is one of `origins`, and `None` if no other site calls.
+///
+/// Errors: any other site calls.
+pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
+    let origin = request.headers().get(header::ORIGIN);
+    if origin.is_some_and(|origin| origins.iter().any(|listed| origin == listed)) {
+        return Ok(origin.cloned());
+    }
+    let is_own = match request.headers().get("sec-fetch-site") {
+        Some(site) => site == "same-origin" || site == "none",
+        // Browsers send that header only with TLS, or to loopback.
+        None => origin.is_none_or(|origin| is_same_host(request, origin)),
+    };
+    if is_own {
+        return Ok(None);
+    }
+    Err(Problem::new(
+        StatusCode::FORBIDDEN,
+        "the request comes from a page of another site: name its origin in --cors",
+    ))
+}
+
+fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
+    let Some((_, host)) = origin.to_str().unwrap_or_default().split_once("://") else {
+        return false;
+    };
+    request
+        .headers()
+        .get(header::HOST)
+        .is_some_and(|own| own == host)
+        || request.uri().authority().is_some_and(|own| own == host)
+}
+
+/// Adds the headers of every answer, and lets the pages of `origin` read it.
+pub(super) fn protect(mut response: Response, origin: Option<HeaderValue>) -> Response {
+    let headers = response.headers_mut();
+    for (name, value) in PROTECTION {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    if let Some(origin) = origin {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        for (name, value) in CORS {
+            headers.insert(name, HeaderValue::from_static(value));
+        }
+    }
+    response
+}

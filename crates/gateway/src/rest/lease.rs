@@ -1,0 +1,77 @@
+//! The leases of `?ttl`.
+//!
+//! Each put gets a new lease, and the lease that it replaces is revoked. So no lease is ever renewed, a put
+//! that fails prolongs nothing, and two puts at once cannot revoke the lease that the key ends up with.
+//!
+//! The ID tells such a lease from those of other clients, on any member and without stored state: its low 24
+//! bits are random, and the others are a hash of those and of the key.
+
+use bytes::Bytes;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use sha2::{Digest, Sha256};
+
+use super::problem::Result;
+use super::session::Session;
+
+const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
+const TIME_TO_LIVE: &str = "/etcdserverpb.Lease/LeaseTimeToLive";
+const RANDOM_BITS: i64 = (1 << 24) - 1;
+
+/// Returns the ID for a key that has the random bits of `seed`.
+fn id_for(key: &[u8], seed: i64) -> i64 {
+    let random = seed & RANDOM_BITS;
+    let digest = Sha256::new_with_prefix(random.to_be_bytes())
+        .chain_update(key)
+        .finalize();
+    let hash = i64::from_be_bytes(std::array::from_fn(|index| digest[index]));
+    (hash & i64::MAX & !RANDOM_BITS) | random
+}
+
+/// Grants a lease for one put of `key`.
+pub(super) async fn grant(
+    session: &mut Session<'_>,
+    key: &[u8],
+    ttl: i64,
+) -> Result<LeaseGrantResponse> {
+    loop {
+        let request = LeaseGrantRequest {
+            ttl,
+            id: id_for(key, rand::random()),
+        };
+        match session.ask(GRANT, &request).await {
+            Err(problem) if problem.is(WireError::LeaseAlreadyExists) => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Releases the lease that `key` lost at `revision`, if it is one of `?ttl`.
+pub(super) async fn release_replaced(session: &mut Session<'_>, key: &Bytes, revision: i64) {
+    match session.member.lease_at(key.clone(), revision - 1).await {
+        Ok(id) if id == id_for(key, id) => release(session, id).await,
+        Ok(_) => {}
+        Err(status) => tracing::debug!(%status, "the lease of a replaced value is left to expire"),
+    }
+}
+
+/// Revokes a lease, unless a client has attached a key to it. A failure does not change the answer to the
+/// write, because the lease expires by itself.
+pub(super) async fn release(session: &mut Session<'_>, id: i64) {
+    if let Err(problem) = revoke_if_empty(session, id).await {
+        tracing::debug!(id, ?problem, "an unused lease is left to expire");
+    }
+}
+
+async fn revoke_if_empty(session: &mut Session<'_>, id: i64) -> Result<()> {
+    let request = LeaseTimeToLiveRequest { id, keys: true };
+    let lease: LeaseTimeToLiveResponse = session.ask(TIME_TO_LIVE, &request).await?;
+    if lease.ttl >= 0 && lease.keys.is_empty() {
+        session.call(REVOKE, &LeaseRevokeRequest { id }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! The errors of `/v1/kv`: HTTP's status, and a message that ends with the remedy.
+
+use axum::response::{IntoResponse, Response};
+use http::{HeaderValue, StatusCode, header};
+use kvd_api::error::WireError;
+use serde_json::json;
+use tonic::Code;
+
+use crate::error::{Error, JSON, http_status};
+
+pub(super) type Result<T> = std::result::Result<T, Problem>;
+
+/// The methods of `/v1/kv`.
+pub(super) const METHODS: &str = "GET, HEAD, PUT, DELETE";
+const CHALLENGE: &str = "Basic realm=\"kvd\", charset=\"UTF-8\"";
+const TOO_LARGE: (StatusCode, &str) = (
+    StatusCode::PAYLOAD_TOO_LARGE,
+    "send a smaller value, or raise --max-request-bytes",
+);
+
+/// A request that has failed.
+#[derive(Debug)]
+pub(super) struct Problem {
+    pub(super) status: StatusCode,
+    message: String,
+}
+
+impl Problem {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Problem {
+        Problem {
+            status,
+            message: message.into(),
+        }
+    }
+
+    pub(super) fn invalid(message: impl Into<String>) -> Problem {
+        Problem::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    pub(super) fn no_such_key() -> Problem {
+        Problem::new(
+            StatusCode::NOT_FOUND,
+            "the key does not exist: check its leading slash, or add ?prefix for the keys that begin with it",
+        )
+    }
+
+    /// The key is not as `If-Match` or `If-None-Match` require.
+    pub(super) fn mismatch() -> Problem {
+        Problem::new(
+            StatusCode::PRECONDITION_FAILED,
+            "the key is not as If-Match or If-None-Match require: get it again for its ETag",
+        )
+    }
+
+    pub(super) fn is(&self, error: WireError) -> bool {
+        wire_error(&self.message) == Some(error)
+    }
+
+    /// Returns false if the request may have changed the store, or may do so later.
+    pub(super) fn is_refusal(&self) -> bool {
+        self.status.is_client_error() || self.status == StatusCode::INSUFFICIENT_STORAGE
+    }
+
+    /// Returns the body as one line.
+    pub(super) fn to_json(&self) -> String {
+        format!(
+            "{}\n",
+            json!({ "status": self.status.as_u16(), "error": self.message })
+        )
+    }
+}
+
+/// Returns the error of etcd's table that a text names. A quota adds its cause to that, and a watch its code.
+pub(super) fn wire_error(text: &str) -> Option<WireError> {
+    let named = WireError::ALL
+        .iter()
+        .filter_map(|error| Some((text.find(error.message())?, *error)));
+    named
+        .min_by_key(|(position, _)| *position)
+        .map(|(_, error)| error)
+}
+
+fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
+    use WireError::*;
+    match (wire_error(&error.to_string()), error.code()) {
+        (Some(UserNameIsEmpty), _) => (
+            StatusCode::UNAUTHORIZED,
+            "log in with a password (curl -u), a bearer token or a client certificate",
+        ),
+        (Some(AuthFailed), _) => (StatusCode::UNAUTHORIZED, "check the name and the password"),
+        (Some(InvalidAuthToken | RevisionOfAuthStoreIsOld), _) => (
+            StatusCode::UNAUTHORIZED,
+            "get a new token from /v3/auth/authenticate, or send the password (curl -u)",
+        ),
+        (Some(PermissionDenied), _) => (
+            StatusCode::FORBIDDEN,
+            "the user needs a role with these keys, see `kvctl role grant-permission`",
+        ),
+        (Some(Compacted), _) => (
+            StatusCode::GONE,
+            "read the current keys, and go on from their revision",
+        ),
+        (Some(FutureRevision), _) => (StatusCode::BAD_REQUEST, "give an earlier revision, or none"),
+        (Some(NoSpace), _) => (
+            StatusCode::INSUFFICIENT_STORAGE,
+            "delete keys and compact, or raise the quota; `kvctl doctor` names the steps",
+        ),
+        (Some(RequestIsTooLarge), _) => TOO_LARGE,
+        (Some(TooLargeLeaseTtl), _) => (StatusCode::BAD_REQUEST, "give a shorter ttl"),
+        (Some(AnswerTooLong), _) => (StatusCode::BAD_REQUEST, "add a limit"),
+        _ if matches!(
+            error,
+            Error::BodyTooLarge { .. } | Error::MessageTooLarge { .. }
+        ) =>
+        {
+            TOO_LARGE
+        }
+        (Some(TooManyRequests), _) | (_, Code::ResourceExhausted) => (
+            StatusCode::TOO_MANY_REQUESTS,
+            "try again later, or ask for less; `kvctl limit list` shows the rate limits",
+        ),
+        (Some(NotSupportedForLearner | RequestedLeaseNotFound), _)
+        | (_, Code::Unavailable | Code::DeadlineExceeded | Code::DataLoss | Code::Cancelled) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "try again, also at another member; a write may have been applied",
+        ),
+        (_, Code::InvalidArgument) => (StatusCode::BAD_REQUEST, "see /openapi.json"),
+        (_, code) => (http_status(code), "run `kvctl doctor`"),
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Problem {
+        let (status, remedy) = status_and_remedy(&error);
+        Problem::new(status, format!("{error}: {remedy}"))
+    }
+}
+
+impl From<tonic::Status> for Problem {
+    fn from(status: tonic::Status) -> Problem {
+        Error::from(status).into()
+    }
+}
+
+impl From<prost::DecodeError> for Problem {
+    fn from(error: prost::DecodeError) -> Problem {
+        Error::BadReply(error.to_string()).into()
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let mut response =
+            (self.status, [(header::CONTENT_TYPE, JSON)], self.to_json()).into_response();
+        let (name, value) = match self.status {
+            StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, CHALLENGE),
+            StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, METHODS),
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+                (header::RETRY_AFTER, "1")
+            }
+            _ => return response,
+        };
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+        response
+    }
+}

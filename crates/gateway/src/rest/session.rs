@@ -1,0 +1,182 @@
+//! Calls the member's RPCs as the user of one request.
+//!
+//! A token is passed on, and a certificate counts only without an `Authorization` header. A password is
+//! exchanged for a token, which later requests with that password use again. The member checks the token in
+//! each call, and a change of the password ends it. So the cache needs no rules of its own.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderValue, header};
+use kvd_api::call::PeerInfo;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
+use parking_lot::Mutex;
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::problem::{Result, wire_error};
+use crate::call::{self, Replies};
+use crate::error::{self, Error};
+use crate::login::{AUTHENTICATE, basic_credentials};
+use crate::member::Member;
+use crate::transcoder::Transcoder;
+
+/// Number of tokens at which the cache is emptied.
+const TOKENS_MAX: usize = 4096;
+/// Most logins for one call. Each change of users or roles outdates a JSON web token.
+const LOGINS_MAX: usize = 3;
+
+/// Tokens by the salted digest of a name and its correct password.
+pub(super) struct TokenCache {
+    salt: [u8; 32],
+    tokens: Mutex<HashMap<[u8; 32], HeaderValue>>,
+}
+
+impl TokenCache {
+    pub(super) fn new() -> TokenCache {
+        TokenCache {
+            salt: rand::random(),
+            tokens: Mutex::default(),
+        }
+    }
+
+    fn digest(&self, login: &AuthenticateRequest) -> [u8; 32] {
+        Sha256::new_with_prefix(self.salt)
+            .chain_update(login.encode_to_vec())
+            .finalize()
+            .into()
+    }
+
+    fn get(&self, login: &AuthenticateRequest) -> Option<HeaderValue> {
+        let digest = self.digest(login);
+        self.tokens.lock().get(&digest).cloned()
+    }
+
+    fn insert(&self, login: &AuthenticateRequest, token: HeaderValue) {
+        let digest = self.digest(login);
+        let mut tokens = self.tokens.lock();
+        if tokens.len() >= TOKENS_MAX {
+            tokens.clear();
+        }
+        tokens.insert(digest, token);
+    }
+}
+
+/// The client of one request.
+pub(super) struct Session<'a> {
+    /// The head of the request, with a token in place of a password.
+    pub(super) head: Parts,
+    pub(super) transcoder: Transcoder,
+    pub(super) member: &'a dyn Member,
+    login: Option<AuthenticateRequest>,
+    tokens: &'a TokenCache,
+}
+
+impl<'a> Session<'a> {
+    /// Logs in if the request has a password without a token in the cache.
+    pub(super) async fn open(
+        mut head: Parts,
+        transcoder: Transcoder,
+        member: &'a dyn Member,
+        tokens: &'a TokenCache,
+    ) -> Result<Session<'a>> {
+        if let Some(peer) = head.extensions.get_mut::<PeerInfo>() {
+            peer.logs_in_by_certificate = !head.headers.contains_key(header::AUTHORIZATION);
+        }
+        let login = basic_credentials(&head.headers)
+            .map(|(name, password)| AuthenticateRequest { name, password });
+        let token = login.as_ref().and_then(|login| tokens.get(login));
+        let mut session = Session {
+            head,
+            transcoder,
+            member,
+            login,
+            tokens,
+        };
+        if let Some(token) = token {
+            session.head.headers.insert(header::AUTHORIZATION, token);
+        } else if member.auth_enabled() {
+            session.log_in().await?;
+        }
+        Ok(session)
+    }
+
+    /// Exchanges the password, if there is one, for a token.
+    async fn log_in(&mut self) -> Result<()> {
+        let Some(login) = &self.login else {
+            return Ok(());
+        };
+        let reply = match self.call_once(AUTHENTICATE, login).await {
+            Err(error)
+                if wire_error(&error.to_string())
+                    == Some(WireError::AuthenticationIsNotEnabled) =>
+            {
+                return Ok(());
+            }
+            outcome => outcome?.0,
+        };
+        let token = HeaderValue::try_from(AuthenticateResponse::decode(reply)?.token)
+            .map_err(|error| Error::BadReply(error.to_string()))?;
+        self.tokens.insert(login, token.clone());
+        self.head.headers.insert(header::AUTHORIZATION, token);
+        Ok(())
+    }
+
+    /// Calls an RPC. Returns its first reply, which holds the memory for the answer, and the others.
+    pub(super) async fn call(
+        &mut self,
+        rpc: &str,
+        request: &impl Message,
+    ) -> Result<(Bytes, Replies)> {
+        for _ in 0..LOGINS_MAX {
+            match self.call_once(rpc, request).await {
+                // The refused call had no effect.
+                Err(error) if self.login.is_some() && is_about_token(&error) => {
+                    self.log_in().await?
+                }
+                outcome => return Ok(outcome?),
+            }
+        }
+        Ok(self.call_once(rpc, request).await?)
+    }
+
+    /// Calls an RPC with one reply.
+    pub(super) async fn ask<M: Message + Default>(
+        &mut self,
+        rpc: &str,
+        request: &impl Message,
+    ) -> Result<M> {
+        Ok(M::decode(self.call(rpc, request).await?.0)?)
+    }
+
+    async fn call_once(
+        &self,
+        rpc: &str,
+        request: &impl Message,
+    ) -> error::Result<(Bytes, Replies)> {
+        let size = request.encoded_len();
+        let max = self.transcoder.max_message_bytes;
+        if size > max {
+            return Err(Error::MessageTooLarge { size, max });
+        }
+        let message = call::one(request.encode_to_vec().into());
+        let mut replies = call::call(&self.transcoder.rpcs, rpc, &self.head, message, None).await?;
+        match replies.next().await? {
+            Some(first) => Ok((first, replies)),
+            None => Err(Error::BadReply("the call ended without a reply".into())),
+        }
+    }
+}
+
+fn is_about_token(error: &Error) -> bool {
+    matches!(
+        wire_error(&error.to_string()),
+        Some(
+            WireError::InvalidAuthToken
+                | WireError::RevisionOfAuthStoreIsOld
+                | WireError::UserNameIsEmpty
+        )
+    )
+}

@@ -1,0 +1,137 @@
+//! Puts and deletes. With a condition they are transactions.
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header;
+use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kvd_api::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp,
+    TxnRequest, TxnResponse, request_op, response_op,
+};
+use serde_json::json;
+
+use super::lease;
+use super::problem::{Problem, Result};
+use super::query::{Query, Tag, etag};
+use super::session::Session;
+use crate::error::Error;
+use crate::v1::answer;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+const TXN: &str = "/etcdserverpb.KV/Txn";
+
+pub(super) async fn put(
+    session: &mut Session<'_>,
+    query: &Query,
+    value: &Bytes,
+) -> Result<Response> {
+    let mut request = PutRequest {
+        key: query.key.clone(),
+        value: value.clone(),
+        ..PutRequest::default()
+    };
+    let mut body = json!({});
+    if let Some(ttl) = query.ttl_seconds {
+        let granted = lease::grant(session, &query.key, ttl).await?;
+        request.lease = granted.id;
+        body["ttl"] = granted.ttl.into();
+    }
+    let new_lease = request.lease;
+    let outcome = if query.has_condition() {
+        let operation = request_op::Request::RequestPut(request);
+        write_if(session, query, operation)
+            .await
+            .map(|reply| reply.header)
+    } else {
+        session
+            .ask(PUT, &request)
+            .await
+            .map(|reply: PutResponse| reply.header)
+    };
+    if new_lease != 0 && outcome.as_ref().is_err_and(Problem::is_refusal) {
+        lease::release(session, new_lease).await;
+    }
+    let revision = outcome?.unwrap_or_default().revision;
+    lease::release_replaced(session, &query.key, revision).await;
+    body["revision"] = revision.into();
+    Ok(([(header::ETAG, etag(revision))], answer(&body)).into_response())
+}
+
+pub(super) async fn delete(session: &mut Session<'_>, query: &Query) -> Result<Response> {
+    let (key, range_end) = query.bounds();
+    let request = DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: false,
+    };
+    let (header, deleted) = if query.has_condition() {
+        let mut reply = write_if(
+            session,
+            query,
+            request_op::Request::RequestDeleteRange(request),
+        )
+        .await?;
+        match reply
+            .responses
+            .pop()
+            .and_then(|operation| operation.response)
+        {
+            Some(response_op::Response::ResponseDeleteRange(deletion)) => {
+                (reply.header, deletion.deleted)
+            }
+            _ => return Err(Error::BadReply("a deletion has no reply".into()).into()),
+        }
+    } else {
+        let reply: DeleteRangeResponse = session.ask(DELETE, &request).await?;
+        (reply.header, reply.deleted)
+    };
+    let revision = header.unwrap_or_default().revision;
+    if !query.is_prefix {
+        if deleted == 0 {
+            return Err(Problem::no_such_key());
+        }
+        lease::release_replaced(session, &query.key, revision).await;
+    }
+    Ok(answer(&json!({ "revision": revision, "deleted": deleted })))
+}
+
+/// Runs `operation` if the conditions hold.
+async fn write_if(
+    session: &mut Session<'_>,
+    query: &Query,
+    operation: request_op::Request,
+) -> Result<TxnResponse> {
+    // A key that does not exist has the mod revision 0.
+    let required = query.if_match.map(|tag| match tag {
+        Tag::Any => (CompareResult::NotEqual, 0),
+        Tag::Revision(revision) => (CompareResult::Equal, revision),
+    });
+    let excluded = query.if_none_match.map(|tag| match tag {
+        Tag::Any => (CompareResult::Equal, 0),
+        Tag::Revision(revision) => (CompareResult::NotEqual, revision),
+    });
+    let compares = required
+        .into_iter()
+        .chain(excluded)
+        .map(|(result, revision)| Compare {
+            result: result.into(),
+            target: CompareTarget::Mod.into(),
+            key: query.key.clone(),
+            target_union: Some(TargetUnion::ModRevision(revision)),
+            ..Compare::default()
+        });
+    let request = TxnRequest {
+        compare: compares.collect(),
+        success: vec![RequestOp {
+            request: Some(operation),
+        }],
+        failure: Vec::new(),
+    };
+    let reply: TxnResponse = session.ask(TXN, &request).await?;
+    if reply.succeeded {
+        Ok(reply)
+    } else {
+        Err(Problem::mismatch())
+    }
+}
