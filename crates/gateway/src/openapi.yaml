@@ -361,6 +361,26 @@ paths:
                       required: [name, keys, bytes, history_bytes]
                       properties:
                         {name: *bytes, keys: *integer, bytes: *integer, history_bytes: *integer, value_bytes: *integer}
+  /v1/view:
+    post:
+      operationId: ViewValue
+      summary: Show a value of Kubernetes as YAML
+      tags: [Keys]
+      parameters:
+        - {name: show_secrets, in: query, schema: *flag, description: Shows the data of a Secret.}
+        - {name: salt, in: query, schema: *integer, description: Goes into the marks of hidden values.}
+      requestBody: {content: {application/octet-stream: {}}}
+      responses:
+        default: *error
+        '200':
+          description: The object, or null for any other value.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [object]
+                properties:
+                  object: {type: [object, 'null'], properties: {yaml: *text, title: *text, is_secret: *flag}}
   /v1/quotas:
     get:
       operationId: GetQuotas

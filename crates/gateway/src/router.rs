@@ -101,6 +101,7 @@ pub fn client_router(
         let routes = paths
             .iter()
             .fold(Router::new(), |r, path| r.route(path, any(serve_v3)));
+        let routes = routes.route("/v1/view", any(v1::view::view));
         router = router.merge(routes.with_state(gateway));
         router = router.route("/openapi.json", any(openapi::serve));
     }

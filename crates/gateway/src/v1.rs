@@ -14,6 +14,7 @@
 //! | `/v1/busiest` | the busiest prefixes, users and addresses | `Operations.Busiest` |
 //! | `/v1/follow` | the cluster that this one follows; below it, the take-over | `Operations.Follow` |
 //! | `/v1/snapshot` | the file that `etcdctl snapshot save` writes | `Maintenance.Snapshot` |
+//! | `/v1/view` | a value of Kubernetes as YAML | `Maintenance.Status` |
 //!
 //! To check a permission, an RPC that needs it is called in process, with the credentials of the request.
 //! If it refuses them, its error is the answer.
@@ -22,6 +23,7 @@ mod keys;
 mod members;
 mod operations;
 mod snapshot;
+pub(crate) mod view;
 
 use std::sync::Arc;
 

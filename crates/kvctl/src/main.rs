@@ -10,7 +10,6 @@ mod args;
 mod commands;
 mod failure;
 mod go_text;
-mod kubernetes;
 mod print;
 mod profiles;
 mod v2;

@@ -681,6 +681,12 @@ async fn a_playground_is_gone_with_its_signal() -> Result<()> {
     };
     let put = shell.run(&format!("put a --cacert={authorities}"), "1")?;
     ensure!(put.ends_with("OK\n"), "{put}");
+    playground.wait_log("Ctrl-C", LONG).await?;
+    let log = playground.log();
+    let (_, rest) = log.split_once("m0 is process ").context("the process")?;
+    let pid = rustix::process::Pid::from_raw(rest.split('.').next().unwrap_or(rest).parse()?);
+    rustix::process::kill_process(pid.context("an ID")?, Signal::KILL)?;
+    playground.wait_log("m0 has exited", LONG).await?;
     playground.signal(Signal::INT)?;
     let status = playground.wait_exit(LONG).await?;
     assert_eq!(status.code(), Some(0), "{}", playground.log());

@@ -156,3 +156,29 @@ fn the_script_for_kubernetes_keeps_a_ca_that_openssl_has_made() -> Result<()> {
     ensure!(!output.contains("The CA expires"), "{output}");
     Ok(())
 }
+
+#[test]
+#[ignore = "needs openssl"]
+fn certificates_pass_strict_checks_and_renewals_keep_what_openssl_wrote() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let lines = "
+        kvctl certs member m0 10.0.0.1; kvctl certs user ann
+        kvctl certs user ann 2>&1 | grep 'Reusing the existing key'
+        openssl verify -x509_strict -CAfile certs/ca.crt certs/*.crt
+
+        make() { name=$1; shift; openssl req -x509 -newkey rsa:2048 -nodes -days 9 \
+            -keyout $name.key -out $name.crt -subj /O=one/O=two/CN=$name \"$@\"; }
+        make ca -addext keyUsage=critical,keyCertSign -addext 'nameConstraints=permitted;DNS:example.com'
+        make app -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
+            -addext subjectAltName=URI:spiffe://a/b -addext authorityKeyIdentifier=keyid,issuer:always
+        cat certs/ca.crt >>ca.crt; mkdir old; cp *.crt old
+        kvctl certs renew ca app --dir=.; kvctl certs user bob --dir=.
+        show() { openssl x509 -in $1 -noout -text -certopt no_serial,no_validity,no_sigdump
+            grep -c BEGIN $1; }
+        for file in ca.crt app.crt; do
+            show old/$file >before; show $file | diff before - >&2
+            openssl x509 -in $file -checkend 9000000
+        done
+        for ca in ca.crt old/ca.crt; do openssl verify -x509_strict -CAfile $ca old/app.crt app.crt bob.crt; done";
+    succeed(folder.path(), lines).map(drop)
+}

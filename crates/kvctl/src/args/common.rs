@@ -36,3 +36,12 @@ pub(crate) struct Ignored {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
 }
+
+/// Reads a number of bytes, which may have a unit.
+pub(super) fn byte_count(text: &str) -> Result<i64, String> {
+    decimal(text).or_else(|error| {
+        kvd_api::amounts::parse_size(text)
+            .map(u64::cast_signed)
+            .ok_or(error)
+    })
+}

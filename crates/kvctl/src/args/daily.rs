@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use kvd_viewer::{Schema, Viewer};
 
 use super::common::{Ignored, decimal, revision};
+use crate::failure::Failure;
 use crate::go_text::duration;
 use crate::profiles::Profile;
 
@@ -18,6 +20,9 @@ pub(crate) struct HistoryArgs {
     /// Show what changed in each value instead of the whole value
     #[arg(long)]
     pub(crate) diff: bool,
+    /// List only the deletions, a line for each revision
+    #[arg(long)]
+    pub(crate) deleted: bool,
     /// Maximum number of changes, newest first; 0 for all
     #[arg(long, value_name = "int", default_value = "0", value_parser = decimal)]
     pub(crate) limit: i64,
@@ -30,12 +35,34 @@ pub(crate) struct HistoryArgs {
 // The flags about objects of Kubernetes.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ViewArgs {
-    /// Protobuf descriptor set with the names of the fields of Kubernetes objects
+    /// Protobuf descriptor set for Kubernetes objects whose fields are not built in
     #[arg(long, value_name = "string")]
     pub(crate) schema: Option<PathBuf>,
     /// Show the data of Kubernetes Secrets
     #[arg(long)]
     pub(crate) show_secrets: bool,
+}
+
+impl ViewArgs {
+    /// Returns a viewer that shows values as the flags say.
+    pub(crate) fn viewer(&self) -> Result<Viewer, Failure> {
+        let mut schema = Schema::default();
+        if let Some(file) = &self.schema {
+            let name = file.display();
+            let encoded = std::fs::read(file)
+                .map_err(|error| Failure::bad_args(format!("{name}: {error}")))?;
+            schema = Schema::from_descriptors(&encoded).ok_or_else(|| {
+                Failure::bad_args(format!(
+                    "{name}: this is no descriptor set: make one with protoc --descriptor_set_out"
+                ))
+            })?;
+        }
+        Ok(Viewer {
+            schema,
+            shows_secrets: self.show_secrets,
+            salt: rand::random(),
+        })
+    }
 }
 
 // The flags that name a backup. A doc comment would replace the help of the commands that have them.
@@ -84,7 +111,7 @@ pub(crate) struct DiffArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "revert [options] --to=<revision|time> [prefix]")]
+#[command(override_usage = "revert [options] (--to=<revision|time> | --undo=<revision>) [prefix]")]
 pub(crate) struct RevertArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
@@ -96,6 +123,9 @@ pub(crate) struct RevertArgs {
         hide_default_value = true
     )]
     pub(crate) to: String,
+    /// Undo the changes of this one revision, and keep all later ones
+    #[arg(long, value_name = "int", value_parser = revision)]
+    pub(crate) undo: Option<i64>,
     /// Bring back deleted keys, and leave all others as they are
     #[arg(long)]
     pub(crate) only_deleted: bool,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use kvd_client::TlsOptions;
 
-use super::common::decimal;
+use super::common::byte_count;
 use crate::failure::Failure;
 use crate::go_text::duration;
 
@@ -53,11 +53,11 @@ pub(crate) struct Globals {
     pub(crate) keepalive_timeout: Duration,
     /// client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
-          value_parser = decimal, allow_hyphen_values = true)]
+          value_parser = byte_count, allow_hyphen_values = true)]
     pub(crate) max_request_bytes: i64,
     /// client-side response receive limit in bytes (if 0, it defaults to "math.MaxInt32")
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
-          value_parser = decimal, allow_hyphen_values = true)]
+          value_parser = byte_count, allow_hyphen_values = true)]
     pub(crate) max_recv_bytes: i64,
     /// disable transport security for client connections
     #[arg(long, global = true, hide = true, default_value = "true")]

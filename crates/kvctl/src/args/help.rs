@@ -11,6 +11,18 @@ use crate::go_text::quote::quote;
 const OPTIONS_HINT: &str =
     "Use \"kvctl options\" for a list of global command-line options (applies to all commands).\n";
 
+const EXAMPLES: &str = "
+Examples:
+  kvctl playground                  # a cluster to try things on
+  kvctl put app/color blue
+  kvctl get app/ --prefix
+  kvctl watch app/ --prefix
+  kvctl diff app/ --from=10m        # the changes of the last ten minutes
+  kvctl --endpoints=10.0.0.1:2379 member list -w table
+  kvctl doctor                      # problems of the cluster, with remedies
+
+";
+
 /// Names of commands are padded to at least this width.
 const NAMES_WIDTH: usize = 11;
 
@@ -161,7 +173,12 @@ pub(super) fn of(path: &[&Command]) -> String {
         .or(command.get_about())
         .map(ToString::to_string)
         .unwrap_or_default();
-    let text = format!("{}\n\n{}{OPTIONS_HINT}", about.trim_end(), usage(path));
+    let examples = if path.len() == 1 { EXAMPLES } else { "" };
+    let text = format!(
+        "{}\n\n{}{examples}{OPTIONS_HINT}",
+        about.trim_end(),
+        usage(path)
+    );
     match command.get_name() {
         // The man page consists of the help of all commands, and must have the global flags.
         "options" => format!("{text}\n{}", options()),

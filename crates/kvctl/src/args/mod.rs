@@ -40,7 +40,6 @@ pub(crate) use common::{revision, time_to_live};
 pub(crate) use daily::{
     BackupSource, CopyArgs, DiffArgs, DoctorArgs, EditArgs, Encoding, ExportArgs, FindArgs,
     HistoryArgs, ImportArgs, PlaygroundArgs, ProfileCommand, RevertArgs, TopArgs, TreeArgs,
-    ViewArgs,
 };
 pub(crate) use environment::{Environment, variable};
 pub(crate) use globals::{Discovery, Files, Globals};

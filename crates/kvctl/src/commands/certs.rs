@@ -4,9 +4,11 @@
 //! because a user who reached it could do everything.
 
 mod authority;
+mod content;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use kvd_api::escape::shell_word;
@@ -95,10 +97,13 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
     }
     for name in names.iter().filter(|name| *name != CA) {
         check_name(name)?;
-        let subject = authority.subject(name)?;
-        let subject = subject
-            .ok_or_else(|| Failure::error(format!("{} is missing", authority.file(name, "crt"))))?;
-        authority.issue(name, &subject, validity)?;
+        if authority.subject(name)?.is_none() {
+            return Err(Failure::error(format!(
+                "{} is missing",
+                authority.file(name, "crt")
+            )));
+        }
+        authority.renew(name, validity)?;
         writeln!(
             to.err,
             "Renewed {} for {} days.",
@@ -141,6 +146,14 @@ fn issue(
             "{} is of another kind: choose another name",
             files[0]
         )));
+    }
+    if Path::new(&files[1]).exists() {
+        writeln!(
+            to.err,
+            "Reusing the existing key {}. If it has leaked, a new certificate does not help: see \
+             docs/tls.md#after-a-key-has-leaked.",
+            files[1]
+        )?;
     }
     authority.issue(name, subject, validity)?;
     writeln!(to.err, "Made {} for {} days.", files[0], args.days)?;

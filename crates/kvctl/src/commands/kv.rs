@@ -9,6 +9,7 @@ use kvd_client::{
     DeleteOptions, Error, GetOptions, PutOptions, RangeResponse, SortOrder, SortTarget, Span,
     WireError,
 };
+use kvd_viewer::Viewer;
 use prost::Message as _;
 
 use super::{Session, bytes, daily, is_serializable, progress};
@@ -16,7 +17,6 @@ use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
 use crate::failure::{Failure, Outcome};
 use crate::go_text::number;
 use crate::go_text::quote::quote;
-use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Time in which the user can interrupt a range delete.
@@ -62,7 +62,7 @@ pub(super) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         ));
     }
     if args.pretty {
-        prettify(&mut answer, &Viewer::new(&args.view)?)?;
+        prettify(&mut answer, &args.view.viewer()?)?;
     }
     session.printer.get(to, &answer)
 }

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use kvd_client::pb::ResponseHeader;
 use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
+use kvd_viewer::Viewer;
 use tokio::sync::{OnceCell, mpsc};
 
 use super::child;
@@ -18,7 +19,6 @@ use crate::args::{Globals, WatchArgs, watch_line};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::argify::argify;
 use crate::go_text::quote::quote;
-use crate::kubernetes::Viewer;
 use crate::print::{Streams, Watched};
 
 /// Most responses that wait to be printed, of all watches together.
@@ -48,7 +48,7 @@ pub(super) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     let display = Display {
         session: &session,
         by_line: args.diff,
-        viewer: Viewer::new(&args.view)?,
+        viewer: args.view.viewer()?,
         replays: args.rev > 0,
         times: OnceCell::new(),
     };
@@ -228,7 +228,7 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
     let display = Display {
         session: &session,
         by_line: args.diff,
-        viewer: Viewer::new(&args.view)?,
+        viewer: args.view.viewer()?,
         replays: true,
         times: OnceCell::new(),
     };

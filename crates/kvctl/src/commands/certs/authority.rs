@@ -16,20 +16,27 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use kvd_tls::Certificate;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SerialNumber,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, SerialNumber,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use x509_parser::extensions::ParsedExtension;
 
+use super::content::Content;
 use crate::failure::{Failure, Outcome};
 
 /// The name of the CA's files.
 pub(super) const CA: &str = "ca";
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_COMMON_NAME: &str = "kvd-ca";
+const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_END: &str = "-----END CERTIFICATE-----";
+const PEM_LINE_BYTES: usize = 48;
 const CA_DAYS: u32 = 3653;
 /// A certificate is valid a little earlier than it was made, because clocks differ.
 const BACKDATED: Duration = Duration::from_secs(3600);
@@ -66,9 +73,7 @@ impl Authority {
             .create(dir)
             .map_err(failed(dir))?;
         let key = read_or_make_key(&path(dir, CA, "key"))?;
-        let certificate = own_parameters(CA_COMMON_NAME)
-            .self_signed(&key)
-            .map_err(failed(dir))?;
+        let certificate = own_parameters().self_signed(&key).map_err(failed(dir))?;
         write(&path(dir, CA, "crt"), &certificate.pem(), 0o644)?;
         Ok(true)
     }
@@ -147,38 +152,90 @@ impl Authority {
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         let key = read_or_make_key(&path(&self.dir, name, "key"))?;
-        let issuer = Issuer::new(self.parameters(), &self.key);
-        let certificate = parameters.signed_by(&key, &issuer).map_err(failed(&file))?;
-        self.check(certificate.der())?;
-        write(&file, &certificate.pem(), 0o644)
+        let content = self.content(parameters, &key)?;
+        write(
+            &file,
+            &format!("{PEM_BEGIN}{}{PEM_END}\n", self.sign(content)?),
+            0o644,
+        )
+    }
+
+    /// Gives a certificate a new validity, and keeps its key, names and extensions.
+    pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
+        let file = path(&self.dir, name, "crt");
+        let mut content = Content::of(&read_certificate(&file)?.0).map_err(failed(&file))?;
+        let fresh = self.content(parameters(name, validity), &self.key)?;
+        // The certificates that a CA has signed may name its serial number.
+        if name != CA {
+            content.add_authority_key_id(&fresh);
+            content.serial = fresh.serial;
+        }
+        content.algorithm = fresh.algorithm;
+        content.validity = fresh.validity;
+        // The file may go on with a chain, or with other CAs.
+        let text = fs::read_to_string(&file).map_err(failed(&file))?;
+        let (before, rest) = text.split_once(PEM_BEGIN).unwrap_or_default();
+        let (_, after) = rest.split_once(PEM_END).unwrap_or_default();
+        let mode = fs::metadata(&file)
+            .map_err(failed(&file))?
+            .permissions()
+            .mode();
+        write(
+            &file,
+            &format!("{before}{PEM_BEGIN}{}{PEM_END}{after}", self.sign(content)?),
+            mode,
+        )
     }
 
     /// Renews the CA's certificate. What it has signed stays valid.
     pub(super) fn renew_own(&mut self) -> Outcome {
         let file = path(&self.dir, CA, "crt");
-        let certificate = self
-            .parameters()
-            .self_signed(&self.key)
-            .map_err(failed(&file))?;
-        self.check(certificate.der())?;
-        write(&file, &certificate.pem(), 0o644)?;
+        if !kvd_tls::has_issued(&self.der, &self.der) {
+            return Err(failed(&file)(
+                "it is not self-signed: renew it with the CA that has signed it",
+            ));
+        }
+        self.renew(CA, DAY * CA_DAYS)?;
         (self.der, self.certificate) = read_certificate(&file)?;
         Ok(())
     }
 
-    fn parameters(&self) -> CertificateParams {
-        own_parameters(self.certificate.common_name.as_deref().unwrap_or_default())
+    /// Returns the content of a new certificate, which names this CA exactly as the CA names itself.
+    fn content(
+        &self,
+        mut parameters: CertificateParams,
+        key: &KeyPair,
+    ) -> Result<Content, Failure> {
+        let file = path(&self.dir, CA, "crt");
+        let (_, own) = x509_parser::parse_x509_certificate(&self.der).map_err(failed(&file))?;
+        let mut issuer = own_parameters();
+        for extension in own.extensions() {
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {
+                issuer.key_identifier_method = KeyIdMethod::PreSpecified(id.0.to_vec());
+                parameters.use_authority_key_identifier_extension = true;
+            }
+        }
+        let draft = parameters
+            .signed_by(key, &Issuer::new(issuer, &self.key))
+            .map_err(failed(&file))?;
+        let mut content = Content::of(draft.der()).map_err(failed(&file))?;
+        content.issuer = own.subject().as_raw().to_vec();
+        Ok(content)
     }
 
-    /// Refuses a new certificate that no one would accept with the CA's file.
-    fn check(&self, issued: &CertificateDer<'_>) -> Outcome {
-        match kvd_tls::has_issued(&self.der, issued) {
-            true => Ok(()),
-            false => Err(failed(&self.dir)(
-                "ca.key does not belong to ca.crt, or the CA's subject has more than a common name: use \
-                 another --dir",
-            )),
+    /// Signs a certificate. Returns the lines between the marks of PEM.
+    fn sign(&self, content: Content) -> Result<String, Failure> {
+        let der = CertificateDer::from(content.sign(&self.key).map_err(failed(&self.dir))?);
+        if !kvd_tls::has_issued(&self.der, &der) {
+            return Err(failed(&self.dir)(
+                "ca.key does not belong to ca.crt: use another --dir",
+            ));
         }
+        let lines: String = der
+            .chunks(PEM_LINE_BYTES)
+            .map(|line| STANDARD.encode(line) + "\n")
+            .collect();
+        Ok(format!("\n{lines}"))
     }
 }
 
@@ -196,8 +253,8 @@ fn parameters(common_name: &str, validity: Duration) -> CertificateParams {
     parameters
 }
 
-fn own_parameters(common_name: &str) -> CertificateParams {
-    let mut parameters = parameters(common_name, DAY * CA_DAYS);
+fn own_parameters() -> CertificateParams {
+    let mut parameters = parameters(CA_COMMON_NAME, DAY * CA_DAYS);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     parameters

@@ -6,20 +6,21 @@ use std::io::IsTerminal as _;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
+use kvd_viewer::Viewer;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::from_backup::{Backup, Cluster};
+use super::from_backup::{BACKUP_HINT, Backup, Cluster};
 use super::hunks::hunks;
 use super::pages::Pages;
+use super::times::past_or_oldest_revision;
 use super::{
-    EventTimes, Session, as_json, counted, excerpt, is_short, key_text, notify, past_revision,
-    prefix, revision, wants_json,
+    EventTimes, Session, as_json, counted, excerpt, is_short, key_text, notify, prefix, revision,
+    wants_json,
 };
 use crate::args::{DiffArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
-use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Number of keys whose values are read at the same time.
@@ -108,6 +109,27 @@ pub(super) async fn since_backup(
     }
 }
 
+/// Returns the changes that one revision has made below a prefix.
+pub(super) async fn of_revision(
+    client: &Client,
+    backup: Option<&Backup>,
+    prefix: &[u8],
+    revision: i64,
+    to: &mut Streams<'_>,
+) -> Result<Differences, Failure> {
+    let Some(backup) = backup else {
+        return compare(client, prefix, revision - 1, revision, true).await;
+    };
+    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
+    let older = backup
+        .state(&(revision - 1).to_string(), bounds.clone(), to)
+        .await?;
+    Ok(Differences::of(
+        older,
+        backup.state(&revision.to_string(), bounds, to).await?,
+    ))
+}
+
 /// Reads no values: pairs with the same revision are the same.
 async fn between(
     client: &Client,
@@ -177,6 +199,28 @@ impl Differences {
         }
     }
 
+    /// Makes the current pairs the newer ones. Removes and returns the changes whose keys have another value
+    /// by now.
+    pub(super) async fn take_superseded(
+        &mut self,
+        client: &Client,
+    ) -> Result<Vec<Change>, Failure> {
+        let reads = stream::iter(std::mem::take(&mut self.changes)).map(|change| async move {
+            let current = client.get(&change.key, GetOptions::new()).await?.kvs.pop();
+            Ok::<_, Failure>((change, current))
+        });
+        let mut reads = reads.buffered(READS_AT_ONCE);
+        let mut superseded = Vec::new();
+        while let Some((change, after)) = reads.try_next().await? {
+            if after.as_ref().map(|kv| &kv.value) == change.after.as_ref().map(|kv| &kv.value) {
+                self.changes.push(Change { after, ..change });
+            } else {
+                superseded.push(change);
+            }
+        }
+        Ok(superseded)
+    }
+
     /// Reads the values, and drops the keys that have the same one at both revisions.
     async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
         let reads = stream::iter(self.changes).map(|mut change| async move {
@@ -215,12 +259,13 @@ pub(in super::super) async fn diff(
     }
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
-    let (viewer, with_values) = (Viewer::new(&args.view)?, !args.keys_only);
+    let (viewer, with_values) = (args.view.viewer()?, !args.keys_only);
     let client = &Session::open(globals, to).await?.client;
     let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
     if let Some(backup) = &backup {
         backup.warn(client, to).await?;
     }
+    let mut remark = None;
     let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
             let bounds = Span::Prefix.bounds(prefix.into());
@@ -229,7 +274,8 @@ pub(in super::super) async fn diff(
         }
         Some(backup) => since_backup(client, &backup, &prefix, &args.from, to).await?,
         None => {
-            let from = past_revision(client, &prefix, &args.from).await?;
+            let from;
+            (from, remark) = past_or_oldest_revision(client, &prefix, &args.from).await?;
             let until = revision(client, &prefix, &args.to).await?;
             compare(client, &prefix, from, until, with_values).await?
         }
@@ -246,6 +292,9 @@ pub(in super::super) async fn diff(
             continue;
         }
         write_change(change, with_values.then_some(&viewer), to)?;
+    }
+    if let Some(remark) = remark {
+        notify(to, &format!("{remark}\n{}", BACKUP_HINT.trim_end()))?;
     }
     let summary = summary(&difference.changes);
     notify(

@@ -1,6 +1,7 @@
 //! find: the keys that contain a text in their name or their value.
 
 use kvd_client::KeyValue;
+use kvd_viewer::Viewer;
 use serde_json::json;
 
 use super::pages::Pages;
@@ -8,7 +9,6 @@ use super::{Session, as_json, bytes, counted, excerpt, key_text, notify, prefix,
 use crate::args::{FindArgs, Globals};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
-use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 pub(in super::super) async fn find(
@@ -21,7 +21,7 @@ pub(in super::super) async fn find(
     };
     let json = wants_json(globals)?;
     let (text, prefix) = (bytes(text).to_ascii_lowercase(), prefix(below)?);
-    let viewer = Viewer::new(&args.view)?;
+    let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, 0);
     if args.keys_only {

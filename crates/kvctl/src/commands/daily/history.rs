@@ -3,17 +3,19 @@
 use std::collections::HashMap;
 
 use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
+use kvd_viewer::Viewer;
 use serde_json::json;
 
 use super::changes::{write_difference, write_indented};
 use super::from_backup::{self, Backup, Changes, Cluster};
 use super::replay::{replay, span};
 use super::times::Times;
-use super::{Session, as_json, bytes, excerpt, folder_hint, key_text, notify, size, wants_json};
+use super::{
+    Session, as_json, bytes, excerpt, folder_hint, key_text, name_keys, notify, size, wants_json,
+};
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
-use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// A change, with the pair before it.
@@ -33,7 +35,7 @@ pub(in super::super) async fn history(
         return Err(Failure::bad_args("history needs one argument as key"));
     };
     let json = wants_json(globals)?;
-    let (key, viewer) = (bytes(key), Viewer::new(&args.view)?);
+    let (key, viewer) = (bytes(key), args.view.viewer()?);
     let is_folder = key.ends_with(b"/");
     let Changes {
         events,
@@ -47,6 +49,14 @@ pub(in super::super) async fn history(
         }
         None => from_server(&Session::open(globals, to).await?.client, &key).await?,
     };
+    let count = usize::try_from(args.limit)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .unwrap_or(usize::MAX);
+    if args.deleted {
+        show_deletions(&events, &times, count, json, to)?;
+        return notify_of_compaction(compacted, to);
+    }
     // The values of the keys so far.
     let mut values = HashMap::new();
     let mut changes = Vec::with_capacity(events.len());
@@ -66,14 +76,61 @@ pub(in super::super) async fn history(
     if changes.is_empty() {
         return Err(no_changes(&key, compacted));
     }
-    let most = usize::try_from(args.limit).unwrap_or(0);
-    let count = if most == 0 { changes.len() } else { most };
     for change in changes.iter().rev().take(count) {
         match json {
             true => writeln!(to.out, "{}", to_json(change, is_folder))?,
             false => show(change, is_folder, args.diff, &viewer, to)?,
         }
     }
+    notify_of_compaction(compacted, to)
+}
+
+/// Prints a line for each of the last `count` revisions that have deleted keys.
+fn show_deletions(
+    events: &[Event],
+    times: &Times,
+    count: usize,
+    json: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let deletions = events
+        .iter()
+        .filter(|event| event.r#type() == EventType::Delete);
+    let pairs: Vec<&KeyValue> = deletions.filter_map(|event| event.kv.as_ref()).collect();
+    if pairs.is_empty() {
+        return notify(to, "Nothing was deleted.");
+    }
+    for deleted in pairs
+        .chunk_by(|a, b| a.mod_revision == b.mod_revision)
+        .rev()
+        .take(count)
+    {
+        let revision = deleted[0].mod_revision;
+        let time = times.at(revision);
+        let keys = Vec::from_iter(deleted.iter().map(|kv| &kv.key));
+        if json {
+            let keys = Vec::from_iter(keys.iter().map(|key| as_json(key)));
+            writeln!(
+                to.out,
+                "{}",
+                json!({ "revision": revision, "time": time, "keys": keys })
+            )?;
+        } else {
+            let time = time.map_or_else(String::new, |time| format!(" at {time}"));
+            writeln!(
+                to.out,
+                "revision {revision}{time}: {}",
+                name_keys(&keys, "deleted")
+            )?;
+        }
+    }
+    notify(
+        to,
+        "`kvctl revert PREFIX --undo=REVISION` undoes one of them.",
+    )
+}
+
+fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome {
     match compacted {
         Some(at) => notify(to, &format!("Changes before revision {at} are compacted.")),
         None => Ok(()),

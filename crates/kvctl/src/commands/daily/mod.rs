@@ -150,10 +150,15 @@ fn excerpt_of(bytes: &[u8], characters: usize) -> String {
 
 /// Says which keys were treated in a special way, if there are any. It names the first ones.
 fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -> Outcome {
-    const NAMED: usize = 3;
     if keys.is_empty() {
         return Ok(());
     }
+    notify(to, &name_keys(keys, what))
+}
+
+/// Returns `5 keys WHAT: a, b, c, …`.
+fn name_keys(keys: &[impl AsRef<[u8]>], what: &str) -> String {
+    const NAMED: usize = 3;
     let names: Vec<String> = keys
         .iter()
         .take(NAMED)
@@ -161,7 +166,7 @@ fn notify_of_keys(to: &mut Streams<'_>, keys: &[impl AsRef<[u8]>], what: &str) -
         .collect();
     let more = if keys.len() > NAMED { ", …" } else { "" };
     let count = counted(keys.len() as u64, "key");
-    notify(to, &format!("{count} {what}: {}{more}", names.join(", ")))
+    format!("{count} {what}: {}{more}", names.join(", "))
 }
 
 /// Writes a line to standard error, after all data that was written before.

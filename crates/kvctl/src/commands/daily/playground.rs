@@ -17,32 +17,73 @@ use crate::print::Streams;
 
 /// Time for the cluster to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks for a certificate.
+/// Time between two looks for a certificate, or for a member that has exited.
 const LOOK: Duration = Duration::from_millis(50);
 const MEMBERS_MAX: i64 = 9;
+/// The port that clients use without a flag.
+const DEFAULT_PORT: u16 = 2379;
 
-/// The members. Ends them when dropped.
-struct Members(Vec<Child>);
+/// The running members with their names. Ends them when dropped.
+struct Members(Vec<(String, Child)>);
 
 impl Members {
     /// Names the process of each member, so that the user can stop or pause it.
     fn processes(&self) -> String {
-        let name =
-            |(number, child): (usize, &Child)| format!("m{number} is process {}", child.id());
-        let names: Vec<String> = self.0.iter().enumerate().map(name).collect();
-        names.join(", ")
+        let names = self
+            .0
+            .iter()
+            .map(|(name, child)| format!("{name} is process {}", child.id()));
+        Vec::from_iter(names).join(", ")
+    }
+
+    /// Waits until a member exits. Returns a sentence about it, and the last line of its log.
+    async fn next_exit(&mut self, folder: &Path) -> Result<String, Failure> {
+        loop {
+            for index in 0..self.0.len() {
+                if let Some(status) = self.0[index].1.try_wait()? {
+                    let (name, _) = self.0.remove(index);
+                    let log = std::fs::read_to_string(folder.join(format!("{name}.log")));
+                    let log = log.unwrap_or_else(|error| error.to_string());
+                    let last = log.lines().last().unwrap_or_default();
+                    return Ok(format!(
+                        "{name} has exited ({status}). {name}.log ends with:\n  {last}"
+                    ));
+                }
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// Reports each member that exits, until a signal comes.
+    async fn supervise(
+        &mut self,
+        folder: &Path,
+        signals: &mut Signals,
+        to: &mut Streams<'_>,
+    ) -> Outcome {
+        while !self.0.is_empty() {
+            tokio::select! {
+                // Ctrl-C also reaches the members.
+                biased;
+                _ = signals.next() => return Ok(()),
+                exit = self.next_exit(folder) => notify(to, &exit?)?,
+            }
+        }
+        notify(to, "No member runs. Ctrl-C removes the logs and the data.")?;
+        signals.next().await;
+        Ok(())
     }
 }
 
 impl Drop for Members {
     fn drop(&mut self) {
-        for child in &mut self.0 {
+        for (_, child) in &mut self.0 {
             if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
                 // This fails if the member has ended.
                 let _ = kill_process(pid, Signal::TERM);
             }
         }
-        for child in &mut self.0 {
+        for (_, child) in &mut self.0 {
             drop(child.wait());
         }
     }
@@ -59,15 +100,12 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
         .tempdir()?;
     let mut signals = Signals::new()?;
     let ports = ports(2 * args.members.unsigned_abs() as usize)?;
-    let urls: Vec<String> = ports
-        .iter()
-        .map(|port| {
-            format!(
-                "{}://127.0.0.1:{port}",
-                if args.tls { "https" } else { "http" }
-            )
-        })
-        .collect();
+    let scheme = if args.tls { "https" } else { "http" };
+    let urls = Vec::from_iter(
+        ports
+            .iter()
+            .map(|port| format!("{scheme}://127.0.0.1:{port}")),
+    );
     let (clients, peers) = urls.split_at(urls.len() / 2);
     let cluster: Vec<String> = peers
         .iter()
@@ -77,14 +115,15 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
     let mut members = Members(Vec::new());
     for (number, (client, peer)) in clients.iter().zip(peers).enumerate() {
         let name = format!("m{number}");
-        members.0.push(start(
+        let child = start(
             folder.path(),
             &name,
             client,
             peer,
             &cluster.join(","),
             args.tls,
-        )?);
+        )?;
+        members.0.push((name, child));
     }
     let authorities = args.tls.then(|| folder.path().join("ca.crt"));
     let ready = async {
@@ -98,6 +137,7 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
     };
     tokio::select! {
         outcome = ready => outcome?,
+        exit = members.next_exit(folder.path()) => return Err(Failure::error(exit?)),
         _ = signals.next() => return Ok(()),
     }
     let count = counted(clients.len() as u64, "member");
@@ -115,8 +155,7 @@ pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams
     let page = format!("The web UI is at {}/ui/.", clients[0]);
     let end = "Ctrl-C ends the cluster and removes its data.";
     notify(to, &format!("{page} {end}"))?;
-    signals.next().await;
-    Ok(())
+    members.supervise(folder.path(), &mut signals, to).await
 }
 
 /// Waits until all members have made their certificates, and copies them into one file.
@@ -143,9 +182,13 @@ async fn trust(folder: &Path, members: usize, authorities: &Path) -> Result<(), 
     Ok(std::fs::write(authorities, all)?)
 }
 
-/// Returns free ports. They are free until another program takes them.
+/// Returns free ports, the default one first if it is free. They are free until another program takes them.
 fn ports(count: usize) -> Result<Vec<u16>, Failure> {
-    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0"));
+    let default = TcpListener::bind(("127.0.0.1", DEFAULT_PORT))
+        .into_iter()
+        .map(Ok);
+    let others = std::iter::repeat_with(|| TcpListener::bind("127.0.0.1:0"));
+    let listeners = default.chain(others).take(count);
     // All are held until the last one is known, so that none comes twice.
     let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
     let ports = listeners

@@ -1,4 +1,4 @@
-//! revert: writes the keys and values of an earlier revision again.
+//! revert: writes the keys and values of an earlier revision again, or undoes one revision.
 //!
 //! Each key is written only if it has not changed since it was compared. A key with a lease belongs to a
 //! running program, such as the holder of a lock. Without its lease it would stay for ever, and deleting it
@@ -7,8 +7,9 @@
 use std::collections::hash_map::{Entry, HashMap};
 
 use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
+use kvd_viewer::Viewer;
 
-use super::changes::{Change, compare, since_backup};
+use super::changes::{Change, compare, of_revision, since_backup};
 use super::from_backup::{Backup, Cluster};
 use super::hunks::hunks;
 use super::times::Point;
@@ -16,7 +17,6 @@ use super::{Session, confirm, counted, excerpt, key_text, past_revision, prefix}
 use crate::args::{Globals, RevertArgs};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
-use crate::kubernetes::Viewer;
 use crate::print::Streams;
 
 /// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
@@ -41,26 +41,35 @@ pub(in super::super) async fn revert(
     args: &RevertArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    if args.to.is_empty() {
-        return Err(Failure::bad_args(
-            "revert needs --to=REVISION or --to=TIME, such as 10m; `kvctl history KEY` lists both",
-        ));
-    }
+    check_target(args)?;
     let prefix = prefix(&args.words)?;
-    let viewer = Viewer::new(&args.view)?;
+    let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
-    let point = Point::of(&args.to)?;
-    let mut difference = match &backup {
-        Some(backup) => since_backup(client, backup, &prefix, &args.to, to).await?,
-        None => {
+    let mut difference = match (args.undo, &backup) {
+        (Some(revision), _) => of_revision(client, backup.as_ref(), &prefix, revision, to).await?,
+        (None, Some(backup)) => since_backup(client, backup, &prefix, &args.to, to).await?,
+        (None, None) => {
             let then = past_revision(client, &prefix, &args.to).await?;
             compare(client, &prefix, then, 0, true).await?
         }
     };
     let then = difference.from;
-    let mut remarks = Vec::from_iter(point.explain(&args.to, then));
+    let mut remarks = Vec::new();
+    let (period, action) = match args.undo {
+        Some(revision) => (
+            format!("at revision {revision}"),
+            format!("Undoing revision {revision}"),
+        ),
+        None => {
+            remarks.extend(Point::of(&args.to)?.explain(&args.to, then));
+            (
+                format!("since revision {then}"),
+                format!("Going back to revision {then}"),
+            )
+        }
+    };
     if let Some(backup) = &backup {
         remarks.extend(backup.origin(client).await);
     }
@@ -74,21 +83,48 @@ pub(in super::super) async fn revert(
         } else {
             "has changed"
         };
-        return Ok(writeln!(
-            to.err,
-            "{remarks}Nothing {what} since revision {then}."
-        )?);
+        return Ok(writeln!(to.err, "{remarks}Nothing {what} {period}.")?);
+    }
+    if args.undo.is_some() {
+        let superseded = difference.take_superseded(client).await?;
+        list(to, "leave out", &superseded, |it| {
+            format!("{}: a later revision has changed it", key_text(&it.key))
+        })?;
     }
     let plan = Plan::new(client, difference.changes, args.with_leases).await?;
-    plan.show(then, &viewer, to)?;
+    plan.show(&action, &viewer, to)?;
     write!(to.err, "{remarks}")?;
+    confirm_and_write(client, plan, globals, args.yes, to).await
+}
+
+fn check_target(args: &RevertArgs) -> Outcome {
+    Err(Failure::bad_args(match (args.undo, args.to.is_empty()) {
+        (None, true) => {
+            "revert needs --to=REVISION or --to=TIME, such as 10m, or --undo=REVISION; `kvctl history KEY` \
+             lists both"
+        }
+        (Some(_), false) => {
+            "--to goes back to a revision, and --undo undoes one: choose one of them"
+        }
+        (Some(..2), _) => "--undo needs the revision of a write; `kvctl history KEY` lists them",
+        _ => return Ok(()),
+    }))
+}
+
+async fn confirm_and_write(
+    client: &Client,
+    plan: Plan,
+    globals: &Globals,
+    is_confirmed: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
     let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
         .into_iter()
         .flatten()
         .collect();
     let keys = counted(changes.len() as u64, "key");
     let question = globals.with_profile(&format!("Revert {keys}?"));
-    if !changes.is_empty() && !args.yes && !confirm(&question, to)? {
+    if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
         return Err(Failure::error(
             "nothing was written; --yes answers the question",
         ));
@@ -134,7 +170,7 @@ impl Plan {
     }
 
     /// Lists what will happen. What loses data comes first.
-    fn show(&self, revision: i64, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
+    fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
         let lease = |change: &Change| match (lease_of(&change.before), lease_of(&change.after)) {
             (0, 0) => String::new(),
             (0, _) => ", without its lease".to_owned(),
@@ -178,7 +214,7 @@ impl Plan {
         };
         Ok(writeln!(
             to.err,
-            "Going back to revision {revision} deletes {}, overwrites {} and restores {}.{left_out}",
+            "{action} deletes {}, overwrites {} and restores {}.{left_out}",
             counted(self.deleted.len() as u64, "key"),
             self.overwritten.len(),
             self.restored.len()

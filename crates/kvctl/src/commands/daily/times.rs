@@ -142,8 +142,9 @@ pub(in super::super) fn is_time(text: &str) -> bool {
 enum Place {
     /// A revision; 0 is the current one.
     At(i64),
-    /// Before the oldest revision with a known time. The text names the oldest revision that can be read.
-    Before(String),
+    /// Before the oldest revision with a known time. It has the oldest revision that can be read, and its
+    /// name.
+    Before(i64, String),
 }
 
 /// Finds a point. `key` is one that the user may read.
@@ -172,10 +173,10 @@ async fn find(client: &Client, key: &[u8], text: &str) -> Result<Place, Failure>
     };
     // A restored store lacks the times of its first revisions.
     let since = times.at(oldest).map(|time| format!(" of {time}"));
-    Ok(Place::Before(format!(
-        "revision {oldest}{}",
-        since.unwrap_or_default()
-    )))
+    Ok(Place::Before(
+        oldest,
+        format!("revision {oldest}{}", since.unwrap_or_default()),
+    ))
 }
 
 /// Returns the first key for the empty prefix.
@@ -198,7 +199,7 @@ pub(in super::super) async fn revision(
 ) -> Result<i64, Failure> {
     match find(client, key, text).await? {
         Place::At(revision) => Ok(revision),
-        Place::Before(oldest) => Err(Failure::error(format!(
+        Place::Before(_, oldest) => Err(Failure::error(format!(
             "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
         ))),
     }
@@ -217,6 +218,30 @@ pub(super) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Re
     }
 }
 
+/// As [`past_revision`], but a time before the history gives the oldest revision, with a sentence that says
+/// so.
+pub(super) async fn past_or_oldest_revision(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<(i64, Option<String>), Failure> {
+    if !is_time(text) {
+        return Ok((past_revision(client, key, text).await?, None));
+    }
+    let (first, name) = match find(client, key, text).await? {
+        Place::Before(first, name) => (first, name),
+        Place::At(0) => return Ok((current_revision(client, key).await?, None)),
+        // The server may know the time of a compacted revision.
+        Place::At(revision) => match oldest(client, non_empty(key)).await {
+            Some(first) if first > revision => (first, format!("revision {first}")),
+            _ => return Ok((revision, None)),
+        },
+    };
+    let remark =
+        format!("{text}: {BEGINS_LATER}, so these are the changes since the oldest {name}.");
+    Ok((first, Some(remark)))
+}
+
 /// Returns the revision that was current at a time, or `None` if the history begins later.
 pub(in super::super) async fn revision_to_compact(
     client: &Client,
@@ -225,7 +250,7 @@ pub(in super::super) async fn revision_to_compact(
     Ok(match find(client, b"", time).await? {
         Place::At(0) => Some(current_revision(client, b"").await?),
         Place::At(revision) => Some(revision),
-        Place::Before(_) => None,
+        Place::Before(..) => None,
     })
 }
 

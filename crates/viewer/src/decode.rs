@@ -32,12 +32,12 @@ pub(super) fn message(schema: &Schema, name: &str, fields: &Fields<'_>, depth: u
             }
             _ => values.swap_remove(0),
         };
-        // The API server also writes the fields that are not set.
-        if !value.is_null() && value != "" {
-            mapping.insert(
-                field.map_or(number.into(), |it| it.name.as_str().into()),
-                value,
-            );
+        let key = field.map_or(number.into(), |it| Value::from(it.name.as_str()));
+        match value {
+            Value::Mapping(inlined) if key == "" => mapping.extend(inlined),
+            // The API server also writes the fields that are not set.
+            _ if value.is_null() || value == "" => {}
+            _ => mapping.extend([(key, value)]),
         }
     }
     mapping
@@ -86,6 +86,7 @@ fn scalar(name: &str, fields: &Fields<'_>) -> Option<Value> {
         0 if is(".intstr.IntOrString") => fields.number(2).into(),
         _ if is(".intstr.IntOrString") => text(fields.bytes(3)),
         _ if is(".resource.Quantity") => text(fields.bytes(1)),
+        _ if is(".runtime.RawExtension") => serde_json::from_slice(fields.bytes(1)).ok()?,
         _ => return None,
     })
 }
@@ -95,7 +96,7 @@ fn is_text(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok_and(|text| !text.contains(is_odd))
 }
 
-fn text(bytes: &[u8]) -> Value {
+pub(super) fn text(bytes: &[u8]) -> Value {
     match is_text(bytes) {
         true => String::from_utf8_lossy(bytes).as_ref().into(),
         false => format!("base64:{}", STANDARD.encode(bytes)).into(),

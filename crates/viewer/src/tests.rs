@@ -3,8 +3,7 @@ use prost::encoding::{bytes, uint64};
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
-use super::Viewer;
-use crate::args::ViewArgs;
+use crate::{Schema, Viewer};
 
 fn field(number: u32, content: impl AsRef<[u8]>) -> Vec<u8> {
     let mut encoded = Vec::new();
@@ -26,18 +25,17 @@ fn object(api_version: &str, kind: &str, rest: &[u8]) -> Vec<u8> {
     .concat()
 }
 
-fn viewer(args: ViewArgs) -> Viewer {
-    Viewer::new(&args).unwrap()
-}
-
 #[test]
-fn fields_have_numbers_without_a_schema_and_names_with_one() {
+fn fields_have_the_built_in_names_or_those_of_a_schema() {
     let mut replicas = Vec::new();
     uint64::encode(1, &3, &mut replicas);
     let value = object("apps/v1", "Deployment", &field(2, replicas));
     let head = "apiVersion: apps/v1\nkind: Deployment\n";
-    let yaml = viewer(ViewArgs::default()).yaml(&value).unwrap();
-    assert_eq!(yaml, format!("{head}metadata:\n  name: web\n2:\n  1: 3\n"));
+    let yaml = Viewer::default().yaml(&value).unwrap();
+    assert_eq!(
+        yaml,
+        format!("{head}metadata:\n  name: web\nspec:\n  replicas: 3\n")
+    );
 
     let message = |name: &str, field: &str, number, kind: Type| DescriptorProto {
         name: Some(name.to_owned()),
@@ -54,18 +52,17 @@ fn fields_have_numbers_without_a_schema_and_names_with_one() {
         package: Some("k8s.io.api.apps.v1".to_owned()),
         message_type: vec![
             message("Deployment", "spec", 2, Type::Message),
-            message("Spec", "replicas", 1, Type::Int32),
+            message("Spec", "copies", 1, Type::Int32),
         ],
         ..Default::default()
     }];
-    let schema = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&schema, FileDescriptorSet { file }.encode_to_vec()).unwrap();
-    let named = viewer(ViewArgs {
-        schema: Some(schema.path().to_owned()),
-        ..ViewArgs::default()
-    });
+    let schema = Schema::from_descriptors(&FileDescriptorSet { file }.encode_to_vec()).unwrap();
+    let named = Viewer {
+        schema,
+        ..Viewer::default()
+    };
     let yaml = named.yaml(&value).unwrap();
-    assert!(yaml.ends_with("spec:\n  replicas: 3\n"), "{yaml}");
+    assert!(yaml.ends_with("spec:\n  copies: 3\n"), "{yaml}");
 }
 
 #[test]
@@ -78,8 +75,15 @@ fn secrets_are_hidden_but_their_changes_are_seen() {
         )
     };
     let json = br#"{"kind":"Secret","apiVersion":"v1","data":{"pw":"hunter2"}}"#;
-    let hiding = viewer(ViewArgs::default());
-    for value in [&secret("hunter2")[..], json] {
+    let hiding = Viewer::default();
+    for value in [
+        &secret("hunter2")[..],
+        json,
+        br#" {"apiVersion": "v1", "data": {"pw": "hunter2"}, "kind": "Secret"}"#,
+        b"\xd9\xd9\xf7\xa3Ddata\xa1Bpw\xd6Ghunter2DkindFSecretJapiVersionBv1",
+        b"apiVersion: v1\ndata:\n  pw: |\n    hunter2\n\n    hunter: 3\nkind: Secret\n\
+          metadata:\n  annotations:\n    copy: hunter2\nstringData: {a: hunter2}\n",
+    ] {
         let yaml = hiding.yaml(value).unwrap();
         assert!(
             yaml.contains("pw: <hidden") && !yaml.contains("hunter"),
@@ -90,10 +94,10 @@ fn secrets_are_hidden_but_their_changes_are_seen() {
         hiding.yaml(&secret("hunter2")),
         hiding.yaml(&secret("hunter3"))
     );
-    let showing = viewer(ViewArgs {
-        show_secrets: true,
-        ..ViewArgs::default()
-    });
+    let showing = Viewer {
+        shows_secrets: true,
+        ..Viewer::default()
+    };
     assert!(
         showing
             .yaml(&secret("hunter2"))
@@ -108,11 +112,45 @@ fn secrets_are_hidden_but_their_changes_are_seen() {
     assert_eq!(hiding.yaml(b"k8s\0 is no object"), None);
 }
 
+#[test]
+fn inlined_fields_and_unknown_kinds_are_shown() {
+    let volume = field(2, field(1, field(2, field(1, field(1, "/tmp")))));
+    let pod = Viewer::default()
+        .yaml(&object("v1", "Pod", &volume))
+        .unwrap();
+    assert!(pod.ends_with("  - hostPath:\n      path: /tmp\n"), "{pod}");
+    let other = Viewer::default()
+        .yaml(&object("x/v1", "Y", &field(2, "text")))
+        .unwrap();
+    assert!(other.ends_with("  name: web\n2: text\n"), "{other}");
+}
+
+#[test]
+fn custom_resources_look_the_same_in_each_encoding() {
+    let yaml = "apiVersion: a/v1\nkind: W\nmetadata:\n  name: w\nspec:\n- -2\n- 1.5\n- true\n";
+    let managed = yaml.replace("  name", "  managedFields:\n  - manager: x\n  name");
+    for value in [
+        managed.as_bytes(),
+        br#"{"apiVersion":"a/v1","kind":"W","metadata":{"name":"w"},"spec":[-2,1.5,true]}"#,
+        b"\xd9\xd9\xf7\xa4DkindAWDspec\x83\x21\xf9\x3e\0\xf5Hmetadata\xa1DnameAwJapiVersionDa/v1",
+    ] {
+        let view = Viewer::default().view(value).unwrap();
+        assert_eq!((&*view.yaml, &*view.title), (yaml, "W w"));
+    }
+    assert_eq!(Viewer::default().yaml(br#"{"apiVersion":"1"}"#), None);
+}
+
 proptest::proptest! {
+    #[test]
+    fn cbor_without_a_kind_is_no_object(content: Vec<u8>, depth in 0..300_usize) {
+        let value = [crate::cbor::MAGIC, &vec![0x81; depth], &content].concat();
+        proptest::prop_assert_eq!(Viewer::default().yaml(&value), None);
+    }
+
     #[test]
     fn any_content_is_shown(content: Vec<u8>, depth in 0..200) {
         let nested = (0..depth).fold(content, |inner, _| field(2, inner));
-        let yaml = viewer(ViewArgs::default()).yaml(&object("v1", "Pod", &nested));
+        let yaml = Viewer::default().yaml(&object("v1", "Pod", &nested));
         proptest::prop_assert!(yaml.is_some_and(|yaml| yaml.contains("kind: Pod")));
     }
 }

@@ -1,0 +1,100 @@
+//! The signed part of a certificate, as encoded fields (RFC 5280, 4.1).
+//!
+//! A renewal replaces a few fields and copies all others byte for byte. So it keeps the names and extensions
+//! of any tool, also those that kvctl cannot read.
+
+use rcgen::{KeyPair, SigningKey as _};
+use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, Tag};
+
+/// The first bytes of the fields `version` and `extensions`.
+const VERSION: u8 = 0xa0;
+const EXTENSIONS: u8 = 0xa3;
+/// The encoded OID of the extension `authorityKeyIdentifier`.
+const AUTHORITY_KEY_ID: &[u8] = &[6, 3, 0x55, 0x1d, 0x23];
+
+pub(super) struct Content {
+    /// Empty in version 1.
+    version: Vec<u8>,
+    pub(super) serial: Vec<u8>,
+    pub(super) algorithm: Vec<u8>,
+    pub(super) issuer: Vec<u8>,
+    pub(super) validity: Vec<u8>,
+    subject: Vec<u8>,
+    /// The public key, and unique identifiers if there are any.
+    key: Vec<u8>,
+    extensions: Vec<Vec<u8>>,
+}
+
+impl Content {
+    pub(super) fn of(certificate: &[u8]) -> ASN1Result<Content> {
+        let short = ASN1Error::new(ASN1ErrorKind::Eof);
+        let mut fields = elements(elements(certificate)?.first().ok_or(short)?)?;
+        let extensions = match fields.pop_if(|last| last.starts_with(&[EXTENSIONS])) {
+            Some(field) => elements(yasna::parse_der(&field, |it| it.read_tagged_der())?.value())?,
+            None => Vec::new(),
+        };
+        let mut fields = fields.into_iter().peekable();
+        Ok(Content {
+            version: fields
+                .next_if(|first| first.starts_with(&[VERSION]))
+                .unwrap_or_default(),
+            serial: fields.next().ok_or(short)?,
+            algorithm: fields.next().ok_or(short)?,
+            issuer: fields.next().ok_or(short)?,
+            validity: fields.next().ok_or(short)?,
+            subject: fields.next().ok_or(short)?,
+            key: fields.flatten().collect(),
+            extensions,
+        })
+    }
+
+    /// Takes the identifier of the CA's key from `other` if there is none. Strict clients require it.
+    pub(super) fn add_authority_key_id(&mut self, other: &Content) {
+        if !self.version.is_empty() && self.authority_key_id().is_none() {
+            self.extensions.extend(other.authority_key_id().cloned());
+        }
+    }
+
+    fn authority_key_id(&self) -> Option<&Vec<u8>> {
+        self.extensions.iter().find(|extension| {
+            elements(extension)
+                .is_ok_and(|parts| parts.first().is_some_and(|oid| oid == AUTHORITY_KEY_ID))
+        })
+    }
+
+    /// Returns the certificate. `key` must be one of the content's algorithm.
+    pub(super) fn sign(self, key: &KeyPair) -> Result<Vec<u8>, rcgen::Error> {
+        let mut fields = vec![
+            self.version,
+            self.serial,
+            self.algorithm.clone(),
+            self.issuer,
+            self.validity,
+            self.subject,
+            self.key,
+        ];
+        if !self.extensions.is_empty() {
+            let list = sequence(&self.extensions);
+            fields.push(yasna::construct_der(|it| {
+                it.write_tagged(Tag::context(3), |it| it.write_der(&list))
+            }));
+        }
+        let content = sequence(&fields);
+        let signature = key.sign(&content)?;
+        let bits =
+            yasna::construct_der(|it| it.write_bitvec_bytes(&signature, 8 * signature.len()));
+        Ok(sequence(&[content, self.algorithm, bits]))
+    }
+}
+
+fn elements(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
+    yasna::parse_der(sequence, |reader| {
+        reader.collect_sequence_of(|element| element.read_der())
+    })
+}
+
+fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
+    yasna::construct_der(|writer| {
+        writer.write_sequence(|it| it.next().write_der(&elements.concat()))
+    })
+}
