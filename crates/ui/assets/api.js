@@ -124,10 +124,11 @@ export function call(path, body = {}, signal, timeout = TIMEOUT_MS) {
 }
 
 export async function post(path, body, signal, timeout) {
+  const isRaw = body instanceof Uint8Array;
   const init = {
     method: 'POST',
-    body: JSON.stringify(body),
-    headers: { 'Content-Type': 'application/json' },
+    body: isRaw ? body : JSON.stringify(body),
+    headers: { 'Content-Type': isRaw ? 'application/octet-stream' : 'application/json' },
   };
   return JSON.parse(await read(await send(path, init, signal, timeout)));
 }

@@ -7,6 +7,7 @@ import { button, h, openDialog, pause, poll } from './dom.js';
 import * as keys from './keys.js';
 import * as leases from './leases.js';
 import * as metrics from './metrics.js';
+import * as runbooks from './runbooks.js';
 import * as users from './users.js';
 import { begin, mayAsk, session, showUser, signIn } from './session.js';
 import * as watch from './watch.js';
@@ -19,6 +20,7 @@ const VIEWS = [
   { name: 'leases', view: leases, data: true },
   { name: 'metrics', view: metrics },
   { name: 'users', view: users, data: true },
+  { name: 'runbooks', view: runbooks },
   // Reached from Keys.
   { name: 'changes', view: changes, data: true, inside: 'keys' },
 ];
@@ -176,7 +178,7 @@ function nextTheme() {
 }
 
 const SHORTCUTS = [
-  ['1 … 6', 'the views, from left to right'],
+  ['1 … 7', 'the views, from left to right'],
   ['/', 'go to the search field'],
   ['?', 'this help'],
   ['t', 'theme: system, light, dark'],

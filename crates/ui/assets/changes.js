@@ -2,12 +2,11 @@
 
 import * as api from './api.js';
 import { escape, fromBase64, keyAfter, prefixRange, toBase64, unescape } from './bytes.js';
-import { diffView } from './diff.js';
 import { button, confirm, count, field, h, plural, problemBox, toast } from './dom.js';
 import { link } from './keys.js';
 import { writesAtAll } from './session.js';
 import { knownTimes, oldestRevision, revisionAt, timeOf } from './times.js';
-import { comparable } from './value.js';
+import { valueDiff } from './value.js';
 
 const PAGE = 2_000;
 /** Maximum number of keys that are compared. More would take the browser too long. */
@@ -134,7 +133,7 @@ class ChangesView {
         const { signal } = this;
         const [before, after] = await Promise.all([api.getPair(key, { revision: this.from, signal }), api.getPair(key, { signal })]);
         const text = ({ pair }) => (pair ? fromBase64(pair.value) : new Uint8Array(0));
-        body.append(diffView(...comparable(text(before), text(after))), h('a', { href: link({ key }) }, 'Open the key'));
+        body.append(valueDiff(text(before), text(after)), h('a', { href: link({ key }) }, 'Open the key'));
       } catch (error) {
         if (!api.isAborted(error)) body.append(h('p', { class: 'notice error' }, api.explain(error)));
       }

@@ -5,6 +5,8 @@ import { size } from './bytes.js';
 import { count, h, poll, svg } from './dom.js';
 
 const INTERVAL_MS = 5_000;
+/** Time between two samples of a member. */
+const SAMPLE_SECONDS = 10;
 const WIDTH = 240;
 const HEIGHT = 64;
 /** Number of line styles in the style sheet. */
@@ -91,18 +93,45 @@ function chart(name, members, axis) {
   const latest = members.map(({ failure }, place) => (failure ? null : series[place].at(-1) ?? null));
   const known = latest.filter((value) => value !== null);
   const headline = known.length ? format(isSummed ? known.reduce((a, b) => a + b) : Math.max(...known)) : '–';
-  const each = members.map((member, place) => `${member.name}: ${latest[place] === null ? '–' : format(latest[place])}`).join(', ');
+  const each = byMember(members, latest, format);
   const lines = members.map(({ times }, place) => line(place, path(times, series[place], top, axis)));
   const attributes = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', class: 'plot', role: 'img' };
   const ticks = [1, 0.5, 0].map((part) => h('time', {}, clock(axis.end - part * axis.span)));
+  const cursor = svg('path', { class: 'cursor', 'vector-effect': 'non-scaling-stroke' });
+  const plot = svg('svg', { ...attributes, 'aria-label': `${label}: at most ${format(top)}, now ${each}` }, lines, cursor);
+  const readout = h('div', { class: 'readout' });
+  const point = ({ clientX }) => {
+    const { left, width } = plot.getBoundingClientRect();
+    const part = Math.min(1, Math.max(0, (clientX - left) / width));
+    const time = axis.end - (1 - part) * axis.span;
+    const values = members.map(({ times }, place) => valueAt(times, series[place], time));
+    cursor.setAttribute('d', `M${part * WIDTH} 0V${HEIGHT}`);
+    readout.textContent = `${new Date(time * 1_000).toLocaleTimeString('en-GB')} · ${byMember(members, values, format)}`;
+  };
+  const leave = () => {
+    cursor.removeAttribute('d');
+    readout.textContent = '';
+  };
   return h(
     'li',
-    { class: 'chart panel', title: each },
+    // A refresh replaces the chart under a resting pointer, which then enters the new one.
+    { class: 'chart panel', onpointerenter: point, onpointermove: point, onpointerleave: leave },
     h('div', { class: 'chart-head' }, h('h2', {}, label), h('span', { class: 'chart-value' }, headline)),
     h('div', { class: 'axis' }, h('span', {}, top > 0 ? `0 to ${format(top)}` : 'none'), members.length > 1 ? (isSummed ? 'sum' : 'highest') : null),
-    svg('svg', { ...attributes, 'aria-label': `${label}: at most ${format(top)}, now ${each}` }, lines),
+    plot,
     h('div', { class: 'axis' }, ticks),
+    readout,
   );
+}
+
+function byMember(members, values, format) {
+  return members.map(({ name }, place) => `${name}: ${values[place] === null ? '–' : format(values[place])}`).join(', ');
+}
+
+/** Returns the sample that is closest to a time, or null if none is close. */
+function valueAt(times, values, time) {
+  const distances = times.map((other) => Math.abs(other - time));
+  return values[distances.indexOf(Math.min(SAMPLE_SECONDS, ...distances))] ?? null;
 }
 
 function clock(seconds) {

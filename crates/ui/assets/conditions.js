@@ -1,6 +1,7 @@
 // The problems of the cluster with their remedies: members that are down, and the members' health conditions.
 
 import { duration, h } from './dom.js';
+import { manualLink } from './runbooks.js';
 
 /** Shows health by shape, word and colour. */
 export function state(good) {
@@ -44,6 +45,7 @@ export function problems(members, hasQuorum) {
   const found = members.filter((member) => !answers(member)).map((member) => absence(member, hasQuorum));
   if (quorum(members).spare < 0) {
     found.unshift({
+      runbook: 'runbooks.md#etcdinsufficientmembers',
       cause: 'this member reaches no quorum, so it cannot write',
       remedy: 'Start the missing members, or repair the network to them: they may be serving clients behind it. If their disks are lost for good, `kvctl doctor` names the steps.',
     });
@@ -61,7 +63,7 @@ function absence({ id, name, problems: [reason] }, hasQuorum) {
   // A shell must take the name as one word.
   const word = /^\w[\w.-]*$/.test(name) ? name : id;
   const replacement = hasQuorum ? ` If its disk is lost, run \`kvctl member replace ${word}\`.` : '';
-  return { cause, remedy: `Start it again. If it runs, check the network to it.${replacement}` };
+  return { cause, remedy: `Start it again. If it runs, check the network to it.${replacement}`, runbook: 'runbooks.md#etcdmembersdown' };
 }
 
 /** Lists problems. Those with the same remedy share it, and its commands stand out. */
@@ -72,7 +74,7 @@ export function problemsView(found) {
       {},
       some.map(({ cause }) => h('div', {}, state(false), ' ', h('strong', {}, cause))),
       h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
-      some[0].runbook ? h('p', { class: 'muted' }, `Runbook: ${some[0].runbook}`) : null,
+      some[0].runbook ? h('p', {}, manualLink('Runbook', some[0].runbook)) : null,
     ),
   );
   return h('ul', { class: 'plain problems' }, items);
@@ -84,11 +86,12 @@ export function checkedView(all) {
   const good = all.filter(({ name }) => all.every((other) => other.name !== name || other.state === 'good'));
   const noted = all.filter(({ state: kind, cause }) => kind === 'good' && cause);
   const unknown = all.filter(({ state: kind }) => kind === 'unknown');
+  const causes = unknown.map((one) => `${names([one])} of ${[...one.members].join(', ')}: ${one.cause}`);
   return h(
     'ul',
     { class: 'plain' },
     good.length ? h('li', {}, state(true), ` Checked, and no problem found: ${names(good)}`) : null,
     noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)),
-    unknown.map((one) => h('li', { class: 'muted' }, `? ${names([one])} of ${[...one.members].join(', ')} is unknown: ${one.cause}`)),
+    unknown.length ? h('li', { class: 'muted', title: causes.join('\n') }, `? Not known yet: ${names(unknown)}`) : null,
   );
 }

@@ -5,9 +5,8 @@ import * as api from './api.js';
 import {
   equal, escape, fromBase64, fromHex, hexToId, idToHex, isReadable, size, toHex, toText, unescape, utf8,
 } from './bytes.js';
-import { diffView } from './diff.js';
 import { button, confirm, field, h, openDialog, problemBox, toast } from './dom.js';
-import { comparable, formatJson } from './value.js';
+import { valueDiff, formatJson } from './value.js';
 
 /** The formats of a value in the form. */
 const FORMS = {
@@ -169,8 +168,8 @@ function showReview(state) {
   const changes = old
     ? equal(old, value)
       ? h('p', { class: 'muted' }, 'The value stays the same, but gets a new revision.')
-      : diffView(...comparable(old, value))
-    : diffView('', comparable(value)[0]);
+      : valueDiff(old, value)
+    : valueDiff(null, value);
   const broken = old ? brokenJson(old, value) : null;
   const back = button('Back', () => showForm(state));
   const save = button(broken ? 'Save invalid JSON' : seen ? 'Save' : 'Create', () => write(state, problem, save), {
@@ -233,7 +232,7 @@ function showConflict(state, theirs) {
   const text = theirs
     ? `Nothing was written, because the key is now at revision ${theirs.mod_revision}. Differences from your value:`
     : 'Nothing was written, because the key was deleted.';
-  const changes = theirs ? diffView(...comparable(fromBase64(theirs.value), value)) : null;
+  const changes = theirs ? valueDiff(fromBase64(theirs.value), value) : null;
   const again = button(theirs ? `Review against revision ${theirs.mod_revision}` : 'Review as new', () => {
     state.seen = theirs;
     state.title = theirs ? 'Edit key' : 'New key';

@@ -13,7 +13,7 @@ function percent(bytes) {
 /**
  * Counts keys by folder, from `from` on. With `containing` it returns the single keys that have these
  * bytes. Returns { entries, revision, next }. An entry is { name, keys, value, bytes, history, isFolder }, with the
- * size of its value if it is a single key.
+ * size of its value if it is a single key. One without keys is the history of deleted ones.
  */
 export async function loadFolders({ prefix, containing, revision, from, limit }, signal) {
   const query = [`prefix=${percent(prefix)}`, `limit=${limit}`, `depth=${containing ? 0 : 1}`];
@@ -26,12 +26,7 @@ export async function loadFolders({ prefix, containing, revision, from, limit },
     const isFolder = !containing && name[name.length - 1] === SLASH && name.length > prefix.length;
     return { name, keys: folder.keys, value: folder.value_bytes, bytes: folder.bytes, history: folder.history_bytes, isFolder };
   });
-  return {
-    // What is left of deleted keys until the next compaction is none of the user's keys.
-    entries: entries.filter((entry) => entry.keys > 0),
-    revision: answer.revision,
-    next: answer.next ? fromBase64(answer.next) : null,
-  };
+  return { entries, revision: answer.revision, next: answer.next ? fromBase64(answer.next) : null };
 }
 
 /** Returns the folder in which a folder is, or nothing for one at the top. */
@@ -65,7 +60,7 @@ export function pathView(prefix, link) {
 }
 
 /** Shows the largest entries, with a bar for the share of each. */
-export function sizesView(entries, link, shortName) {
+export function sizesView(entries, link, shortName, isPartial) {
   const largest = entries.toSorted((a, b) => b.history - a.history).slice(0, 20);
   const most = Math.max(1, ...largest.map((entry) => entry.history));
   const columns = [
@@ -86,12 +81,13 @@ export function sizesView(entries, link, shortName) {
           'tr',
           {},
           h('th', { scope: 'row' }, h('div', { class: 'share' }, bar, anchor)),
-          cell(entry.isFolder ? plural(entry.keys, 'key') : '–'),
+          cell(entry.isFolder ? plural(entry.keys, 'key') : entry.keys ? '–' : 'deleted'),
           cell(size(entry.bytes)),
           cell(size(entry.history)),
         ),
       ),
     );
   }
-  return [h('h2', {}, 'What fills this folder'), element];
+  const note = isPartial ? h('p', { class: 'muted' }, `Of the first ${plural(entries.length, 'name')}. kvctl tree --by=size ranks all.`) : '';
+  return [h('h2', {}, 'What fills this folder'), element, note];
 }

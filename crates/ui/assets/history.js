@@ -3,10 +3,9 @@
 
 import * as api from './api.js';
 import { fromBase64, idToHex, size, toBase64 } from './bytes.js';
-import { diffView } from './diff.js';
 import { button, h, problemBox } from './dom.js';
 import { knownTimes, timeOf } from './times.js';
-import { comparable, valueView } from './value.js';
+import { valueDiff, valueView } from './value.js';
 
 /** Number of versions to load at a time. */
 const STEP = 5;
@@ -166,7 +165,7 @@ export function historyView(key, pair, at, restore, signal) {
       if (before) {
         parts.push(
           h('h4', {}, `Changes since revision ${before.mod_revision}`),
-          diffView(...comparable(fromBase64(before.value), value)),
+          valueDiff(fromBase64(before.value), value),
         );
       }
       parts.push(h('h4', {}, 'Value'), valueView(value, `Value at revision ${version.mod_revision}`));

@@ -14,6 +14,8 @@ import { mayWrite, readable, session, writesAtAll } from './session.js';
 import { valueView } from './value.js';
 
 const PAGE = 100;
+/** Number of folders and keys that are ranked by size. It is the most that the member sends at once. */
+const RANKED_MAX = 10_000;
 /** Maximum number of keys in the list. Above it, the list starts again with the next page. */
 const LISTED_MAX = 1_000;
 
@@ -187,6 +189,7 @@ class KeysView {
     this.shown = 0;
     this.total = null;
     this.entries = [];
+    this.ranked = null;
     const { key, end } = prefixRange(this.at.prefix);
     this.from = this.at.way === 'list' ? key : null;
     this.end = end;
@@ -240,8 +243,9 @@ class KeysView {
     const page = await loadFolders({ ...search, revision, from: this.from, limit: PAGE }, signal);
     if (signal.aborted || this.signal.aborted) return;
     this.entries.push(...page.entries);
-    if (this.list.childElementCount + page.entries.length > LISTED_MAX) this.list.replaceChildren();
-    const items = page.entries.map((entry) => this.entry(entry));
+    const existing = page.entries.filter((entry) => entry.keys > 0);
+    if (this.list.childElementCount + existing.length > LISTED_MAX) this.list.replaceChildren();
+    const items = existing.map((entry) => this.entry(entry));
     this.list.append(...items);
     this.addLifetimes(items);
     this.from = page.next;
@@ -253,8 +257,13 @@ class KeysView {
       : 'No keys here.';
     this.heads.hidden = this.list.childElementCount === 0;
     this.mark();
+    if (this.from !== null && way === 'folders' && this.at.key === null) {
+      // The largest folder may be on a later page.
+      this.ranked ??= await loadFolders({ prefix, revision, limit: RANKED_MAX }, signal);
+      if (signal.aborted || this.signal.aborted) return;
+    }
     this.showFirst();
-    if (keys === 0 && prefix.length === 0 && this.at.key === null) this.showEmptyStore();
+    if (this.entries.length === 0 && prefix.length === 0 && this.at.key === null) this.showEmptyStore();
   }
 
   showEmptyStore() {
@@ -266,10 +275,11 @@ class KeysView {
   /** Uses the empty half: opens the first key, or shows what fills the folders. */
   showFirst() {
     if (this.at.key !== null || this.entries.length === 0 || !matchMedia(WIDE).matches) return;
-    const first = this.entries[0];
-    if (this.entries.some((entry) => entry.isFolder)) {
-      this.detail.replaceChildren(...sizesView(this.entries, (entry) => this.linkTo(entry), (name) => this.shortName(name)));
-    } else {
+    const { entries, next } = this.ranked ?? { entries: this.entries, next: this.from };
+    const first = this.entries.find((entry) => entry.keys !== 0);
+    if (entries.some((entry) => entry.isFolder) || (!first && this.at.way === 'folders')) {
+      this.detail.replaceChildren(...sizesView(entries, (entry) => this.linkTo(entry), (name) => this.shortName(name), next !== null));
+    } else if (first) {
       location.replace(link({ ...this.at, key: first.name }));
     }
   }

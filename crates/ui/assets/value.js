@@ -1,8 +1,10 @@
 // Shows a value as text, JSON or hex, and an object of Kubernetes as YAML.
 
+import { explain } from './api.js';
 import { hexDump, isReadable, escape, size, toText, utf8 } from './bytes.js';
+import { diffView } from './diff.js';
 import { button, copy, h } from './dom.js';
-import { kubernetesObject } from './kubernetes.js';
+import { kubernetesObject, mayBeObject } from './kubernetes.js';
 
 /** Number of bytes of a value that are shown at first. */
 const SHOWN_MAX = 32 * 1024;
@@ -56,10 +58,34 @@ export function formatJson(text) {
     .join('') ?? null;
 }
 
-/** Returns the texts to compare values by: YAML, formatted JSON, text, or hex. */
-export function comparable(...values) {
-  const objects = values.map((bytes) => (bytes.length ? kubernetesObject(bytes)?.yaml : ''));
-  if (objects.some(Boolean)) return objects.map((yaml, i) => yaml ?? comparable(values[i])[0]);
+/** Returns the element that `render` makes of the objects in values. A value may be a Secret, so it waits for them. */
+function withObjects(values, render) {
+  const raw = () => render(values.map(() => null));
+  if (!values.some(mayBeObject)) return raw();
+  const box = h('div', {}, h('p', { class: 'muted' }, 'Loading…'));
+  Promise.all(values.map((bytes) => kubernetesObject(bytes))).then(
+    (objects) => box.replaceChildren(render(objects)),
+    (error) => box.replaceChildren(
+      h('p', { class: 'notice error' }, explain(error)),
+      button('Show the stored bytes', () => box.replaceChildren(raw())),
+    ),
+  );
+  return box;
+}
+
+/** Shows the differences of two values. `before` is null for a new key. */
+export function valueDiff(before, after) {
+  const values = before ? [before, after] : [after];
+  return withObjects(values, (objects) => {
+    const texts = objects.some(Boolean)
+      ? objects.map((object, i) => object?.yaml.trimEnd() ?? comparable(values[i])[0])
+      : comparable(...values);
+    return diffView(before ? texts[0] : '', texts.at(-1));
+  });
+}
+
+/** Returns the texts to compare values by: formatted JSON, text, or hex. */
+function comparable(...values) {
   const texts = values.map(toText);
   if (texts.some((text) => text === null)) return values.map(hexDump);
   const json = texts.map((text) => (/^\s*[[{]/.test(text) ? formatJson(text) : null));
@@ -105,8 +131,11 @@ function asHex(bytes, all) {
 
 /** Creates a viewer with a tab for each format of the value. */
 export function valueView(bytes, label = 'Value') {
+  return withObjects([bytes], ([object]) => tabsView(bytes, object, label));
+}
+
+function tabsView(bytes, object, label) {
   const { text, json, best } = kinds(bytes);
-  let object = kubernetesObject(bytes);
   let current = object ? 'YAML' : best;
   let all = false;
   const panel = h('div', { class: 'value', role: 'tabpanel', tabIndex: 0 });
@@ -119,7 +148,7 @@ export function valueView(bytes, label = 'Value') {
   const tabs = [...(object ? ['YAML'] : []), 'Text', 'JSON', 'Hex'].map((name) =>
     button(name, () => choose(name), {
       role: 'tab',
-      disabled: (name === 'JSON' && json === null) || (name !== 'YAML' && Boolean(object?.isSecret)),
+      disabled: (name === 'JSON' && json === null) || (name !== 'YAML' && Boolean(object?.is_secret)),
       title: name === 'JSON' && json === null ? 'The value is not JSON' : null,
     }),
   );
@@ -155,14 +184,19 @@ export function valueView(bytes, label = 'Value') {
   }
   show();
   const tools = h('span', { class: 'tools' }, h('span', { class: 'muted' }, size(bytes.length)));
-  const reveal = button('Show the secret', () => {
-    object = kubernetesObject(bytes, true);
+  const reveal = button('Show the secret', async () => {
+    try {
+      object = await kubernetesObject(bytes, true);
+    } catch (error) {
+      panel.replaceChildren(h('p', { class: 'notice error' }, explain(error)));
+      return;
+    }
     for (const tab of tabs) tab.disabled = tab.textContent === 'JSON' && json === null;
     reveal.remove();
     show();
     panel.focus();
   }, { class: 'quiet' });
-  if (object?.isSecret) tools.append(reveal);
+  if (object?.is_secret) tools.append(reveal);
   // The clipboard is only available with HTTPS or on localhost.
   if (text !== null && navigator.clipboard) {
     tools.append(button('Copy', () => copy(text, 'Value'), { class: 'quiet' }));
@@ -172,8 +206,7 @@ export function valueView(bytes, label = 'Value') {
 
 /** Returns the beginning of a value as one line, for lists. */
 export function preview(bytes, most = 120) {
-  const object = kubernetesObject(bytes);
-  if (object) return object.title.slice(0, most);
+  if (mayBeObject(bytes)) return `object, ${size(bytes.length)}`;
   const part = escape(bytes.subarray(0, most));
   return bytes.length > most ? `${part}…` : part;
 }

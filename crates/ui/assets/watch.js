@@ -2,10 +2,9 @@
 
 import * as api from './api.js';
 import { escape, fromBase64, idToHex, prefixRange, toBase64, unescape } from './bytes.js';
-import { diffView } from './diff.js';
 import { button, count, field, h, problemBox } from './dom.js';
 import { link } from './keys.js';
-import { comparable, preview, valueView } from './value.js';
+import { valueDiff, preview, valueView } from './value.js';
 
 /** Maximum number of events in the list, and of events that wait while it is paused. */
 const KEPT_MAX = 500;
@@ -241,7 +240,7 @@ function eventRow(event) {
     const parts = [h('p', {}, h('a', { href: link({ key }) }, 'Open the key'))];
     if (pair.lease && pair.lease !== '0') parts.push(h('p', { class: 'muted' }, `Lease ${idToHex(pair.lease)}`));
     if (event.prev_kv && !gone) {
-      parts.push(h('h4', {}, 'Changes'), diffView(...comparable(fromBase64(event.prev_kv.value), value)));
+      parts.push(h('h4', {}, 'Changes'), valueDiff(fromBase64(event.prev_kv.value), value));
     }
     if (gone && event.prev_kv) parts.push(h('h4', {}, 'It was'), valueView(fromBase64(event.prev_kv.value)));
     if (!gone) parts.push(h('h4', {}, 'Value'), valueView(value));

@@ -14,6 +14,7 @@ pub struct Asset {
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JS: &str = "text/javascript; charset=utf-8";
+const TEXT: &str = "text/plain; charset=utf-8";
 const SVG: &str = "image/svg+xml";
 
 macro_rules! asset {
@@ -55,6 +56,7 @@ pub const ASSETS: &[Asset] = &[
     asset!("permissions.js", JS),
     asset!("prometheus.js", JS),
     asset!("quotas.js", JS),
+    asset!("runbooks.js", JS),
     asset!("selection.js", JS),
     asset!("session.js", JS),
     asset!("theme.js", JS),
@@ -62,4 +64,10 @@ pub const ASSETS: &[Asset] = &[
     asset!("users.js", JS),
     asset!("value.js", JS),
     asset!("watch.js", JS),
+];
+
+/// The pages of the manual that the web UI shows, because an incident may leave no other way to them.
+pub(crate) const RUNBOOKS: &[Asset] = &[
+    asset!("runbooks.md", TEXT, "../../../docs/runbooks.md"),
+    asset!("incidents.md", TEXT, "../../../docs/incidents.md"),
 ];

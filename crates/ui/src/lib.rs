@@ -4,6 +4,7 @@
 //! GET /ui            308 to /ui/
 //! GET /ui/           index.html
 //! GET /ui/*.js …     the files of assets/, without a build step
+//! GET /ui/*.md       the runbooks of the manual
 //! GET /ui/port.json  the other endpoints of this port, so that the page calls only those
 //! ```
 //!

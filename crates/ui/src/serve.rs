@@ -9,7 +9,7 @@ use axum::routing::get;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use sha2::{Digest, Sha256};
 
-use crate::assets::{ASSETS, Asset};
+use crate::assets::{ASSETS, Asset, RUNBOOKS};
 
 /// The value of `Content-Security-Policy`. It forbids content from elsewhere, inline scripts and
 /// styles, frames, and the conversion of text to markup.
@@ -125,7 +125,7 @@ pub fn router(port: &Port) -> Router {
         name,
         kind,
         content,
-    } in ASSETS
+    } in ASSETS.iter().chain(RUNBOOKS)
     {
         router = add(router, name, Served::new(kind, Content::Embedded(content)));
     }

@@ -1,39 +1,29 @@
-//! The page on a port that requires client certificates, opened as `docs/tls.md` says.
+//! The page of a cluster with mTLS and users, opened as `docs/tls.md` says.
 
 use anyhow::{Context, Result};
-use kvd_tests::cluster::Cluster;
-use kvd_tests::printed;
+use kvd_tests::browser::Browser;
+use kvd_tests::production::{Production, ROOT_PASSWORD};
 
-use super::{no_complaints, turn_with};
+use super::users::sign_in;
+use super::{look, no_complaints, turn_with};
 
 const MANUAL: &str = include_str!("../../../../docs/tls.md");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium, chromedriver, openssl, pk12util"]
 async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
-    let mut cluster = Cluster::prepare_with_tls(1, &[], (true, false))?;
-    let home = cluster.folder().to_owned();
-    let run = |line: &str| printed::succeed(printed::shell(line)?.current_dir(&home));
-    run("kvctl certs member m0 127.0.0.1")?;
-    let variables = run("kvctl certs user root")?;
-    let file = |flag: &str, name: &str| format!("--{flag}={}/certs/{name}", home.display());
-    cluster.members[0].add_arguments(&[
-        &file("cert-file", "m0.crt"),
-        &file("key-file", "m0.key"),
-        &file("trusted-ca-file", "ca.crt"),
-        "--client-cert-auth",
-    ]);
-    cluster.start_all().await?;
-    let url = cluster.members[0].client_url();
-    run(&format!(
-        "{variables}kvctl --endpoints={url} --command-timeout=60s put greeting hello"
-    ))?;
+    let production = Production::start(&[]).await?;
+    let url = production.cluster.members[0].client_url();
+    production.run(
+        r#"kvctl put widget '{"apiVersion":"a/v1","kind":"Widget","spec":{"replicas":2}}'
+           head -c 900000 /dev/zero | kvctl put queue/1; kvctl del queue/1"#,
+    )?;
 
     let pack = MANUAL
         .lines()
         .find(|line| line.starts_with("openssl pkcs12"));
     // A user would type the password, and import both files in the browser's settings.
-    run(&format!(
+    production.run(&format!(
         "{} -passout pass:secret
          mkdir -p .pki/nssdb
          certutil -d sql:.pki/nssdb -N --empty-password
@@ -41,14 +31,43 @@ async fn the_page_opens_with_the_certificate_of_a_user() -> Result<()> {
          pk12util -d sql:.pki/nssdb -i root.p12 -W secret",
         pack.context("the command in the manual")?
     ))?;
-    let turn = turn_with(Some(&home)).await?;
+    let turn = turn_with(Some(production.cluster.folder())).await?;
     let browser = &turn.browser;
     // This is the name of a forwarded port.
     browser.open(&format!("{}/ui/", url.replace("127.0.0.1", "localhost")))?;
+    sign_in(browser, "root", ROOT_PASSWORD).await?;
     browser
-        .until("document.querySelectorAll('tbody .state.good').length === 1")
+        .until("document.querySelectorAll('tbody .state.good').length === 3")
         .await?;
-    browser.eval("location.hash = '#/keys?k=greeting'")?;
-    browser.until_shown("hello").await?;
+    browser
+        .until("document.body.innerText.split('\\n? ').length <= 2")
+        .await?;
+    browser.eval("location.hash = '#/keys'")?;
+    browser
+        .until("document.querySelector('.share a')?.textContent === 'queue/'")
+        .await?;
+    browser.eval("location.hash = '#/keys?k=widget'")?;
+    browser.until_shown("spec:\n  replicas: 2").await?;
+    charts_and_runbooks(browser).await?;
     no_complaints(browser)
+}
+
+async fn charts_and_runbooks(browser: &Browser) -> Result<()> {
+    browser.click("nav a", "Metrics")?;
+    browser
+        .until(
+            r"[...document.querySelectorAll('.chart')].filter((chart) =>
+                chart.dispatchEvent(new PointerEvent('pointermove', { clientX: innerWidth }))
+                && /m0: \d/.test(chart.innerText)).length > 0",
+        )
+        .await?;
+    browser.screenshot("hover")?;
+    browser.click("nav a", "Runbooks")?;
+    browser.until_shown("etcdMembersDown").await?;
+    look(browser, "runbooks")?;
+    browser.click(".manual a", "The store is full")?;
+    browser
+        .until("document.activeElement.dataset.section === 'the-store-is-full'")
+        .await?;
+    Ok(())
 }

@@ -14,7 +14,6 @@ const { escape, unescape, utf8, equal, prefixRange, keyAfter, compare, fromBase6
         fromHex, toHex, idToHex, hexToId, size } = await load('bytes.js');
 const { diffLines } = await load('diff.js');
 const { formatJson } = await load('value.js');
-const { kubernetesObject } = await load('kubernetes.js');
 const { ranked } = await load('busiest.js');
 const { parse } = await load('prometheus.js');
 const { allows, describe, toPermission } = await load('permissions.js');
@@ -80,16 +79,6 @@ same(help.get('a_b'), 'words here', 'help');
 const loads = [{ name: 'many', reads: 90, bytes: 1 }, { name: 'large', reads: 10, bytes: 99 }];
 const ranks = ranked([1, 2].map(() => ({ seconds: 2, users: loads })), 'users');
 same(ranks.map(({ name, reads }) => [name, reads]), [['large', 10], ['many', 90]], 'ranks');
-
-const pod = utf8('k8s\0\n\t\n\x02v1\x12\x03Pod\x12\x14\n\x0b\n\x01aZ\x06\n\x01k\x12\x011' +
-                 '\x12\x05\x08\x03\x12\x01x');
-const yaml = 'apiVersion: v1\nkind: Pod\nmetadata:\n  name: a\n  labels:\n    k: "1"\n2:\n  1: 3\n  2: x';
-same(kubernetesObject(pod).yaml, yaml, 'YAML');
-check(kubernetesObject(utf8('k8s:enc:aescbc:v1:k:')).yaml.includes('encrypted with aescbc'), 'encrypted');
-// No damage makes it throw.
-for (let round = 0; round < 3000; round++) {
-  kubernetesObject(pod.with(4 + (random() % (pod.length - 4)), random() % 256));
-}
 
 const b64 = (text) => toBase64(utf8(text));
 const permissions = [

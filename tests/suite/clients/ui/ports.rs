@@ -22,7 +22,10 @@ async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result
         .await?;
     let views =
         browser.eval("[...document.querySelectorAll('nav a')].map((a) => a.textContent)")?;
-    ensure!(views == json!(["Cluster", "Metrics"]), "{views}");
+    ensure!(
+        views == json!(["Cluster", "Metrics", "Runbooks"]),
+        "{views}"
+    );
     look(browser, "monitoring-cluster")?;
     browser.click("nav a", "Metrics")?;
     browser

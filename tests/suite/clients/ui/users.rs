@@ -40,7 +40,7 @@ fn make_users(member: &Member, authority: &str) -> Result<()> {
     Ok(())
 }
 
-async fn sign_in(browser: &Browser, user: &str, password: &str) -> Result<()> {
+pub(super) async fn sign_in(browser: &Browser, user: &str, password: &str) -> Result<()> {
     browser
         .until("document.querySelector('dialog[open] [name=user]')")
         .await?;

@@ -1,0 +1,67 @@
+// The runbooks of the manual. It reads the part of Markdown that they use.
+
+import { h, table } from './dom.js';
+
+export const title = 'Runbooks';
+
+/** The pages that the member serves. */
+const PAGES = ['runbooks', 'incidents'];
+/** A block of code, a heading, a table, or a paragraph or item with the lines that continue it. */
+const BLOCK = /^ *```[^]*?```|^#.*|(?:^\|.*\n)+|^.+(?:\n(?! *(?:```|- |\d+\. )).+)*/gm;
+const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\[[^\]]+\]\([^)]+\))/;
+
+/** Links to a target such as `docs/runbooks.md#leader`. Names it if the member does not serve its page. */
+export function manualLink(label, target, current = PAGES[0]) {
+  const [file, section = ''] = target.split('#');
+  const page = file ? file.replace(/^docs\/|\.md$/g, '') : current;
+  if (!PAGES.includes(page)) return [label, h('span', { class: 'muted' }, ` (${target})`)];
+  return h('a', { href: `#/runbooks?${new URLSearchParams({ page, section })}` }, label);
+}
+
+export function show(root, parameters, signal) {
+  const page = PAGES.find((name) => name === parameters.get('page')) ?? PAGES[0];
+  const article = h('article', { class: 'manual' });
+  root.append(article);
+  fill(article, page, parameters.get('section'), signal).catch((error) => {
+    article.replaceChildren(h('p', { class: 'notice error' }, `${page}.md could not be loaded: ${error.message}`));
+  });
+}
+
+async function fill(article, page, section, signal) {
+  const response = await fetch(`${page}.md`, { signal });
+  if (!response.ok) throw new Error(`HTTP status ${response.status}`);
+  article.append(...(await response.text()).match(BLOCK).map((text) => block(text, page)));
+  const heading = [...article.children].find((child) => child.dataset.section === section) ?? article.firstChild;
+  heading.focus();
+  heading.scrollIntoView();
+}
+
+function block(text, page) {
+  const lines = text.trimEnd().split('\n');
+  const [, indent] = /^( *)```/.exec(text) ?? [];
+  if (indent !== undefined) return h('pre', { class: 'panel' }, lines.slice(1, -1).map((line) => line.slice(indent.length)).join('\n'));
+  const [, level, heading] = /^(#+) (.*)/.exec(text) ?? [];
+  if (level) {
+    const section = heading.toLowerCase().replace(/[^\w -]/g, '').replaceAll(' ', '-');
+    return h(`h${level.length}`, { 'data-section': section, tabIndex: -1 }, inline(heading, page));
+  }
+  if (text.startsWith('|')) {
+    const [heads, , ...rows] = lines.map((line) => line.split(/(?<!\\)\|/).slice(1, -1));
+    const { element, body, label } = table(heads.join(), heads.map((head) => ({ label: head })));
+    body.append(...rows.map((cells) => label(h('tr', {}, cells.map((cell) => h('td', {}, h('span', {}, inline(cell, page))))))));
+    return element;
+  }
+  const [mark, start] = /^ *(?:-|(\d+)\.) /.exec(text) ?? [];
+  if (mark) return h(start ? 'ol' : 'ul', { start }, h('li', {}, inline(text.slice(mark.length), page)));
+  return h('p', {}, inline(text, page));
+}
+
+function inline(text, page) {
+  return text.split(INLINE).map((part, i) => {
+    if (i % 2 === 0) return part;
+    if (part.startsWith('`')) return h('code', {}, part.slice(1, -1));
+    if (part.startsWith('*')) return h('strong', {}, inline(part.slice(2, -2), page));
+    const [label, target] = part.slice(1, -1).split('](');
+    return manualLink(inline(label, page), target, page);
+  });
+}
