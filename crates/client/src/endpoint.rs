@@ -2,7 +2,7 @@
 //!
 //! | Form | Meaning |
 //! |---|---|
-//! | `host:port` | TCP, with TLS if the client has options for it |
+//! | `host:port` | TCP, with TLS if the client has options for it; `:port` is on 127.0.0.1 |
 //! | `http://host:port`, `https://host:port` | TCP, the latter with TLS |
 //! | `unix:path`, `unix://path` | a socket file; three slashes begin an absolute path |
 //! | `unixs:path`, `unixs://path` | the same with TLS |
@@ -70,7 +70,9 @@ impl Endpoint {
                 }
                 None => (Security::IfConfigured, 80, format!("http://{text}")),
             };
+            // As in Go, a port alone is one of this machine.
             let parsed: Uri = url
+                .replacen("://:", "://127.0.0.1:", 1)
                 .parse()
                 .map_err(|err: InvalidUri| bad(&err.to_string()))?;
             let authority = parsed.authority().ok_or_else(|| bad("no host"))?;

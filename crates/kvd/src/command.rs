@@ -16,6 +16,8 @@ use crate::settings::{Settings, resolve, root_password, telemetry};
 /// The work that the command line asks for.
 #[derive(Debug)]
 pub enum Command {
+    /// `-h`.
+    ShortHelp,
     /// `--help`.
     Help,
     /// `--version`.
@@ -46,6 +48,7 @@ pub fn prepare(
         notes: Vec::new(),
     };
     let mut given = match command_line(arguments).map_err(bare)? {
+        Parsed::ShortHelp => return Ok(Command::ShortHelp),
         Parsed::Help => return Ok(Command::Help),
         Parsed::Run(given) => given,
     };

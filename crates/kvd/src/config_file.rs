@@ -258,8 +258,18 @@ fn text_of(key: &str, flag: &Flag, value: &Value) -> Result<Option<String>> {
             let on = truth(value).ok_or_else(|| shape("true or false"))?;
             on.to_string()
         }
-        (Kind::IntOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
-        (Kind::IntOrAuto, value) => whole(value).ok_or_else(|| shape("a whole number or auto"))?,
+        (Kind::SizeOrAuto, Value::String(text)) if text == value::AUTO => text.clone(),
+        (Kind::Size | Kind::SizeOrAuto, Value::String(text))
+            if value::without_unit(flag.kind, text) != *text =>
+        {
+            text.clone()
+        }
+        (Kind::SizeOrAuto, value) => {
+            whole(value).ok_or_else(|| shape("a whole number, a size such as 8GiB, or auto"))?
+        }
+        (Kind::Size, value) => {
+            whole(value).ok_or_else(|| shape("a whole number, or a size such as 8GiB"))?
+        }
         (Kind::Int | Kind::Uint | Kind::Uint32, value) => {
             whole(value).ok_or_else(|| shape("a whole number"))?
         }

@@ -30,6 +30,7 @@ fn main() -> ExitCode {
         .map(|(name, value)| (lossy(name), lossy(value)))
         .collect();
     match prepare(arguments.get(1..).unwrap_or_default(), &environment) {
+        Ok(Command::ShortHelp) => print(help::SHORT),
         Ok(Command::Help) => print(&help::help()),
         Ok(Command::Version) => print(&version::lines()),
         Ok(Command::Run(settings, notes)) => start(&settings, &notes),

@@ -25,11 +25,9 @@ fn help_goes_to_standard_output() {
     let output = kvd(&["-h"]);
     assert_eq!(output.status.code(), Some(0));
     assert!(output.stderr.is_empty());
-    assert!(
-        String::from_utf8(output.stdout)
-            .expect("text")
-            .contains("--initial-cluster-token")
-    );
+    let text = String::from_utf8(output.stdout).expect("text");
+    assert!(text.contains("--initial-cluster-token"));
+    assert!(text.lines().count() < 24 && text.lines().all(|line| line.len() <= 80));
 }
 
 #[test]

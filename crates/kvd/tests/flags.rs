@@ -169,7 +169,7 @@ fn other_value(kind: Kind, default: &str) -> String {
         Kind::Bool => (default == "false").to_string(),
         Kind::Bare | Kind::Text | Kind::List => "extensive".to_owned(),
         Kind::Secret | Kind::Login | Kind::SecretUrl => "secret".to_owned(),
-        Kind::Int | Kind::IntOrAuto | Kind::Uint | Kind::Uint32 => "7".to_owned(),
+        Kind::Int | Kind::Size | Kind::SizeOrAuto | Kind::Uint | Kind::Uint32 => "7".to_owned(),
         Kind::Duration => "7s".to_owned(),
         Kind::Urls | Kind::Origins => "http://127.0.0.1:7".to_owned(),
         Kind::Choice(words) => {
@@ -643,7 +643,7 @@ fn help_and_version_come_before_rules() {
         assert!(
             matches!(
                 prepare(&words(line), &Environment::new()),
-                Ok(Command::Help)
+                Ok(Command::Help | Command::ShortHelp)
             ),
             "{line}"
         );

@@ -21,7 +21,13 @@ pub fn run() -> ExitCode {
     if let Some(code) = kvd_completion::answer_if_asked("kvutl", |_| Cli::command()) {
         return code;
     }
-    let cli = match Cli::try_parse() {
+    let mut words = Vec::from_iter(std::env::args_os());
+    if let [_, only] = &mut words[..]
+        && only == "--version"
+    {
+        *only = "version".into();
+    }
+    let cli = match Cli::try_parse_from(words) {
         Ok(cli) => cli,
         Err(error) => return refused(&error),
     };

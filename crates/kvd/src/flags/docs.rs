@@ -10,7 +10,7 @@ pub fn markdown() -> String {
          also as `--name`. Each\nflag can also be set by an environment variable: `KVD_DATA_DIR` \
          or `ETCD_DATA_DIR` for `--data-dir`. `KVD_`\nwins. A flag that is also set by a variable \
          is an error. A config file (`--config-file`, with etcd's keys)\nreplaces flags and \
-         variables.\n\n\
+         variables. A size is a number of bytes, or has a unit: `500MB`, `8GiB`.\n\n\
          A flag that is *not built* is refused with the reason, unless it has its default value. \
          A flag with *no effect*\nis accepted with a warning.\n\n\
          This page is generated from `crates/kvd/src/flags`: \
@@ -68,7 +68,8 @@ fn value(kind: Kind) -> String {
         Kind::Bool | Kind::Bare => "boolean".into(),
         Kind::Text | Kind::Secret | Kind::Login | Kind::SecretUrl => "text".into(),
         Kind::Int => "number".into(),
-        Kind::IntOrAuto => "number or `auto`".into(),
+        Kind::SizeOrAuto => "size or `auto`".into(),
+        Kind::Size => "size".into(),
         Kind::Uint | Kind::Uint32 => "number ≥ 0".into(),
         Kind::Duration => "duration".into(),
         Kind::Urls => "URLs".into(),

@@ -17,8 +17,10 @@ pub enum Kind {
     SecretUrl,
     /// A signed 64-bit number in Go's syntax.
     Int,
-    /// Such a number, or `auto`.
-    IntOrAuto,
+    /// Such a number of bytes, a size with a unit, or `auto`.
+    SizeOrAuto,
+    /// An unsigned number of bytes, or a size with a unit, such as `8GiB`.
+    Size,
     /// An unsigned 64-bit number in Go's syntax.
     Uint,
     /// An unsigned 32-bit number in Go's syntax.

@@ -20,6 +20,30 @@ Usage:
 command line flags and environment variables will be ignored.
 ";
 
+/// The text of `-h`. It fits a screen of 80 by 24.
+pub const SHORT: &str = "\
+Usage: kvd [flags]        Without flags, one member serves localhost:2379.
+
+  --name NAME                         this member's name
+  --data-dir DIR                      its data (default NAME.etcd)
+  --listen-client-urls URLS           where it serves clients
+  --advertise-client-urls URLS        where clients reach it
+  --listen-peer-urls URLS             where it serves other members
+  --initial-advertise-peer-urls URLS  where they reach it
+  --initial-cluster NAME=URL,...      all members of a new cluster
+  --initial-cluster-state existing    joins a running cluster
+  --initial-cluster-token TEXT        tells new clusters apart
+  --cert-file FILE, --key-file FILE   TLS; `kvctl certs` makes the files
+  --quota-backend-bytes SIZE          the store's limit, such as 8GiB
+  --auto-compaction-retention TIME    the history to keep, such as 1h
+  --backup-to URL                     a continuous backup: s3://BUCKET/PATH
+  --config-file FILE                  reads all settings from YAML instead
+  --version
+
+A variable can set each flag: KVD_DATA_DIR for --data-dir.
+`kvd --help` lists all flags.
+";
+
 /// Returns the text of `--help`.
 pub fn help() -> String {
     let mut text = String::from(USAGE);

@@ -44,6 +44,7 @@ impl Assignments {
         text: &str,
         source: Source,
     ) -> std::result::Result<(), value::Complaint> {
+        let text = &*value::without_unit(flag.kind, text);
         secrets::check(flag, text)?;
         value::check(flag.kind, text)?;
         match flag.status {
@@ -171,7 +172,9 @@ impl Assignments {
 /// The request in a command line.
 #[derive(Debug)]
 pub enum Parsed {
-    /// `-h` or `--help`.
+    /// `-h`.
+    ShortHelp,
+    /// `--help`.
     Help,
     /// Run with these values.
     Run(Assignments),
@@ -211,12 +214,13 @@ pub fn command_line(arguments: &[String]) -> Result<Parsed> {
             None => (body, None),
         };
         let Some(flag) = find(name) else {
-            if ["h", "help"].contains(&name) {
-                return Ok(Parsed::Help);
-            }
-            return Err(Error::Usage(format!(
-                "flag provided but not defined: -{name}"
-            )));
+            return match name {
+                "h" => Ok(Parsed::ShortHelp),
+                "help" => Ok(Parsed::Help),
+                _ => Err(Error::Usage(format!(
+                    "flag provided but not defined: -{name}"
+                ))),
+            };
         };
         last_kind = flag.kind;
         take(&mut assignments, flag, inline, || {

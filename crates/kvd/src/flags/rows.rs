@@ -48,7 +48,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Maximum number of log files to retain."),
     row(Member, "memory-mlock", Bool, "false", Works,
         "Keep the memory of the process in RAM."),
-    row(Member, "quota-backend-bytes", IntOrAuto, "0", Works,
+    row(Member, "quota-backend-bytes", SizeOrAuto, "0", Works,
         "Size of the store (in bytes) at which puts are refused and the alarm NOSPACE is raised. \
          0 means 2 GiB, a negative number no limit, and 'auto' as much as disk and memory allow."),
     row(Member, "backend-bbolt-freelist-type", Text, "map", BBOLT,
@@ -59,7 +59,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Maximum operations before a bbolt transaction is committed."),
     row(Member, "max-txn-ops", Uint, "128", Works,
         "Maximum number of operations permitted in a transaction."),
-    row(Member, "max-request-bytes", Uint, "1572864", Works,
+    row(Member, "max-request-bytes", Size, "1572864", Works,
         "Maximum client request size in bytes the server will accept."),
     row(Member, "max-concurrent-streams", Uint32, "4294967295", Works,
         "Maximum concurrent streams that each client can open at a time."),
@@ -275,7 +275,7 @@ pub(super) const FLAGS: &[Flag] = &[
     row(Own, "storage-engine", Choice(&["sled", "redb", "memory"]), "redb", Works,
         "Engine of the store, fixed when the data directory is created. 'memory' loses all data when \
          the process ends."),
-    row(Own, "storage-cache-bytes", Uint, "0", Works,
+    row(Own, "storage-cache-bytes", Size, "0", Works,
         "Memory (in bytes) for the cache of values (0 means 16 MiB)."),
     row(Own, "scrub-interval", Duration, "24h", Works,
         "Time between two scrubs, which read all files back from the disk to find damage. 0 disables \
@@ -331,7 +331,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Retention: how far back point-in-time recovery reaches (0 keeps everything)."),
     row(Own, "backup-verify-interval", Duration, "24h", Works,
         "Time between two verifications, which compare the backup with the data (0 to disable)."),
-    row(Own, "backup-rate-limit", Uint, "0", Works,
+    row(Own, "backup-rate-limit", Size, "0", Works,
         "Maximum number of bytes uploaded a second (0 means no limit)."),
     row(Own, "backup-key-file", Text, "", Works,
         "File with keys of the backup, each a line of 64 hexadecimal digits. The first one encrypts."),
@@ -370,7 +370,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "Threads that serve connections (0 means one per core)."),
     row(Own, "auto-disarm-nospace", Bool, "true", Works,
         "Clear the alarm NOSPACE that this member has raised when it has room again."),
-    row(Own, "memory-limit", Uint, "0", Works,
+    row(Own, "memory-limit", Size, "0", Works,
         "Bytes of memory above which long requests and answers wait, and then fail with 'too many requests' (0 means \
          80 % of the container's or machine's memory). An index that nearly fills it raises the alarm NOSPACE."),
     row(Own, "audit-log-level", Choice(&["off", "metadata"]), "off", Works,

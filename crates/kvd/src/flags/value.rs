@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use kvd_api::amounts::{SIZE_ADVICE, parse_size};
 use kvd_api::go;
 
 use super::table::Kind;
 use crate::gates::FeatureGates;
 use crate::urls;
 
-/// The word of [`Kind::IntOrAuto`].
+/// The word of [`Kind::SizeOrAuto`].
 pub const AUTO: &str = "auto";
 
 /// The end of etcd's message about a bad value.
@@ -20,8 +21,10 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
         Kind::Bool => bool(text).map(drop).ok_or_else(parse_error),
         Kind::Bare | Kind::Text | Kind::List => Ok(()),
         Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
-        Kind::IntOrAuto if text == AUTO => Ok(()),
-        Kind::Int | Kind::IntOrAuto => int(text).map(drop),
+        Kind::SizeOrAuto if text == AUTO => Ok(()),
+        Kind::Int => int(text).map(drop),
+        Kind::SizeOrAuto => int(text).map(drop).map_err(with_size_advice),
+        Kind::Size => uint(text).map(drop).map_err(with_size_advice),
         Kind::Uint => uint(text).map(drop),
         Kind::Uint32 => uint32(text).map(drop),
         Kind::Duration => duration(text).map(drop).ok_or_else(parse_error),
@@ -43,11 +46,25 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
 pub fn same(kind: Kind, left: &str, right: &str) -> bool {
     match kind {
         Kind::Bool => bool(left) == bool(right),
-        Kind::Int | Kind::IntOrAuto => int(left).ok() == int(right).ok(),
-        Kind::Uint | Kind::Uint32 => uint(left).ok() == uint(right).ok(),
+        Kind::Int | Kind::SizeOrAuto => int(left).ok() == int(right).ok(),
+        Kind::Uint | Kind::Uint32 | Kind::Size => uint(left).ok() == uint(right).ok(),
         Kind::Duration => duration(left) == duration(right),
         _ => left == right,
     }
+}
+
+/// Returns a size with a unit as its number of bytes, and any other value as it is.
+pub fn without_unit(kind: Kind, text: &str) -> String {
+    let has_unit =
+        matches!(kind, Kind::Size | Kind::SizeOrAuto) && text.ends_with(char::is_alphabetic);
+    match parse_size(text) {
+        Some(bytes) if has_unit => bytes.to_string(),
+        _ => text.to_owned(),
+    }
+}
+
+fn with_size_advice(complaint: Complaint) -> Complaint {
+    format!("{complaint}: {SIZE_ADVICE}")
 }
 
 fn parse_error() -> Complaint {

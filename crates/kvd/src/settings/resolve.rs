@@ -152,7 +152,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
             "--name {name:?} cannot be used: it is empty or holds '/', ',' or '='"
         )));
     }
-    if name == "default" {
+    if name == "default" && given.get("initial-cluster").contains(',') {
         given.note(|| {
             warn!(
                 name = "default",
@@ -165,7 +165,7 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
         let path = PathBuf::from(format!("{name}.etcd"));
         settings.member.data_dir.clone_from(&path);
         given.note(move || {
-            warn!("data-dir" = %path.display(), "'data-dir' was empty; using default");
+            info!("data-dir" = %path.display(), "'data-dir' was empty; using default");
         });
     }
     if settings.monitoring.pprof {
