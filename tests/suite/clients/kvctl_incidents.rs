@@ -172,7 +172,7 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
         let words = line.context("a deletion")?.split([' ', ':']);
         let deletion: i64 =
             (words.filter_map(|it| it.parse().ok()).next()).context("a revision")?;
-        let revert = revert.replace("--to=41", &format!("--to={}", deletion - 1));
+        let revert = revert.replace("--undo=42", &format!("--undo={deletion}"));
         succeed(member, &revert.replace("s3://backups/prod", &url))?;
         let values = succeed(member, "get --prefix app/ --print-value-only")?;
         ensure!(values == "1\n2\n", "{values}");

@@ -5,6 +5,7 @@ mod auth;
 mod certs;
 mod chains;
 mod production;
+mod rest;
 mod secrets;
 mod tls;
 mod tls_ports;
