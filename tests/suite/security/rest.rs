@@ -93,8 +93,11 @@ impl Client {
 
 #[tokio::test]
 async fn requests_get_the_statuses_of_http() -> Result<()> {
-    let production =
-        Production::start(&["--max-request-bytes=64KiB", "--cors=https://friend.example"]).await?;
+    let production = Production::start(&[
+        "--max-request-bytes=64KiB",
+        "--cors=https://friend.example:443",
+    ])
+    .await?;
     let root = Client::new(&production, 0, "root")?;
     let created = root.send(200, "PUT /a|If-None-Match: *", b"blue").await?;
     let revision = &created.json()?["revision"];

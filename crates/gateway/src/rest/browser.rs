@@ -35,7 +35,11 @@ const CORS: [(&str, &str); 3] = [
 /// Errors: any other site calls.
 pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
     let origin = request.headers().get(header::ORIGIN);
-    if origin.is_some_and(|origin| origins.iter().any(|listed| origin == listed)) {
+    if origin.is_some_and(|origin| {
+        origins
+            .iter()
+            .any(|listed| origin == without_default_port(listed))
+    }) {
         return Ok(origin.cloned());
     }
     let is_own = match request.headers().get("sec-fetch-site") {
@@ -50,6 +54,16 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
         StatusCode::FORBIDDEN,
         "the request comes from a page of another site: name its origin in --cors",
     ))
+}
+
+/// `--cors` requires a port, and browsers leave out the default one.
+fn without_default_port(origin: &str) -> &str {
+    let port = if origin.starts_with("https:") {
+        ":443"
+    } else {
+        ":80"
+    };
+    origin.strip_suffix(port).unwrap_or(origin)
 }
 
 fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
