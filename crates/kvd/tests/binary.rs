@@ -117,7 +117,7 @@ fn logs_go_to_a_file() {
         String::from_utf8_lossy(&output.stderr)
     );
     let text = std::fs::read_to_string(&file).expect("log");
-    assert!(text.contains("\twarn\t"), "{text}");
+    assert!(text.contains("\tinfo\t"), "{text}");
     assert!(
         text.lines().last().expect("a line").contains("\tfatal\t"),
         "{text}"

@@ -727,3 +727,37 @@ fn a_duration_in_mode_revision_asks_for_a_number() {
     let (_, text) = complaint("--auto-compaction-mode=revision --auto-compaction-retention=5m");
     assert!(text.contains("wants a number of revisions"), "{text}");
 }
+
+#[test]
+fn sizes_take_units_also_in_a_config_file() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "quota-backend-bytes: 8GiB\nmax-request-bytes: 3MB\n").expect("written");
+    let from_file = format!("--config-file {}", file.path().display());
+    for line in [
+        "--quota-backend-bytes 8GiB --max-request-bytes 3MB",
+        &from_file,
+    ] {
+        let settings = format!("{:?}", prepare(&words(line), &Environment::new()));
+        assert!(
+            settings.contains("8589934592") && settings.contains("3000000"),
+            "{settings}"
+        );
+    }
+}
+
+#[test]
+fn the_defaults_cause_no_warning() {
+    let Ok(Command::Run(_, notes)) = prepare(&[], &Environment::new()) else {
+        panic!("the defaults are refused");
+    };
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let logger = tracing_subscriber::fmt()
+        .with_writer(file.reopen().expect("opened"))
+        .finish();
+    tracing::subscriber::with_default(logger, || notes.iter().for_each(|note| note.emit()));
+    let log = std::fs::read_to_string(&file).expect("the log");
+    assert!(
+        log.contains("default.etcd") && !log.contains("WARN"),
+        "{log}"
+    );
+}
