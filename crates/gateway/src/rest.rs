@@ -78,7 +78,7 @@ async fn answer(rest: &Rest, request: Request) -> Result<Response> {
     }
     let (head, transcoder, body) = rest.gateway.open(request);
     // First, because a client that is sending may miss an early answer.
-    let value = body.whole().await?;
+    let value = body.whole_or_discarded().await?;
     let query = Query::read(&head)?;
     let mut session = Session::open(head, transcoder, &*rest.member, &rest.tokens).await?;
     match query.operation {

@@ -7,6 +7,8 @@
 //!
 //! When a client leaves, its body is dropped, which ends the call.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
@@ -16,6 +18,7 @@ use http_body_util::BodyExt;
 use kvd_api::error::unknown;
 use kvd_api::unread::keeping;
 use prost_reflect::MessageDescriptor;
+use tokio::time::timeout;
 
 use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
@@ -25,6 +28,9 @@ use crate::transcoder::{SHORT_BYTES, Transcoder};
 
 /// Name that grpc-gateway gives to the header with the RPC's content type.
 const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+
+/// Longest time for which a refused body is read.
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The JSON objects in a request's body.
 pub(crate) struct Requests {
@@ -64,6 +70,24 @@ impl Requests {
     pub(crate) async fn whole(mut self) -> Result<Bytes> {
         while self.read().await? {}
         Ok(self.take(self.buffer.len()))
+    }
+
+    /// As [`Requests::whole`], but discards the rest of a body that is too large. Over HTTP/2, curl 7 drops
+    /// an answer that arrives while it sends.
+    pub(crate) async fn whole_or_discarded(mut self) -> Result<Bytes> {
+        let refusal = loop {
+            match self.read().await {
+                Ok(true) => {}
+                Ok(false) => return Ok(self.take(self.buffer.len())),
+                Err(refusal @ Error::BodyTooLarge { .. }) => break refusal,
+                Err(error) => return Err(error),
+            }
+        };
+        let mut body = std::mem::take(&mut self.body);
+        drop(self);
+        let discarding = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _unfinished = timeout(DISCARD_TIME_MAX, discarding).await;
+        Err(refusal)
     }
 
     /// Returns the next object as an encoded message of type `input`, or `None` at the end of the body.

@@ -135,6 +135,7 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
     .await?;
     root.send(413, "PUT a", &vec![0; 70_000]).await?;
     root.send(413, "PUT a", &vec![0; 700_000]).await?;
+    root.send(413, "PUT a", &vec![0; 5_000_000]).await?;
     production.run(ALICE)?;
     production.run("kvctl compaction now; kvctl quota set q/ --keys=1; kvctl limit set --user=alice --requests=0")?;
     root.expect(&[
