@@ -31,9 +31,9 @@ async function fill(article, page, section, signal) {
   const response = await fetch(`${page}.md`, { signal });
   if (!response.ok) throw new Error(`HTTP status ${response.status}`);
   article.append(...(await response.text()).match(BLOCK).map((text) => block(text, page)));
-  const heading = [...article.children].find((child) => child.dataset.section === section) ?? article.firstChild;
-  heading.focus();
-  heading.scrollIntoView();
+  const heading = [...article.children].find((child) => child.dataset.section === section);
+  heading?.focus();
+  heading?.scrollIntoView();
 }
 
 function block(text, page) {
