@@ -27,6 +27,7 @@ impl Process {
         let path = folder.join(name);
         let log = File::create(&path)?;
         let child = command
+            .env_remove("KVCTL_BIN")
             .current_dir(folder)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -113,7 +114,7 @@ pub fn kvd(arguments: &[&str]) -> Result<Command> {
 /// Errors: when `kvctl` cannot be started.
 pub fn kvctl(arguments: &[&str], input: &str) -> Result<Output> {
     let mut command = Command::new(binary("kvctl")?);
-    run_with(command.args(arguments).env_remove("KVCTL_BIN"), input)
+    run_with(command.args(arguments), input)
 }
 
 /// Runs a command to its end with `input` on its standard input.
@@ -122,6 +123,7 @@ pub fn kvctl(arguments: &[&str], input: &str) -> Result<Output> {
 pub fn run_with(command: &mut Command, input: &str) -> Result<Output> {
     use std::io::Write;
     let mut child = command
+        .env_remove("KVCTL_BIN")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -170,7 +170,7 @@ async fn a_prefix_that_was_compacted_away_comes_back_from_the_backup() -> Result
         "get app/a --rev=6",
         "diff app/ --from=6",
         "revert app/ --to=6",
-        "diff --from=1h",
+        "revert --to=1h",
         "history app/gone",
     ] {
         let (is_ok, text) = run(member, line)?;
