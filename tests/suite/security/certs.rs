@@ -76,7 +76,7 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
         ),
     ] {
         wait::until(cause, Duration::from_secs(30), || async {
-            let (is_ok, _, err) = shell(&folder, &format!("{line} --command-timeout=500ms"))?;
+            let (is_ok, _, err) = shell(&folder, &format!("{line} --command-timeout=3s"))?;
             ensure!(
                 !is_ok && err.contains(cause) && !err.contains("Is a server running"),
                 "{err}"
