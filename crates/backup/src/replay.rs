@@ -11,7 +11,7 @@ use crate::planner::Plan;
 pub type Tables = BTreeMap<(u8, Bytes), Bytes>;
 
 /// The state of a point while its entries are read.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Replay {
     /// The tables at the point.
     pub tables: Tables,

@@ -21,7 +21,7 @@ use crate::state::apply::level_entry;
 
 /// Cache of the engine while the store is filled.
 const CACHE_BYTES: usize = 32 << 20;
-const SCHEDULED: &str = "scheduledCompactRev";
+pub(crate) const SCHEDULED: &str = "scheduledCompactRev";
 const FINISHED: &str = "finishedCompactRev";
 /// Prefix of the keys in [`Table::Meta`] that name the backup histories from which the store was restored.
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";

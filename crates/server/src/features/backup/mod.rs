@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `feature` | holds the settings and the status, and starts the task |
 //! | `point` | reads a point of the backup for a restore |
+//! | `compacted` | finds the records that it does not need |
 //! | `recovery` | restores a point at the first start of a cluster |
 //! | `succession` | chooses its history, and refuses flags that an earlier recovery has left |
 //! | `predecessor` | notices an empty cluster beside the backup of a lost one |
@@ -20,6 +21,7 @@
 //! | `report` | tells the state, as JSON and metrics |
 //! | `conditions` | judges it for the list of health conditions |
 
+mod compacted;
 mod conditions;
 mod feature;
 mod monitor;

@@ -11,8 +11,9 @@ use kvd_mvcc::{Builder, RevKey, Table};
 use prost::Message;
 use tokio::runtime::Handle;
 
+use super::compacted::CompactedRecords;
 use crate::datadir::snapshot::{
-    Copied, Entries, RESTORED_FROM, Restore, Source, check, decode_pair,
+    Copied, Entries, RESTORED_FROM, Restore, SCHEDULED, Source, check, decode_pair,
 };
 use crate::error::{Error, Result};
 
@@ -72,7 +73,11 @@ fn cause(error: &Error) -> Option<&kvd_backup::Error> {
 pub(super) struct Point {
     history: String,
     choice: String,
+    /// The plan's pages for the first pass, which writes nothing, and for the second.
+    preview: Pages,
     pages: Pages,
+    /// Fails if so many bytes must not be written.
+    pub(super) check_room: Box<dyn Fn(u64) -> Result<()>>,
     runtime: Handle,
     revision: i64,
     pub(super) replay: Replay,
@@ -91,12 +96,31 @@ impl Point {
         Point {
             history: history.to_owned(),
             choice: String::new(),
+            preview: Pages::new(repository, history, plan.segments.clone()),
+            check_room: Box::new(|_| Ok(())),
             pages: Pages::new(repository, history, plan.segments.clone()),
             runtime,
             revision: plan.revision,
             replay: Replay::new(plan),
             added_leases: 0,
         }
+    }
+
+    /// Reads the plan once. Returns a flag for each record of the point, which is true if it is compacted.
+    fn find_compacted(&mut self) -> Result<Vec<bool>> {
+        let mut replay = self.replay.clone();
+        let mut records = CompactedRecords::default();
+        let scheduled = (Table::Meta as u8, Bytes::from(SCHEDULED));
+        while let Some(page) = self.runtime.block_on(self.preview.next())? {
+            for (key, value) in page.into_iter().filter_map(|entry| replay.apply(entry)) {
+                let key = RevKey::decode(&key)?;
+                records.add(key, &decode_pair(key, &value)?.key);
+            }
+            if let Some(revision) = replay.tables.get(&scheduled) {
+                records.compact(RevKey::decode(revision)?.revision().main);
+            }
+        }
+        Ok(records.finish())
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -183,11 +207,15 @@ impl Source for &mut Point {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
         let mut copied = Copied::default();
         let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
+        let mut is_compacted = self.find_compacted()?.into_iter();
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
-            for (key, value) in page
+            let records: Vec<_> = page
                 .into_iter()
                 .filter_map(|entry| self.replay.apply(entry))
-            {
+                .filter(|_| is_compacted.next() != Some(true))
+                .collect();
+            (self.check_room)(records.iter().map(|(_, value)| value.len() as u64).sum())?;
+            for (key, value) in records {
                 let key = RevKey::decode(&key)?;
                 // The record of a deletion has no lease.
                 match decode_pair(key, &value)? {

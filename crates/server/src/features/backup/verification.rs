@@ -5,17 +5,20 @@
 //! checksums: all that are new since the last verification, and a share of the older ones.
 
 use std::collections::HashSet;
+use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
 use kvd_mvcc::{EngineKind, HashKv, Position, Store, Table};
 
 use super::point::Point;
-use super::upload::{self, Sink};
+use super::upload;
 use super::uploader::{LISTED_LATE, Uploader, head};
 use crate::datadir::directories::remove;
 use crate::datadir::snapshot::Import;
+use crate::datadir::space::{Room, Space};
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 use crate::replica::off_thread::blocking;
@@ -79,6 +82,10 @@ pub(super) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     let _only = uploader.verification.lock().await;
     let (compared, mut failures) = match compare_current(uploader).await {
         Ok(plan) => (Some(plan), Vec::new()),
+        Err(error @ (Error::Io { .. } | Error::Store(_))) => {
+            note_own_failure(uploader, &error).await?;
+            return Err(error);
+        }
         Err(error) if is_inconclusive(&error) => return Err(error),
         Err(error) => (None, vec![error.to_string()]),
     };
@@ -113,7 +120,43 @@ pub(super) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     }
 }
 
-/// Returns true for an error that says nothing about the backup, such as an outage or a full disk.
+/// Tells all members that this one's disk has stopped a verification. A new full backup would not help.
+async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
+    let noted = uploader.change(|current| {
+        Some(BackupState {
+            proved: unix_seconds(),
+            proof_failure: format!("member {}: {error}", uploader.member.config.name),
+            ..current.clone()
+        })
+    });
+    noted.await.map(drop)
+}
+
+fn no_room(
+    Room {
+        path,
+        free,
+        reserve,
+    }: Room,
+    needed: u64,
+) -> Error {
+    let text = format!(
+        "a verification needs {needed} free bytes beside the data and twice the reserve of {reserve}, and the \
+         disk has {free}: free some space, or enlarge it"
+    );
+    let source = io::Error::new(io::ErrorKind::StorageFull, text);
+    Error::Io { path, source }
+}
+
+/// Stops a verification half a reserve before puts would fail. Other writers may have taken its room.
+fn check_room(space: &Space, bytes: u64) -> Result<()> {
+    match space.lacks_for_copy(bytes) {
+        Some(room) if room.free < bytes + room.reserve * 3 / 2 => Err(no_room(room, bytes)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true for an error that says nothing about the backup, such as an outage.
 fn is_inconclusive(error: &Error) -> bool {
     match error {
         Error::Repository(error) => matches!(error, kvd_backup::Error::Store { .. }),
@@ -191,15 +234,14 @@ async fn rebuild(
     state: &BackupState,
     checkpoint: &Checkpoint,
 ) -> Result<Option<Plan>> {
-    let member = &uploader.member;
+    let member = Arc::clone(&uploader.member);
+    let folder = member.config.member_dir().join(FOLDER);
+    // A process that was killed has left it.
+    let leftover = folder.clone();
+    blocking(move || remove(&leftover)).await?;
     let needed = member.store.size_in_use();
     if let Some(room) = member.space.lacks_for_copy(needed) {
-        return Err(Error::Unverified(format!(
-            "a verification needs {needed} free bytes beside the data, and {} has {} and a reserve of {}",
-            room.path.display(),
-            room.free,
-            room.reserve
-        )));
+        return Err(no_room(room, needed));
     }
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
@@ -222,22 +264,21 @@ async fn rebuild(
     };
     plan.revision = checkpoint.revision;
     let _room = member.space.copying(needed);
-    let folder = member.config.member_dir().join(FOLDER);
     let (sink, checkpoint) = (uploader.sink(&state.history), checkpoint.clone());
     blocking(move || {
-        remove(&folder)?;
-        let compared = compare(&plan, &sink, &checkpoint, &folder);
+        let mut point = Point::new(&sink.repository, &sink.history, &plan, sink.runtime);
+        point.check_room = Box::new(move |bytes| check_room(&member.space, bytes));
+        let compared = compare(point, &checkpoint, &folder);
         remove(&folder)?;
         Ok(compared?.then_some(plan))
     })
     .await
 }
 
-/// Returns true if `plan` restores the state of `checkpoint`, and false if it has another moment.
+/// Returns true if `point` has the state of `checkpoint`, and false if it has another moment.
 ///
 /// Errors: [`Error::Backup`] if they differ.
-fn compare(plan: &Plan, sink: &Sink, checkpoint: &Checkpoint, folder: &Path) -> Result<bool> {
-    let mut point = Point::new(&sink.repository, &sink.history, plan, sink.runtime.clone());
+fn compare(mut point: Point, checkpoint: &Checkpoint, folder: &Path) -> Result<bool> {
     point.replay.stop_at(checkpoint.index);
     let import = Import {
         bump_revision: 0,
