@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::changes::State;
-use super::times::{BEGINS_LATER, Point, Times};
+use super::times::{BEGINS_LATER, Point, Times, current_revision};
 use super::{Session, notify};
 use crate::args::{BackupSource, Globals};
 use crate::commands::progress;
@@ -40,6 +40,8 @@ pub(super) struct Changes {
 pub(super) struct Backup {
     history: History,
     destination: String,
+    /// The command's client, if it has one.
+    client: Option<Client>,
 }
 
 /// The cluster that may be asked for the name of its history.
@@ -112,6 +114,10 @@ impl Backup {
             destination.open().map_err(failed)?,
             keys.allow_unencrypted(source.allow_unencrypted),
         );
+        let client = match cluster {
+            Cluster::Open(client) => Some(client.clone()),
+            Cluster::Unopened(_) => None,
+        };
         let name = match &source.backup_history {
             Some(name) => Some(name.clone()),
             None => default_history(&repository, cluster, to).await?,
@@ -126,6 +132,7 @@ impl Backup {
         Ok(Some(Backup {
             history: history.map_err(failed)?,
             destination: destination.to_string(),
+            client,
         }))
     }
 
@@ -165,6 +172,41 @@ impl Backup {
         }
     }
 
+    /// Refuses a time after the end of the backup, unless the cluster was quiet in between. The backup alone
+    /// cannot tell that from failing uploads. `key` is one that the user may read.
+    async fn check_reaches(&self, seconds: i64, key: &[u8]) -> Result<(), Failure> {
+        let end = self.history.planner.ranges().pop();
+        let Some(end) = end.filter(|end| end.until < seconds) else {
+            return Ok(());
+        };
+        if self
+            .cluster_revision_at(seconds, key)
+            .await
+            .is_some_and(|it| it <= end.last)
+        {
+            return Ok(());
+        }
+        Err(Failure::error(format!(
+            "the backup ends with revision {} of {}, and may lack the changes up to {}: give that revision \
+             or time, or an earlier one. `kvctl backup status` tells if uploads fail",
+            end.last,
+            kvd_backup::time(end.until),
+            kvd_backup::time(seconds)
+        )))
+    }
+
+    /// Returns the cluster's revision at a time, or a later one. Returns `None` if the cluster does not
+    /// answer, or writes another history.
+    async fn cluster_revision_at(&self, seconds: i64, key: &[u8]) -> Option<i64> {
+        let client = self.client.as_ref()?;
+        if own_history(client).await.ok()? != self.history.name {
+            return None;
+        }
+        let current = current_revision(client, key).await.ok()?;
+        let earlier = Times::of(client).await.revision(seconds);
+        Some(earlier.filter(|revision| *revision > 0).unwrap_or(current))
+    }
+
     /// Returns the pairs between two bounds, as a range request has them, at a revision or time. It reads
     /// what a restore of that point would read, and keeps only these pairs in memory.
     pub(super) async fn state(
@@ -176,7 +218,10 @@ impl Backup {
         let target = match Point::of(point)? {
             Point::Revision(0) => Target::Newest,
             Point::Revision(revision) => Target::Revision(revision),
-            Point::Time(time) => Target::Time(time.timestamp()),
+            Point::Time(time) => {
+                self.check_reaches(time.timestamp(), &bounds.0).await?;
+                Target::Time(time.timestamp())
+            }
         };
         let (history, runtime) = (self.history.clone(), Handle::current());
         let reading = tokio::task::spawn_blocking(move || {

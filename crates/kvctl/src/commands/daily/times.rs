@@ -43,7 +43,7 @@ impl Times {
 
     /// Returns the last revision that was written up to a time, or 0 for the current one. Returns `None`
     /// before the first known time.
-    fn revision(&self, seconds: i64) -> Option<i64> {
+    pub(super) fn revision(&self, seconds: i64) -> Option<i64> {
         let next = self.0.partition_point(|(_, noted)| *noted <= seconds);
         match (next, self.0.get(next)) {
             (0, _) => None,
@@ -184,7 +184,7 @@ fn non_empty(key: &[u8]) -> &[u8] {
     if key.is_empty() { b"\0" } else { key }
 }
 
-async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
+pub(super) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
     let response = client
         .get(non_empty(key), GetOptions::new().keys_only())
         .await?;
