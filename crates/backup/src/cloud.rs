@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,7 +37,8 @@ const RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// A bucket, and the path of the backup in it.
 pub(crate) struct Cloud {
-    store: Box<dyn ObjectStore>,
+    /// `None` after a failed request, so that the next one reads the credentials again.
+    client: Mutex<Option<Arc<dyn ObjectStore>>>,
     root: Path,
     url: String,
 }
@@ -53,11 +55,16 @@ impl Cloud {
     ///
     /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
     pub(crate) fn open(url: &str, path: &str) -> Result<Cloud> {
-        let wrong = |error: object_store::Error| Error::Store {
-            destination: url.to_owned(),
-            action: "use the settings in the environment".to_owned(),
-            problem: describe(&error),
-        };
+        let root = Path::parse(path.trim_matches('/'));
+        Ok(Cloud {
+            client: Mutex::new(Some(Cloud::new_client(url)?)),
+            root: root.map_err(|error| unusable(url, describe(&error.into())))?,
+            url: url.to_owned(),
+        })
+    }
+
+    fn new_client(url: &str) -> Result<Arc<dyn ObjectStore>> {
+        let wrong = |error| unusable(url, describe(&error));
         let retry = RetryConfig {
             max_retries: RETRIES,
             retry_timeout: RETRY_FOR,
@@ -66,7 +73,8 @@ impl Cloud {
         let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
             let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
             let options = with_ca_bundle(client_options("AWS_", &endpoint), url)?;
-            let mut builder = profile::apply(AmazonS3Builder::from_env());
+            let mut builder = profile::apply(AmazonS3Builder::from_env())
+                .map_err(|error| unusable(url, error.to_string()))?;
             // A bucket with Object Lock refuses puts without a checksum.
             if builder
                 .get_config_value(&AmazonS3ConfigKey::Checksum)
@@ -93,9 +101,19 @@ impl Cloud {
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
         };
-        let root = Path::parse(path.trim_matches('/')).map_err(|error| wrong(error.into()))?;
-        let url = url.to_owned();
-        Ok(Cloud { store, root, url })
+        Ok(store.into())
+    }
+
+    fn client_slot(&self) -> MutexGuard<'_, Option<Arc<dyn ObjectStore>>> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn client(&self) -> Result<Arc<dyn ObjectStore>> {
+        let mut slot = self.client_slot();
+        let client = slot
+            .take()
+            .map_or_else(|| Cloud::new_client(&self.url), Ok)?;
+        Ok(Arc::clone(slot.insert(client)))
     }
 
     fn path(&self, name: &str) -> Path {
@@ -121,7 +139,7 @@ impl Cloud {
     ) -> Result<T> {
         let limit = ANSWER + Duration::from_secs(bytes as u64 / WRITE_RATE);
         match tokio::time::timeout(limit, caught(request)).await {
-            Ok(done) => done.map_err(|error| self.error(action, &error)),
+            Ok(done) => done.map_err(|error| self.fail(action, &error)),
             Err(_) => Err(Error::Store {
                 destination: self.url.clone(),
                 action,
@@ -130,7 +148,9 @@ impl Cloud {
         }
     }
 
-    fn error(&self, action: String, error: &object_store::Error) -> Error {
+    /// Describes a failure, and drops the client. Stores refuse old credentials with many different codes.
+    fn fail(&self, action: String, error: &object_store::Error) -> Error {
+        *self.client_slot() = None;
         Error::Store {
             destination: self.url.clone(),
             action,
@@ -142,8 +162,9 @@ impl Cloud {
 impl Objects for Cloud {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         async move {
+            let client = self.client()?;
             let (path, bytes) = (self.path(name), body.len());
-            let put = self.store.put(&path, body.into());
+            let put = client.put(&path, body.into());
             let done = self.within(format!("write {name}"), bytes, put).await;
             done.map(drop)
         }
@@ -152,10 +173,11 @@ impl Objects for Cloud {
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
         async move {
-            let read = async { self.store.get(&self.path(name)).await?.bytes().await };
+            let client = self.client()?;
+            let read = async { client.get(&self.path(name)).await?.bytes().await };
             caught(read).await.map_err(|error| match error {
                 object_store::Error::NotFound { .. } => Error::Missing(name.to_owned()),
-                error => self.error(format!("read {name}"), &error),
+                error => self.fail(format!("read {name}"), &error),
             })
         }
         .boxed()
@@ -163,18 +185,16 @@ impl Objects for Cloud {
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         async move {
+            let client = self.client()?;
             let prefix = self.path(folder);
-            let listing = self
-                .store
-                .list(Some(&prefix))
-                .map_ok(|object| ListedObject {
-                    name: self.name(&object.location),
-                    size: object.size,
-                    written: object.last_modified.timestamp(),
-                });
+            let listing = client.list(Some(&prefix)).map_ok(|object| ListedObject {
+                name: self.name(&object.location),
+                size: object.size,
+                written: object.last_modified.timestamp(),
+            });
             let mut objects: Vec<_> = caught(listing.try_collect())
                 .await
-                .map_err(|error| self.error(format!("list {folder}"), &error))?;
+                .map_err(|error| self.fail(format!("list {folder}"), &error))?;
             objects.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(objects)
         }
@@ -183,8 +203,9 @@ impl Objects for Cloud {
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
         async move {
+            let client = self.client()?;
             let root = Some(&self.root).filter(|root| !root.as_ref().is_empty());
-            let listing = self.store.list_with_delimiter(root);
+            let listing = client.list_with_delimiter(root);
             let action = "list the histories".to_owned();
             let listed = self.within(action, 0, listing).await?;
             let names = listed.common_prefixes.iter().map(|path| self.name(path));
@@ -195,9 +216,10 @@ impl Objects for Cloud {
 
     fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
         async move {
+            let client = self.client()?;
             let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
             let delete = async {
-                let mut answers = self.store.delete_stream(stream::iter(paths).boxed());
+                let mut answers = client.delete_stream(stream::iter(paths).boxed());
                 let mut outcome = Ok(());
                 while let Some(answer) = answers.next().await {
                     match answer {
@@ -212,6 +234,14 @@ impl Objects for Cloud {
                 .await
         }
         .boxed()
+    }
+}
+
+fn unusable(url: &str, problem: String) -> Error {
+    Error::Store {
+        destination: url.to_owned(),
+        action: "use the settings in the environment".to_owned(),
+        problem,
     }
 }
 
