@@ -225,6 +225,7 @@ impl Machine {
             join: None,
             rejoins_by_itself: false,
             force_new_cluster: false,
+            force_bump_revision: 0,
             heartbeat_interval: settings.heartbeat,
             election_timeout: settings.election,
             pre_vote: true,

@@ -128,6 +128,20 @@ impl Applier {
         })
     }
 
+    /// Calls [`StateMachine::fork`] with the position `next`.
+    pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
+        let position = Position {
+            index: next.index,
+            bytes: self.encoder.encode(&next),
+        };
+        let forked = self.machine.lock().fork(position);
+        if forked.map_err(|fault| self.fault(&fault))? {
+            self.applied = Some(next);
+            self.publish();
+        }
+        Ok(())
+    }
+
     /// Allows snapshots with content, at the end of the start.
     pub(crate) fn serve(&mut self) {
         self.serving = true;

@@ -8,10 +8,11 @@
 use futures_util::StreamExt;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
+use crate::apply::Applier;
 use crate::error::{Error, Result};
 use crate::log_store::LogStore;
 use crate::membership::{self, Member};
-use crate::type_config::{EntryPayload, Membership, StoredMembership};
+use crate::type_config::{EntryPayload, Membership, StoredMembership, log_id};
 
 /// Makes `member` the only member, unless it already is. `stored` is the state machine's
 /// membership.
@@ -22,7 +23,6 @@ pub(crate) async fn alone(
     stored: &StoredMembership,
     member: &Member,
 ) -> Result<()> {
-    let failed = |error: std::io::Error| Error::io("--force-new-cluster: the log", error);
     let state = log.get_log_state().await.map_err(failed)?;
     let Some(last) = state.last_log_id else {
         return Err(Error::Membership(
@@ -57,6 +57,26 @@ pub(crate) async fn alone(
          again with their old data"
     );
     Ok(())
+}
+
+/// Applies the whole log of a member that is [`alone`], and lets the state machine fork.
+///
+/// Errors: those of the log and of the state machine.
+pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()> {
+    let Some(last) = log.get_log_state().await.map_err(failed)?.last_log_id else {
+        return Ok(());
+    };
+    log.save_committed(Some(last)).await.map_err(failed)?;
+    applier.replay(log).await?;
+    applier
+        .fork(log_id(last.leader_id.term, last.index + 1))
+        .map_err(failed)?;
+    // A start after a crash does the same, because it finds the store ahead of the log.
+    log.reconcile(applier.applied())
+}
+
+fn failed(error: std::io::Error) -> Error {
+    Error::io("--force-new-cluster: the log", error)
 }
 
 /// Returns the last membership in the log, or the state machine's if the log has none.

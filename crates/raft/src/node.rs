@@ -107,6 +107,7 @@ impl Node {
         restore_first_entry(&log, bootstrap.as_deref()).await?;
         if let Some(member) = &options.force_new_cluster {
             force::alone(&mut log, applier.membership(), member).await?;
+            force::fork(&mut log, &mut applier).await?;
         }
         applier.replay(&mut log).await?;
         let peers = Arc::new(peers(&options, status.clone()));

@@ -37,6 +37,13 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
+    /// Lets the state of a forced cluster depart from that of the old one, after the whole log is applied.
+    /// Returns false if nothing has changed. Otherwise state and `position` must be durable on return. No
+    /// entry has that position, so the log is dropped, and new members get a snapshot.
+    fn fork(&mut self, _position: Position) -> std::result::Result<bool, Fault> {
+        Ok(false)
+    }
+
     /// Returns a consistent view of the current state.
     fn snapshot(&mut self) -> std::result::Result<Box<dyn SnapshotSource>, Fault>;
 

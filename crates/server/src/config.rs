@@ -62,6 +62,8 @@ pub struct Config {
     pub rejoins_by_itself: bool,
     /// Makes a new cluster of this member alone from its data.
     pub force_new_cluster: bool,
+    /// The number by which that cluster raises its revision.
+    pub force_bump_revision: u64,
     /// Time between two heartbeats of the leader.
     pub heartbeat_interval: Duration,
     /// Time without a heartbeat after which a follower starts an election.

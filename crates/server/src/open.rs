@@ -55,7 +55,7 @@ pub(crate) async fn open(
     let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
     let auth = Arc::new(Auth::restore(&store, &config.auth)?);
     let rate_limits = Arc::new(RateLimits::restore(&store)?);
-    let applier = Applier::new(apply::ApplierParts {
+    let mut applier = Applier::new(apply::ApplierParts {
         writer,
         store: store.clone(),
         alarms: Arc::clone(&alarms),
@@ -67,6 +67,7 @@ pub(crate) async fn open(
         on_applied: Arc::new(move |index| _ = applied_sender.send_replace(index)),
         metrics: Arc::clone(&metrics),
     });
+    applier.forced_bump = config.force_bump_revision;
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
     let level_requests = LevelRequests::new(bootstrap.is_some());

@@ -349,6 +349,8 @@ pub(super) const FLAGS: &[Flag] = &[
         "End of the history to restore, if two clusters have written to it."),
     row(Own, "restore-bump-revision", Uint, "1000000000", Works,
         "Raises the restored revision and marks it compacted, so that watchers notice (0 to disable)."),
+    row(Own, "force-bump-revision", Uint, "0", Works,
+        "With --force-new-cluster: raises the revision and marks it compacted, so that watchers notice."),
     row(Own, "restore-allow-unencrypted", Bool, "false", Works,
         "Restores unencrypted objects although --backup-key-file is given."),
     row(Own, "follow", List, "", Works,

@@ -47,6 +47,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         join: None,
         rejoins_by_itself: false,
         force_new_cluster: read.bool("force-new-cluster"),
+        force_bump_revision: read.uint("force-bump-revision"),
         heartbeat_interval,
         election_timeout,
         pre_vote: read.bool("pre-vote"),

@@ -488,6 +488,7 @@ pub(crate) mod tests {
             join: None,
             rejoins_by_itself: false,
             force_new_cluster: false,
+            force_bump_revision: 0,
             heartbeat_interval: Duration::from_millis(100),
             election_timeout: Duration::from_secs(1),
             pre_vote: true,

@@ -18,5 +18,7 @@ fi
 if [ -n "${SURVIVOR:-}" ]; then
   others=$(grep -v '^autopilot-bootstrap-expect:' /run/kvd/kvd.yaml)
   printf '%s\nautopilot-bootstrap-expect: %s\n' "$others" "$REPLICAS" >/run/kvd/kvd.yaml
-  if [ "$SURVIVOR" = "$HOSTNAME" ]; then echo 'force-new-cluster: true' >>/run/kvd/kvd.yaml; fi
+  if [ "$SURVIVOR" = "$HOSTNAME" ]; then
+    printf 'force-new-cluster: true\nforce-bump-revision: 1000000000\n' >>/run/kvd/kvd.yaml
+  fi
 fi

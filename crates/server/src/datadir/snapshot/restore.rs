@@ -17,14 +17,12 @@ use crate::datadir::identity;
 use crate::datadir::log_location;
 use crate::datadir::origin;
 use crate::error::{Error, Result};
-use crate::state::apply::level_entry;
+use crate::state::apply::{RESTORED_FROM, level_entry};
 
 /// Cache of the engine while the store is filled.
 const CACHE_BYTES: usize = 32 << 20;
 pub(crate) const SCHEDULED: &str = "scheduledCompactRev";
 const FINISHED: &str = "finishedCompactRev";
-/// Prefix of the keys in [`Table::Meta`] that name the backup histories from which the store was restored.
-pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
 /// The buckets that need no conversion.
 const TABLES: [(&str, Table); 7] = [
     ("alarm", Table::Alarm),

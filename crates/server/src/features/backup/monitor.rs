@@ -13,9 +13,9 @@ use kvd_mvcc::Table;
 use super::schedule::UPLOAD_CHANGES;
 use super::status::{Epoch, Finding};
 use super::uploader::{Uploader, head};
-use crate::datadir::snapshot::RESTORED_FROM;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
+use crate::state::apply::RESTORED_FROM;
 
 /// Time between two audits, in upload intervals, and its limits.
 const INTERVALS: u32 = 6;

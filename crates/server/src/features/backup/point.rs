@@ -12,10 +12,9 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::compacted::CompactedRecords;
-use crate::datadir::snapshot::{
-    Copied, Entries, RESTORED_FROM, Restore, SCHEDULED, Source, check, decode_pair,
-};
+use crate::datadir::snapshot::{Copied, Entries, Restore, SCHEDULED, Source, check, decode_pair};
 use crate::error::{Error, Result};
+use crate::state::apply::RESTORED_FROM;
 
 /// Prefix of the times of revisions in [`Table::Meta`].
 const TIME: &[u8] = b"time";

@@ -10,10 +10,9 @@ use super::feature::{Backup, Settings};
 use super::succession::{self, Summary};
 use super::uploader::Uploader;
 use crate::datadir::remedies;
-use crate::datadir::snapshot::RESTORED_FROM;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
-use crate::state::apply;
+use crate::state::apply::{self, RESTORED_FROM};
 
 /// Seconds for which a cluster with keys counts as new.
 const NEW: i64 = 24 * 3600;
@@ -86,7 +85,8 @@ impl Backup {
             NAME,
             cause,
             format!(
-                "If that cluster was lost, stop all members and remove their data. Start a single member, or \
+                "If that cluster was lost, stop all members and move their data directories away: they have \
+                 the writes since this start. Start a single member, or \
                  all with autopilot, with `--restore-from={url} --restore-history={history}`. Otherwise run \
                  `kvutl restore {url} --history={history} {flags}` for each member, with its own name, URLs \
                  and directories. On Kubernetes, run \

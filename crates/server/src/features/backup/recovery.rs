@@ -15,6 +15,7 @@ use crate::datadir::directories::{self, remove};
 use crate::datadir::log_location;
 use crate::datadir::snapshot::Restore;
 use crate::error::{Error, Result};
+use crate::state::apply::FORCED;
 
 /// The folder in which the member's directory is made, inside the data directory.
 const STAGING: &str = "restoring";
@@ -210,8 +211,10 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
             .iter()
             .any(|url| config.peer_urls.contains(url))
     };
-    if members.len() < 2 || !members.iter().any(is_this) || succession::ancestors(tables).is_empty()
-    {
+    let was_restored = succession::ancestors(tables)
+        .values()
+        .any(|flags| flags != FORCED);
+    if members.len() < 2 || !members.iter().any(is_this) || !was_restored {
         return Ok(());
     }
     Err(Error::Config(format!(

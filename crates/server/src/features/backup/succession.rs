@@ -11,8 +11,8 @@ use kvd_api::escape::shell_word;
 use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
 use kvd_mvcc::Table;
 
-use crate::datadir::snapshot::RESTORED_FROM;
 use crate::error::{Error, Result};
+use crate::state::apply::RESTORED_FROM;
 
 /// The facts about a history that decide the choice.
 #[derive(Debug)]

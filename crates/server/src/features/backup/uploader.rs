@@ -52,8 +52,6 @@ pub(super) struct Uploader {
     pub(super) repository: Repository,
     pub(super) runtime: Handle,
     pub(super) stop: CancellationToken,
-    /// The history from before `--force-new-cluster`. The expelled members may continue it.
-    split_from: Option<String>,
     /// Locked while this member uploads a delta, uploads a full backup, or verifies.
     delta_upload: Mutex<()>,
     pub(super) full_upload: Mutex<()>,
@@ -85,10 +83,6 @@ impl Uploader {
     /// Makes an uploader whose requests end with `threads`.
     pub(super) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
         let stop = threads.stop.clone();
-        let state = apply::backup(&backup.member.store).ok();
-        let split_from = state
-            .filter(|_| backup.member.config.force_new_cluster)
-            .map(|state| state.history);
         let (repository, rate) = (&settings.repository, settings.rate);
         Uploader {
             repository: repository
@@ -98,7 +92,6 @@ impl Uploader {
             settings,
             stop,
             runtime: threads.handle().clone(),
-            split_from,
             delta_upload: Mutex::new(()),
             full_upload: Mutex::new(()),
             verification: Mutex::new(()),
@@ -112,9 +105,7 @@ impl Uploader {
 
     /// Returns true if `state` is about this cluster's history in this member's destination.
     pub(super) fn has_begun(&self, state: &BackupState) -> bool {
-        state.number > 0
-            && state.place == self.settings.to.to_string()
-            && self.split_from.as_ref() != Some(&state.history)
+        state.number > 0 && state.place == self.settings.to.to_string()
     }
 
     /// The length of the window in seconds. `None` keeps everything.

@@ -18,7 +18,7 @@ use super::deferred::Reads;
 use super::follow::Following;
 use super::outcome::{Applied, Failure, Outcome, Reply};
 use super::size::Work;
-use super::{auth, cluster, protocol};
+use super::{auth, cluster, fork, protocol};
 use crate::error::Error;
 use crate::state::auth::{Auth, Verdict};
 use crate::state::leases::Leases;
@@ -68,6 +68,8 @@ pub struct ApplierParts {
 /// Makes all changes of the replicated state, in the order of the log.
 pub struct Applier {
     pub(super) parts: ApplierParts,
+    /// The number by which a forced cluster raises its revision.
+    pub(crate) forced_bump: u64,
     durations: Durations,
     /// The work of the commands in one call of [`StateMachine::apply`].
     work: Work,
@@ -84,6 +86,7 @@ impl Applier {
         let durations = Durations::new(|name| parts.metrics.apply_outcomes(name));
         Applier {
             parts,
+            forced_bump: 0,
             durations,
             work: Work::new(false),
             results: Vec::new(),
@@ -230,6 +233,12 @@ impl StateMachine for Applier {
 
     fn is_behind(&self) -> bool {
         self.parts.store.is_behind()
+    }
+
+    fn fork(&mut self, Position { index, bytes }: Position) -> Result<bool, Fault> {
+        let position = kvd_mvcc::Position { index, bytes };
+        fork::fork(&mut self.parts, self.forced_bump, position)
+            .map_err(|error| Fault::new(error.to_string()))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, Fault> {

@@ -13,6 +13,10 @@ use super::outcome::{Applied, Failure, Outcome};
 use crate::error::{Error, Result};
 
 const KEY: &[u8] = b"backup";
+/// Prefix of the keys in [`Table::Meta`] that name the backup histories which the store continues.
+pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
+/// The value of such a key after `--force-new-cluster`. After a restore it has the flags that chose the point.
+pub(crate) const FORCED: &str = "forced";
 
 /// Returns the state of the continuous backup. It is empty if there was none.
 ///
@@ -33,4 +37,18 @@ pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Out
         store.note_backup(next.index, next.revision);
     }
     Ok(Applied::BackupNoted { is_next })
+}
+
+/// Records the history as an ancestor, and makes the next upload begin another one, because the expelled
+/// members may continue it. Returns false if there is none.
+pub(super) fn leave_history(writer: &mut Writer, store: &Store) -> Result<bool> {
+    let mut state = backup(store)?;
+    if state.history.is_empty() {
+        return Ok(false);
+    }
+    let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
+    writer.table_put(Table::Meta, ancestor.into(), FORCED.into());
+    state.place.clear();
+    writer.table_put(Table::Cluster, KEY.into(), state.encode_to_vec().into());
+    Ok(true)
 }

@@ -258,19 +258,20 @@ impl Following {
         {
             return Ok(());
         }
-        let state = self.state();
-        match state.phase() {
-            Phase::None => {}
-            Phase::Open if state.changed => {}
-            Phase::Open => {
-                let changed = true;
-                self.set(writer, FollowState { changed, ..state });
-            }
-            Phase::Copying | Phase::Following | Phase::Fencing | Phase::Lifting => {
-                return Err(WireError::NotWhileFollowing);
-            }
+        if self.takes_copy() {
+            return Err(WireError::NotWhileFollowing);
         }
+        self.note_change(writer);
         Ok(())
+    }
+
+    /// Notes a change after the cutover, so that the source cluster cannot continue.
+    pub(super) fn note_change(&self, writer: &mut Writer) {
+        let mut state = self.state();
+        if state.phase() == Phase::Open && !state.changed {
+            state.changed = true;
+            self.set(writer, state);
+        }
     }
 
     /// Applies a step. One that came too late has no effect, and its proposer learns that.
