@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
 # Brings back a cluster that has lost most of its volumes, with the data of one pod.
 #
-#   recover-quorum.sh POD
+#   recover-quorum.sh [--force] POD
 #
 # It starts POD once with --force-new-cluster, and the other pods join it. It deletes no claim, and refuses while
 # another claim may have data: two members with their old data would be a second cluster. It works on the manifests
 # and on the chart, and can run again. NAMESPACE (kvd) and TIMEOUT (30m) set others.
+# Without --force, it also refuses unless kvctl doctor finds that POD has all writes of the backup.
 set -euo pipefail
 
 fail() {
@@ -13,7 +14,9 @@ fail() {
   exit "${2:-1}"
 }
 
-[[ $# = 1 && $1 =~ ^etcd-(0|[1-9][0-9]*)$ ]] || fail "usage: recover-quorum.sh POD, such as etcd-0" 2
+force=
+if [ "${1:-}" = --force ]; then force=yes && shift; fi
+[[ $# = 1 && $1 =~ ^etcd-(0|[1-9][0-9]*)$ ]] || fail "usage: recover-quorum.sh [--force] POD, such as etcd-0" 2
 survivor=$1
 namespace=${NAMESPACE:-kvd}
 [[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is no name of a namespace" 2
@@ -60,9 +63,21 @@ for claim in $claims; do
   [[ $claim =~ ^data-(etcd-[0-9]+)=Bound$ ]] || continue
   pod=${BASH_REMATCH[1]}
   [ "$pod" = "$survivor" ] || has_disk "$pod" empty ||
-    fail "$pod has data, or does not run. If it can run with its data, the quorum may return without a loss. If its \
-data is lost or not wanted, delete the claim data-$pod and the pod, and try again when the new pod runs. Nothing was changed"
+    fail "$pod has data, or does not run. If it can run with its data, the quorum may return without a loss. Only if its \
+data is lost, or kvctl doctor lists it and names $survivor as the newest copy, delete the claim data-$pod and the pod. \
+Try again when the new pod runs. Nothing was changed"
 done
+
+# Succeeds if the survivor is the newest copy, or if an earlier run has given it a quorum.
+is_newest() {
+  # kvctl doctor fails when it has a finding.
+  findings=$(kube exec "$survivor" --container etcd -- kvctl doctor 2>&1 || true)
+  [[ $findings == *"The newest copy is member "* ]] ||
+    { [ "$state" = forced ] && kube exec "$survivor" --container etcd -- kvctl endpoint health >/dev/null 2>&1; }
+}
+[ -n "$force" ] || is_newest || fail "$findings
+$survivor is not known to be the newest copy. To use the backup, save a snapshot of $survivor, and run \
+restore-cluster.sh --force URL. To use $survivor and lose the writes that it lacks, add --force. Nothing was changed"
 
 trap 'kube delete configmap etcd-restore --ignore-not-found' EXIT
 name_survivor none

@@ -332,16 +332,6 @@ pub fn check_remedy(data_dir: &Path, wal_dir: Option<&Path>) -> String {
     format!("Stop the member, and check its data directory with `kvutl check{wal} -- {data}`.")
 }
 
-/// Returns the last resort after a quorum loss.
-pub fn forced_start(survivor: &str) -> String {
-    format!(
-        "Only if their disks are lost for good: stop all members, start {survivor} once with \
-         --force-new-cluster, and add new members to it. Writes that it lacks are then lost. If its last \
-         start had that flag, start it once without it first. A member with a config file ignores flags: \
-         write `force-new-cluster: true` into the file for that start."
-    )
-}
-
 /// Returns the steps that give a member a new disk.
 pub fn replacement(member: &Member) -> String {
     let command = replace_command(&member.name, member.id);

@@ -195,6 +195,11 @@ impl Node {
         self.parts.context.status.subscribe()
     }
 
+    /// Returns the last entry of the log, committed or not.
+    pub fn last_entry(&self) -> Option<wal::LogId> {
+        self.parts.context.log.last()
+    }
+
     /// Returns the status with every index up to date.
     pub fn current_status(&self) -> Status {
         watcher::refresh(&self.parts.context);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::StatusCode;
-use kvd_api::health::{START_MISSING, forced_start};
+use kvd_api::health::START_MISSING;
 use kvd_client::{Client, Error};
 use tokio::task::JoinSet;
 
@@ -149,14 +149,10 @@ async fn of_login(client: &Client, endpoint: &str) -> String {
         return String::new();
     }
     let connected = metrics.sum(roster::ACTIVE_PEERS);
-    let mut text = format!(
+    format!(
         "{endpoint} has no leader, so it takes no login and no write. It reaches {connected} of {others} \
-         other members.\n  {START_MISSING}"
-    );
-    if connected == 0.0 {
-        text = format!("{text} {}", forced_start("this one"));
-    }
-    text + "\n"
+         other members.\n  {START_MISSING} If they are lost for good, `kvctl doctor` names the newest copy.\n"
+    )
 }
 
 type StatusResult = Result<kvd_client::pb::StatusResponse, Error>;

@@ -44,6 +44,10 @@ impl MemberContext {
         let metrics = &self.metrics;
         // The signal for new indexes comes late.
         metrics.raft_status(&self.subscribe_raft_status().borrow(), self.member_id);
+        if let Some(last) = self.node.last_entry() {
+            metrics.log_last_index.set(gauge(last.index));
+            metrics.log_last_term.set(gauge(last.term));
+        }
         // A clock before 1970 is shown as 0.
         let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         let clock = clock.unwrap_or_default().as_millis();

@@ -3,6 +3,7 @@
 //! Exit code 0: nothing was found. A *finding* is a problem of the cluster, with its remedy. A *note* tells
 //! what was not checked, or may be of use.
 
+mod copies;
 mod fix;
 mod flood;
 mod limits;
@@ -18,6 +19,7 @@ use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
 use serde_json::{Value, json};
 
+use self::copies::Survivor;
 use super::super::receiving::Receiving;
 use super::super::roster::{self, Contact, Presence};
 use super::conditions;
@@ -128,11 +130,16 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
 }
 
 /// Examines the cluster. A member that has just started has not checked its backup, so an examination without
-/// findings is repeated until it has.
+/// findings or without a quorum is repeated until it has.
 async fn examine_with_backup(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
         let mut examination = examine(client).await?;
+        let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
+        if !examination.has_quorum && is_listing && began.elapsed() < BACKUP_WAIT {
+            tokio::time::sleep(BACKUP_POLL).await;
+            continue;
+        }
         let unchecked = unknown(&examination.reports).find(|it| it.name == RESTORABLE);
         let Some(condition) = unchecked.filter(|_| examination.findings.is_empty()) else {
             return Ok(examination);
@@ -175,7 +182,13 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let has_quorum = is_read_confirmed && reports.iter().any(|it| it.status.leader != 0);
     let (mut findings, mut notes) = (Vec::new(), notes(&contacts, &reports));
     quorum::of_names(&contacts, &mut findings).await;
-    quorum::of_members(&contacts, has_quorum, &mut findings);
+    let url = if has_quorum {
+        None
+    } else {
+        copies::backup_url(client).await
+    };
+    let recovery = copies::remedy(&survivors(&contacts, &reports), url.as_deref());
+    quorum::of_members(&contacts, has_quorum, &recovery, &mut findings);
     of_conditions(&reports, &mut findings);
     of_clocks(&reports, &mut findings);
     of_timers(&reports, &mut findings);
@@ -190,6 +203,20 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
         findings,
         notes,
     })
+}
+
+fn survivors(contacts: &[Contact], reports: &[MemberReport]) -> Vec<Survivor> {
+    let running = contacts.iter().filter(|it| it.is_running());
+    running
+        .map(|contact| {
+            let report = reports.iter().find(|it| it.id == contact.member.id);
+            Survivor {
+                name: contact.name(),
+                metrics: report.map(|it| it.metrics.clone()).unwrap_or_default(),
+                status: contact.status().cloned(),
+            }
+        })
+        .collect()
 }
 
 /// Returns the part of the store that a member has, while it receives one.

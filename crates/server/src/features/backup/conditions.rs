@@ -84,6 +84,8 @@ impl Backup {
         let failure = (self.status.failure()).filter(|_| self.status.is_stuck(&state));
         let behind =
             behind.or(failure.map(|it| format!("the backup lacks the last changes: {it}")));
+        let revision = self.member.store.current_revision();
+        let behind = behind.filter(|_| !self.status.has_unnoted(revision));
         let is_overdue =
             state.full_uploaded > 0 && age(state.full_uploaded) > 2 * FULL_AGE + OVERDUE;
         let overdue = is_overdue.then(|| {

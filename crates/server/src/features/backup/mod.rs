@@ -13,6 +13,7 @@
 //! | `turns` | decides which member uploads |
 //! | `upload` | writes full backups and deltas |
 //! | `monitor` | audits the destination, and removes expired objects |
+//! | `ends` | tells how far the destination goes after a quorum loss |
 //! | `verification` | rebuilds the current state beside the data and compares it |
 //! | `requests` | uploads or verifies at once, for an operator or a stop |
 //! | `throttle` | limits the rate of uploads |
@@ -23,6 +24,7 @@
 
 mod compacted;
 mod conditions;
+mod ends;
 mod feature;
 mod monitor;
 mod point;

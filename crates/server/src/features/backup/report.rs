@@ -7,7 +7,7 @@ use kvd_backup::{KeyId, RestorableRange};
 use serde_json::{Value, json};
 
 use super::feature::Backup;
-use super::status::Verdict;
+use super::status::{EndState, Verdict};
 use crate::replica::clock::unix_seconds;
 use crate::state::apply;
 
@@ -112,6 +112,29 @@ impl Backup {
         })
     }
 
+    fn set_end_gauges(&self) {
+        let metrics = &self.member.metrics;
+        let ends = self.status.ends.lock();
+        let mut own_index = 0;
+        metrics.backup_end_revision.reset();
+        for end in ends.iter() {
+            let state = match end.state {
+                EndState::Restorable { index } => {
+                    own_index = index.cast_signed();
+                    "restorable"
+                }
+                EndState::Unreadable => "unreadable",
+                EndState::Diverged => "diverged",
+            };
+            let labels = [end.history.as_str(), state];
+            metrics
+                .backup_end_revision
+                .with_label_values(&labels)
+                .set(end.revision);
+        }
+        metrics.backup_end_index.set(own_index);
+    }
+
     /// Sets the metrics of the backup.
     pub(super) fn set_gauges(&self) {
         let Some(settings) = &self.settings else {
@@ -119,6 +142,7 @@ impl Backup {
         };
         let (metrics, state) = (&self.member.metrics, self.state());
         metrics.backup_enabled.set(1);
+        self.set_end_gauges();
         metrics.backup_age.set(self.age(&state));
         metrics
             .backup_restorable

@@ -58,7 +58,8 @@ impl Uploader {
         tokio::join!(
             self.upload_deltas(),
             self.run_full_backups(),
-            self.monitor()
+            self.monitor(),
+            self.watch_ends()
         );
     }
 

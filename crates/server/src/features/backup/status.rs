@@ -54,6 +54,36 @@ pub(super) enum Verdict {
     },
 }
 
+/// The end of a history in the destination.
+pub(super) struct End {
+    pub(super) history: String,
+    /// The last revision, or 0 if it is not known.
+    pub(super) revision: i64,
+    pub(super) state: EndState,
+}
+
+/// The use of an [`End`] for a recovery.
+#[derive(Clone, Copy)]
+pub(super) enum EndState {
+    /// It restores this cluster's log up to `index`.
+    Restorable {
+        index: u64,
+    },
+    Unreadable,
+    /// Another cluster has written it, so log indexes cannot be compared.
+    Diverged,
+}
+
+impl End {
+    pub(super) fn new(history: &str, revision: i64, state: EndState) -> End {
+        End {
+            history: history.to_owned(),
+            revision,
+            state,
+        }
+    }
+}
+
 /// A failed action.
 #[derive(Clone)]
 pub(super) struct Failure {
@@ -80,6 +110,8 @@ pub(super) struct Status {
     stuck: AtomicU64,
     /// The histories of earlier clusters that this new one may have to restore, with their descriptions.
     pub(super) predecessors: Mutex<Vec<(String, String)>>,
+    /// The ends that may have the newest state. Empty while this member has a leader.
+    pub(super) ends: Mutex<Vec<End>>,
     /// The last audit, and the time since which audits have had this verdict.
     finding: Mutex<Option<(Finding, Instant)>>,
     /// True from the failure of an operator's command until the next audit.
@@ -94,6 +126,7 @@ impl Default for Status {
             lacking: Mutex::default(),
             stuck: AtomicU64::new(0),
             predecessors: Mutex::default(),
+            ends: Mutex::default(),
             finding: Mutex::default(),
             is_audit_due: AtomicBool::new(false),
         }
@@ -166,6 +199,13 @@ impl Status {
             seconds: unix_seconds(),
             logged_at: logged_at.unwrap_or_else(Instant::now),
         });
+    }
+
+    /// Returns true if the destination restores `revision`, although no quorum can note that.
+    pub(super) fn has_unnoted(&self, revision: i64) -> bool {
+        let ends = self.ends.lock();
+        ends.iter()
+            .any(|end| matches!(end.state, EndState::Restorable { .. }) && end.revision >= revision)
     }
 
     pub(super) fn failure(&self) -> Option<Failure> {

@@ -32,6 +32,12 @@ pub(super) struct Summary {
 }
 
 impl Summary {
+    /// Returns true if this history may have continued `other` after the time `since`.
+    pub(super) fn may_continue(&self, other: &str, since: i64) -> bool {
+        let is_successor = self.ancestors.contains_key(other) && self.last_written >= since;
+        self.revision > 1 && (is_successor || self.first_written > since)
+    }
+
     /// Reads the summary of a history.
     ///
     /// Errors: the destination does not answer.

@@ -343,6 +343,14 @@ metrics! {
     backup_restorable: IntGauge = "kvd_backup_restorable";
     /// The number of gaps between the restorable ranges of the backup.
     backup_gaps: IntGauge = "kvd_backup_gaps";
+    /// The last revision of each history that may have this cluster's newest state, while there is no leader.
+    backup_end_revision: IntGaugeVec = "kvd_backup_end_revision" ["history", "state"];
+    /// The log index of that revision in this cluster's own history. 0 if it is not known.
+    backup_end_index: IntGauge = "kvd_backup_end_index";
+    /// The index of the last entry in the log, committed or not.
+    log_last_index: IntGauge = "kvd_log_last_index";
+    /// The term of that entry.
+    log_last_term: IntGauge = "kvd_log_last_term";
     /// The time of the last full backup in seconds since 1970. 0 if a new one is needed.
     backup_full: IntGauge = "kvd_backup_last_full_timestamp_seconds";
     /// The time between two verifications of the backup in seconds. 0 if they are disabled.

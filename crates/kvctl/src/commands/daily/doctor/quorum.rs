@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use kvd_api::escape::shell_word;
-use kvd_api::health::{NOT_JOINED, REPAIRING, START_MISSING, forced_start, replacement};
+use kvd_api::health::{NOT_JOINED, REPAIRING, replacement};
 use kvd_client::Endpoint;
 use kvd_client::pb::Member;
 
@@ -53,15 +53,20 @@ fn host(url: &str) -> Option<String> {
         .then(|| rest.trim_end_matches('/').to_owned())
 }
 
-/// Adds the members that do not run, and what follows for the quorum.
-pub(super) fn of_members(contacts: &[Contact], has_quorum: bool, findings: &mut Vec<Finding>) {
+/// Adds the members that do not run, and what follows for the quorum. `recovery` is the remedy for its loss.
+pub(super) fn of_members(
+    contacts: &[Contact],
+    has_quorum: bool,
+    recovery: &str,
+    findings: &mut Vec<Finding>,
+) {
     let members = Vec::from_iter(contacts.iter().map(|it| it.member.clone()));
     findings.extend(
         contacts
             .iter()
             .filter_map(|it| absence(it, &members, has_quorum)),
     );
-    findings.extend(majority(contacts, has_quorum));
+    findings.extend(majority(contacts, has_quorum, recovery));
     findings.extend(parity(contacts, has_quorum));
 }
 
@@ -115,7 +120,7 @@ fn absence(contact: &Contact, members: &[Member], has_quorum: bool) -> Option<Fi
     Some(Finding { problem, remedy })
 }
 
-fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
+fn majority(contacts: &[Contact], has_quorum: bool, recovery: &str) -> Option<Finding> {
     let voters = || contacts.iter().filter(|it| it.votes());
     let (all, running) = (
         voters().count(),
@@ -150,34 +155,10 @@ fn majority(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
         ),
         false => (
             format!("{answering}, {quorum} are needed: nothing can be written"),
-            recovery(contacts),
+            recovery.to_owned(),
         ),
     };
     Some(Finding { problem, remedy })
-}
-
-/// Returns the remedy for a quorum loss. The survivor with the newest log loses the least.
-fn recovery(contacts: &[Contact]) -> String {
-    let positions = contacts
-        .iter()
-        .filter_map(|it| Some((it.status()?.raft_index, it.name())));
-    match positions.max() {
-        Some((_, survivor)) => {
-            let (steps, script) = (forced_start(&survivor), recovery_script(&survivor));
-            format!("{START_MISSING} {steps}{script}")
-        }
-        None => START_MISSING.to_owned(),
-    }
-}
-
-/// Names the script for Kubernetes if `survivor` has the name of a pod of the manifests.
-fn recovery_script(survivor: &str) -> String {
-    match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
-        Some(Ok(_)) => {
-            format!(" On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` does these steps.")
-        }
-        _ => String::new(),
-    }
 }
 
 fn parity(contacts: &[Contact], has_quorum: bool) -> Option<Finding> {
@@ -234,7 +215,7 @@ mod tests {
         };
         let contacts: Vec<Contact> = members.chars().enumerate().map(contact).collect();
         let mut findings = Vec::new();
-        of_members(&contacts, has_quorum, &mut findings);
+        of_members(&contacts, has_quorum, "--force-new-cluster", &mut findings);
         findings
             .into_iter()
             .map(|it| it.problem + &it.remedy)

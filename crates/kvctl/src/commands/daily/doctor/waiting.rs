@@ -1,13 +1,18 @@
 //! Findings about an endpoint whose process runs, but serves no clients, so that it cannot list the members.
 
+use std::collections::BTreeMap;
+use std::time::Instant;
+
 use futures_util::future::join_all;
 use http::StatusCode;
 use kvd_api::escape;
-use kvd_api::health::REPAIRING;
+use kvd_api::health::{REPAIRING, START_MISSING};
 use kvd_client::Client;
 
 use super::super::metrics::Metrics;
-use super::Finding;
+use super::copies::{self, Survivor};
+use super::{BACKUP_POLL, BACKUP_WAIT, Finding};
+use crate::commands::roster::ACTIVE_PEERS;
 use crate::failure::{Diagnosis, Failure};
 
 const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";
@@ -30,7 +35,74 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
         let (process, member) = tokio::join!(of_process(client, endpoint), member);
         process.or(member)
     });
-    join_all(questions).await.into_iter().flatten().collect()
+    let mut findings: Vec<Finding> = join_all(questions).await.into_iter().flatten().collect();
+    if findings.is_empty() || !is_unreached {
+        findings.extend(of_quorum_loss(client).await);
+    }
+    findings
+}
+
+/// Finds a quorum loss by the metrics of the endpoints. They need no login, which would need a quorum.
+async fn of_quorum_loss(client: &Client) -> Option<Finding> {
+    let began = Instant::now();
+    let mut survivors = leaderless_members(client).await?;
+    while survivors.iter().any(|it| copies::is_listing(&it.metrics))
+        && began.elapsed() < BACKUP_WAIT
+    {
+        tokio::time::sleep(BACKUP_POLL).await;
+        survivors = leaderless_members(client).await?;
+    }
+    let [all, connected] = ["etcd_network_known_peers", ACTIVE_PEERS].map(|metric| {
+        let counts = survivors.iter().map(|it| it.metrics.sum(metric) as usize);
+        counts.max().unwrap_or(0)
+    });
+    let running = survivors.len().max(connected + 1);
+    if running > all / 2 {
+        return None;
+    }
+    Some(Finding {
+        problem: format!(
+            "{running} of {all} members run: nothing can be written, and no login works"
+        ),
+        remedy: if survivors.len() < running {
+            format!(
+                "{START_MISSING} If they are lost for good, ask again with all survivors in --endpoints."
+            )
+        } else {
+            copies::remedy(&survivors, None)
+        },
+    })
+}
+
+/// Returns the members at the endpoints, each once, or `None` if one has a leader.
+async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
+    let pages = join_all(
+        client
+            .endpoints()
+            .map(|endpoint| client.page(endpoint, "/metrics")),
+    )
+    .await;
+    let mut by_id = BTreeMap::new();
+    for (endpoint, page) in client.endpoints().zip(pages) {
+        let Ok((StatusCode::OK, page)) = page else {
+            continue;
+        };
+        let metrics = Metrics(String::from_utf8_lossy(&page).into_owned());
+        if metrics.sum("etcd_server_has_leader") > 0.0 {
+            return None;
+        }
+        let (id, _) = metrics.each("etcd_server_id", "server_id").next()?;
+        let name = endpoint.to_owned();
+        by_id.insert(
+            id,
+            Survivor {
+                name,
+                metrics,
+                status: None,
+            },
+        );
+    }
+    Some(by_id.into_values().collect())
 }
 
 /// Finds a process that looks for a cluster or repairs its store. It answers most paths with its reason.

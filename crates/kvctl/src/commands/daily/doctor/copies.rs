@@ -1,0 +1,225 @@
+//! Names the newest copy after a quorum loss: a survivor, or the backup.
+//!
+//! Survivors are compared as in an election, by the last entries of their logs. A backup has only committed
+//! entries, and tells their index but not their term:
+//!
+//! ```text
+//! the newest log  ──────── committed ┤──── uncommitted ────┤
+//! the backup ends     here: survivor     here: no choice    here or later: backup
+//! ```
+//!
+//! In the middle, a later leader may have replaced the survivor's entries, or they may be acknowledged.
+
+use std::collections::BTreeSet;
+
+use kvd_api::escape::{self, shell_word};
+use kvd_api::health::START_MISSING;
+use kvd_client::pb::StatusResponse;
+use kvd_client::{Client, Subject};
+
+use super::super::metrics::Metrics;
+
+const END_REVISION: &str = "kvd_backup_end_revision";
+const LAST_INDEX: &str = "kvd_log_last_index";
+const UNNAMED_BACKUP: &str = "URL";
+
+/// A member that runs.
+pub(super) struct Survivor {
+    pub(super) name: String,
+    /// Empty if it shows none.
+    pub(super) metrics: Metrics,
+    pub(super) status: Option<StatusResponse>,
+}
+
+impl Survivor {
+    fn number(&self, metric: &str) -> u64 {
+        self.metrics.sum(metric) as u64
+    }
+
+    fn committed(&self) -> u64 {
+        let reported = self.status.as_ref().map_or(0, |status| status.raft_index);
+        reported.max(self.number("etcd_server_proposals_committed_total"))
+    }
+
+    fn last_index(&self) -> u64 {
+        self.number(LAST_INDEX).max(self.committed())
+    }
+
+    /// Returns true if it is a member of kvd that does not tell the end of its log.
+    fn is_older(&self) -> bool {
+        self.number("kvd_build_info") > 0 && self.number(LAST_INDEX) == 0
+    }
+
+    fn describe(&self) -> String {
+        let name = &self.name;
+        let header = self.status.as_ref().and_then(|status| status.header);
+        let measured = self.number("etcd_debugging_mvcc_current_revision");
+        let revision = header.map_or(measured, |header| header.revision.unsigned_abs());
+        match self.last_index() {
+            0 => format!("member {name} is unreadable from here"),
+            last => format!("member {name} has revision {revision} and a log up to index {last}"),
+        }
+    }
+
+    /// Describes the histories that it sees in the destination.
+    fn describe_backups(&self) -> Vec<String> {
+        let histories = self.metrics.each(END_REVISION, "history");
+        let ends = histories.zip(self.metrics.each(END_REVISION, "state"));
+        ends.map(|((history, revision), (state, _))| {
+            let end = match revision as u64 {
+                0 => String::new(),
+                revision => format!(", and ends with revision {revision}"),
+            };
+            escape::line(&format!("the backup {history} is {state}{end}")).into_owned()
+        })
+        .collect()
+    }
+}
+
+fn has_backup(metrics: &Metrics) -> bool {
+    metrics.sum("kvd_backup_enabled") > 0.0
+}
+
+/// Returns true if a member without a quorum is going to tell the end of its backup.
+pub(super) fn is_listing(metrics: &Metrics) -> bool {
+    has_backup(metrics)
+        && metrics.sum(LAST_INDEX) > 0.0
+        && metrics.by(END_REVISION, "state").is_empty()
+}
+
+/// Returns the URL of the backup, or `None` if no member tells one.
+pub(super) async fn backup_url(client: &Client) -> Option<String> {
+    let report = client.report(Subject::Backup).await.ok()?;
+    let status: serde_json::Value = serde_json::from_str(&report).ok()?;
+    status["to"].as_str().map(str::to_owned)
+}
+
+enum Newest<'a> {
+    Survivor(&'a Survivor),
+    Backup,
+}
+
+/// Returns the copy that has the acknowledged writes of all others, or `None` if none is known to.
+fn newest(survivors: &[Survivor]) -> Option<Newest<'_>> {
+    if survivors.len() > 1
+        && survivors
+            .iter()
+            .any(|it| it.last_index() == 0 || it.is_older())
+    {
+        return None;
+    }
+    let best = survivors
+        .iter()
+        .max_by_key(|it| (it.number("kvd_log_last_term"), it.last_index()))?;
+    if !survivors.iter().any(|it| has_backup(&it.metrics)) {
+        return Some(Newest::Survivor(best));
+    }
+    let mut states = survivors
+        .iter()
+        .flat_map(|it| it.metrics.each(END_REVISION, "state"));
+    let end = survivors
+        .iter()
+        .map(|it| it.number("kvd_backup_end_index"))
+        .max()?;
+    if end == 0 || states.any(|(state, _)| state != "restorable") {
+        None
+    } else if survivors.iter().any(|it| it.committed() >= end) {
+        Some(Newest::Survivor(best))
+    } else {
+        (end >= best.last_index()).then_some(Newest::Backup)
+    }
+}
+
+/// Returns the remedy for a quorum loss. `recover-quorum.sh` looks for its sentence about the newest copy.
+pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
+    let mut copies: Vec<String> = survivors.iter().map(Survivor::describe).collect();
+    copies.extend(BTreeSet::from_iter(
+        survivors.iter().flat_map(Survivor::describe_backups),
+    ));
+    let has_backup = survivors.iter().any(|it| has_backup(&it.metrics));
+    if has_backup && copies.len() == survivors.len() {
+        copies.push("the end of the backup is unknown".to_owned());
+    }
+    let url = shell_word(url.unwrap_or(UNNAMED_BACKUP));
+    let steps = match newest(survivors) {
+        Some(Newest::Survivor(Survivor { name, .. })) => format!(
+            "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster \
+             --force-bump-revision=1000000000, and add new members to it. Writes that it lacks are then lost. \
+             If its last start had the first flag, start it once without it first. A member with a config \
+             file ignores flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` into \
+             the file for that start.{}",
+            script(name)
+        ),
+        Some(Newest::Backup) => format!(
+            "The newest copy is the backup: it is ahead of every survivor. Stop all members, and keep their \
+             data directories. Start a single member, or all with autopilot, on an empty one with \
+             `--restore-from={url}`, the destination in --backup-to."
+        ),
+        None if has_backup => format!(
+            "No copy is known to have the writes of all others, so keep them all, and choose one yourself. \
+             `kvutl backup list {url}` lists the histories, or tells why it cannot."
+        ),
+        None => "No copy is known to have the writes of all others, so keep them all, and choose one yourself."
+            .to_owned(),
+    };
+    format!(
+        "{START_MISSING} Only if their disks are lost for good, recover from a copy: {}. {steps} Runbook: \
+         docs/incidents.md#two-of-three-members-are-lost",
+        copies.join("; ")
+    )
+}
+
+/// Names the script for Kubernetes if `survivor` has the name of a pod of the manifests.
+fn script(survivor: &str) -> String {
+    match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
+        Some(Ok(_)) => {
+            format!(" On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` does these steps.")
+        }
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the remedy for logs with a commit index, a last term and a last index.
+    fn advice(logs: &[[u64; 3]], backup_state: &str, backup_index: u64) -> String {
+        let survivors = logs
+            .iter()
+            .enumerate()
+            .map(|(number, [committed, term, last])| Survivor {
+                name: format!("m{number}"),
+                status: None,
+                metrics: Metrics(format!(
+                    "etcd_server_proposals_committed_total {committed}\nkvd_log_last_term {term}\n\
+                 {LAST_INDEX} {last}\nkvd_backup_enabled 1\nkvd_backup_end_index {backup_index}\n\
+                 {END_REVISION}{{history=\"h\",state=\"{backup_state}\"}} 5\n"
+                )),
+            });
+        remedy(&Vec::from_iter(survivors), None)
+    }
+
+    #[test]
+    fn a_copy_is_named_only_if_it_has_the_writes_of_all_others() {
+        let one: &[[u64; 3]] = &[[10, 2, 20]];
+        for (logs, state, index, expected) in [
+            (one, "restorable", 10, "is member m0"),
+            (one, "restorable", 15, "No copy"),
+            (one, "restorable", 20, "is the backup"),
+            (one, "diverged", 5, "No copy"),
+            (one, "unreadable", 0, "No copy"),
+            (&[[8, 2, 12], [10, 2, 11]], "restorable", 10, "is member m0"),
+            (
+                &[[10, 3, 11], [10, 2, 30]],
+                "restorable",
+                10,
+                "is member m0",
+            ),
+            (&[[10, 2, 10], [0, 0, 0]], "restorable", 10, "No copy"),
+        ] {
+            let text = advice(logs, state, index);
+            assert!(text.contains(expected), "{logs:?} {index}: {text}");
+        }
+    }
+}
