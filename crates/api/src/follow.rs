@@ -28,6 +28,9 @@ pub struct Status {
     /// The endpoints of `--follow` that do not lead to the source cluster, each with the reason.
     #[cfg_attr(feature = "serde", serde(default))]
     pub skipped_endpoints: Vec<String>,
+    /// The alarm of the source cluster, with its remedy. Empty if it has none.
+    #[cfg_attr(feature = "serde", serde(default))]
+    pub source_alarm: String,
     /// New revisions of the source cluster in two seconds, without leases that ran out.
     pub writes: i64,
     /// Those that did not come through this cluster.

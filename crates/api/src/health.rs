@@ -267,6 +267,10 @@ impl Figures<'_> {
                 "the alarms could not be listed",
             )];
         };
+        // The remedies of other alarms would lift the fence.
+        if let Some(fence) = fence(alarms, self.members) {
+            return vec![fence];
+        }
         let mut conditions: Vec<Condition> = alarms
             .iter()
             .filter_map(|alarm| self.alarm(alarm))
@@ -306,6 +310,26 @@ impl Figures<'_> {
             )),
         }
     }
+}
+
+/// Returns the bad condition of a cluster that a cutover has fenced, or `None` if no alarm is a fence.
+///
+/// A fence is an alarm CORRUPT of a member that does not exist. The second half of its ID is a small number.
+pub fn fence(alarms: &[AlarmMember], members: &[Member]) -> Option<Condition> {
+    let is_fenced = alarms.iter().any(|alarm| {
+        alarm.alarm() == AlarmType::Corrupt
+            && alarm.member_id >> 32 != 0
+            && alarm.member_id as u32 <= u16::MAX.into()
+            && members.iter().all(|member| member.id != alarm.member_id)
+    });
+    is_fenced.then(|| {
+        Condition::bad(
+            "alarms",
+            "the alarm CORRUPT is the fence of a cutover: another cluster has taken over from this one",
+            "Point the clients to that cluster, and stop these members. Leave the alarm, or both clusters \
+             take writes.",
+        )
+    })
 }
 
 /// Returns a member's name, or its ID until it has started.

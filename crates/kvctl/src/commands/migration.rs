@@ -214,6 +214,7 @@ impl fmt::Display for Described {
                 write!(f, "{phase}: revision {revision} of {old}")?;
                 match status.behind_ms {
                     Some(behind) => write!(f, ", {behind} ms behind")?,
+                    None if old < revision => {}
                     None => write!(f, ", too far behind to take over")?,
                 }
             }
@@ -221,6 +222,17 @@ impl fmt::Display for Described {
                 f,
                 "{phase}: revision {revision}; the source cluster does not answer, or refuses this one"
             )?,
+        }
+        self.write_details(f)
+    }
+}
+
+impl Described {
+    /// Writes the lines after the first.
+    fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Described(status) = self;
+        if !status.source_alarm.is_empty() {
+            write!(f, "\nWarning: {}", escape::line(&status.source_alarm))?;
         }
         if !status.trouble.is_empty() {
             match status.taken_over_at {

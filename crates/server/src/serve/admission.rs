@@ -5,7 +5,8 @@
 //! - for keys, while the data of members differs and none has a majority;
 //! - that this cluster has sent to its upstream cluster;
 //! - without a leader for as long as an election may take, if the client wants one (`hasleader`);
-//! - while the users of an upstream cluster are unknown, except for health checks and `follow status`;
+//! - while the users of an upstream cluster are unknown, except for health checks, `follow status` and
+//!   [`RESCUE_RPCS`];
 //! - without the permission for the RPC, if auth is enabled.
 //!
 //! It follows the message, so a client that sends slowly gains nothing from an earlier permission.
@@ -32,6 +33,13 @@ const KEY_RPCS: [&str; 5] = [
     "/etcdserverpb.Maintenance/Snapshot",
     "/v3lockpb.",
     "/v3electionpb.",
+];
+
+/// The RPCs that the last known root of a locked copy may call while the source cluster does not answer.
+const RESCUE_RPCS: [&str; 3] = [
+    "/etcdserverpb.Auth/Authenticate",
+    "/etcdserverpb.Maintenance/Snapshot",
+    "/kvdpb.Operations/TakeOver",
 ];
 
 impl Head {
@@ -68,6 +76,14 @@ impl Head {
         let rule = match (member.check_users_known(), self.rpc.rule) {
             (Ok(()), rule) => rule,
             (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
+            (Err(_), rule) if RESCUE_RPCS.contains(&self.rpc.path) && auth.view().is_locked() => {
+                Box::pin(host.features.migration.check_rescue()).await?;
+                if rule == Rule::Admin {
+                    Rule::LastAdmin
+                } else {
+                    rule
+                }
+            }
             (Err(unknown), _) => return Err(unknown.into()),
         };
         let mut call = Call {

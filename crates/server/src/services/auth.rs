@@ -184,7 +184,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
     // The hash that the password matched.
     let mut checked: Option<Bytes> = None;
     while Instant::now() < give_up {
-        let view = auth.view();
+        let view = auth.login_view();
         if !view.is_enabled() {
             return Err(WireError::AuthenticationIsNotEnabled.into());
         }

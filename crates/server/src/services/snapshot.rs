@@ -28,7 +28,6 @@ use crate::datadir::snapshot::Export;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
-use crate::replica::upstream::Freshness;
 use crate::state::apply::storage_version;
 
 /// Bytes of the database in a message.
@@ -39,7 +38,8 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Answers Snapshot.
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<SnapshotResponse>> {
     let member = &call.member;
-    member.wait_readable(Freshness::Complete).await?;
+    // A copy that has diverged from its source cluster may be the last one with its data.
+    call.features.migration.check_has_copy()?;
     let share = member
         .budget
         .share(call.client(), Use::Page, PAGE_MAX)

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kvd_api::health::{Condition, Figures, State, WATCH_LAG};
+use kvd_api::health::{Condition, Figures, State, WATCH_LAG, fence};
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
 use serde::Deserialize;
@@ -35,7 +35,17 @@ pub(super) async fn of(
     status: &StatusResponse,
     metrics: &Metrics,
 ) -> Vec<Condition> {
-    if let Some(conditions) = reported(client, contact).await {
+    if let Some(mut conditions) = reported(client, contact).await {
+        // An older member advises lifting a fence.
+        if conditions
+            .iter()
+            .any(|it| it.name == "alarms" && it.state() == State::Bad)
+            && let Ok(listed) = client.alarm_list().await
+            && let Some(fence) = fence(&listed.alarms, members)
+        {
+            conditions.retain(|it| it.name != fence.name);
+            conditions.push(fence);
+        }
         return conditions;
     }
     let alarms = client.alarm_list().await.ok();

@@ -7,9 +7,10 @@ use kvd_mvcc::{Content, Table};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::{BUCKETS, member};
+use super::{BUCKETS, Entries, member};
 use crate::error::{Error, Result};
-use crate::state::apply::STORAGE_VERSION;
+use crate::state::apply::{STORAGE_VERSION, is_partial_copy};
+use crate::state::auth::unlock_tables;
 
 /// etcd's value for a removed member.
 const REMOVED: &[u8] = b"removed";
@@ -36,11 +37,21 @@ pub struct Export {
 impl Export {
     /// Computes the layout of the file from the lengths of the records. Stops if `is_wanted` returns false.
     ///
-    /// Errors: [`Error::Backup`] if it has stopped; those of reading the store.
+    /// Errors: [`Error::Backup`] if it has stopped, or for a partial copy; those of reading the store.
     pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
+        if is_partial_copy(content.tables()) {
+            return Err(Error::Backup(
+                "this member has only a part of the cluster in --follow: let it finish the copy, or use a \
+                 backup"
+                    .to_owned(),
+            ));
+        }
+        let mut tables = content.tables().to_vec();
+        // Without a known root the file stays locked, and a restore decides.
+        unlock_tables(&mut tables);
         let (mut planner, mut buckets) = (Planner::default(), Vec::new());
         for bucket in BUCKETS {
-            let pairs = pairs(bucket, &content)?;
+            let pairs = pairs(bucket, &content, &tables)?;
             if bucket.starts_with("kvd") && pairs.is_empty() {
                 continue;
             }
@@ -123,10 +134,9 @@ fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
 }
 
 /// Returns the pairs of a bucket in order of key, except for the records.
-fn pairs(bucket: &str, content: &Content) -> Result<Pairs> {
+fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
     let table = |wanted: Table| -> Pairs {
-        let entries = content.tables().iter();
-        let wanted = entries.filter(|(table, ..)| *table == wanted);
+        let wanted = tables.iter().filter(|(table, ..)| *table == wanted);
         wanted
             .map(|(_, key, value)| (key.clone(), value.clone()))
             .collect()

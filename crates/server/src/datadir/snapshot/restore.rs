@@ -18,6 +18,7 @@ use crate::datadir::log_location;
 use crate::datadir::origin;
 use crate::error::{Error, Result};
 use crate::state::apply::{RESTORED_FROM, level_entry};
+use crate::state::auth::{ENABLED, unlock_tables};
 
 /// Cache of the engine while the store is filled.
 const CACHE_BYTES: usize = 32 << 20;
@@ -215,6 +216,13 @@ impl Import {
             mut scheduled,
             finished,
         } = source.copy(&mut builder, &mut entries)?;
+        if !unlock_tables(&mut entries) {
+            tracing::warn!(
+                "the data is that of a locked standby that knew no root, so authentication is off in the \
+                 restored store: add root and run `kvctl auth enable` before clients reach it"
+            );
+            entries.retain(|(table, key, _)| *table != Table::Auth || key != ENABLED);
+        }
         if self.bump_revision > 0 {
             let bump = i64::try_from(self.bump_revision).ok();
             let bumped = bump.and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump));

@@ -16,6 +16,7 @@ use crate::datadir::log_location;
 use crate::datadir::snapshot::Restore;
 use crate::error::{Error, Result};
 use crate::state::apply::FORCED;
+use crate::state::auth::unlock_tables;
 
 /// The folder in which the member's directory is made, inside the data directory.
 const STAGING: &str = "restoring";
@@ -118,6 +119,7 @@ impl Recovery {
         if !self.all_are_empty && self.history.is_none() {
             refuse_one_of_several(config, &history.name, &restored.output)?;
         }
+        refuse_without_root(&restored.output)?;
         for note in &restored.warnings {
             tracing::warn!(note, "a note about the restored state");
         }
@@ -194,6 +196,21 @@ fn with_own_flags(error: Error) -> Error {
         }
         other => other,
     }
+}
+
+/// Refuses the backup of a locked standby that knew no root, because the member would serve it to everybody.
+fn refuse_without_root(tables: &Tables) -> Result<()> {
+    let entries = tables.iter().filter_map(|((table, key), value)| {
+        Some((Table::from_number(*table)?, key.clone(), value.clone()))
+    });
+    if unlock_tables(&mut entries.collect()) {
+        return Ok(());
+    }
+    Err(Error::Config(
+        "the backup is that of a locked standby that knew no root: `kvutl restore` restores it with \
+         authentication off"
+            .to_owned(),
+    ))
 }
 
 /// Refuses a member that has grown into a cluster since its restore. The others may only be stopped or cut

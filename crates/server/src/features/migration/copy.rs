@@ -5,6 +5,7 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -74,11 +75,15 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
         } else if !state.is_finished {
             account::reload_password(source, &source.client).await;
         }
-        if state.phase() == Phase::Following {
+        if state.phase() == Phase::Following && divergence::known(migration).is_none() {
             let looking = async {
                 fence::look_for_foreign(migration, source.nearest_member().await?.0).await
             };
             if let Err(error) = looking.await {
+                migration
+                    .notes
+                    .is_source_full
+                    .store(false, Ordering::Relaxed);
                 tracing::debug!(%error, "cannot check the alarms of the source cluster; trying again");
             }
         }
@@ -103,6 +108,41 @@ async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
 
 /// Never returns by itself; [`run`] drops it when another member leads.
 async fn lead(migration: &Migration, source: &SourceCluster) {
+    let ending = async {
+        while let Err(error) = abort_stalled_cutovers(migration, source).await {
+            tracing::debug!(%error, "a cutover could not be ended; trying again");
+            sleep(RETRY).await;
+        }
+    };
+    tokio::join!(ending, copy_unless_diverged(migration, source));
+}
+
+/// Runs the tasks of the copy, and ends them all at a divergence. Never returns.
+async fn copy_unless_diverged(migration: &Migration, source: &SourceCluster) {
+    loop {
+        let diverged = async {
+            while divergence::known(migration).is_none() {
+                sleep(RETRY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = diverged => {}
+            () = run_tasks(migration, source) => {}
+        }
+        migration.notes.obstacle.lock().clear();
+        // Only a cutover ends a divergence.
+        while divergence::known(migration).is_some() {
+            if let Err(error) = divergence::replicate(migration).await {
+                tracing::debug!(%error, "the log does not have the divergence; trying again");
+            }
+            sleep(RETRY).await;
+        }
+    }
+}
+
+/// Copies keys, users and leases, and compares the result. Never returns.
+async fn run_tasks(migration: &Migration, source: &SourceCluster) {
     let copying = async {
         loop {
             let Err(error) = run_phase(migration, source).await else {
@@ -119,15 +159,8 @@ async fn lead(migration: &Migration, source: &SourceCluster) {
             }
         }
     };
-    let ending = async {
-        while let Err(error) = abort_stalled_cutovers(migration, source).await {
-            tracing::debug!(%error, "a cutover could not be ended; trying again");
-            sleep(RETRY).await;
-        }
-    };
     tokio::join!(
         copying,
-        ending,
         sync_users(migration, source),
         lease_copy::run(migration, source),
         compare::run(migration, source)
@@ -296,7 +329,6 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
 async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
     loop {
         sleep(MONITOR_INTERVAL).await;
-        divergence::check(migration)?;
         let floor = divergence::floor(migration);
         let header = header_of(client).await?;
         divergence::check_answer(migration, &header, floor).await?;

@@ -27,7 +27,7 @@ use super::lease_copy::{self, LEASES_AT_ONCE};
 use super::reads::wait_for_revision;
 use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole};
-use super::{checks, direct_leases, fence, users};
+use super::{checks, direct_leases, divergence, fence, users};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::state::apply;
@@ -53,6 +53,7 @@ pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> R
         Phase::None | Phase::Copying => migration.check_has_copy()?,
         _ => {}
     }
+    users::check_known(&migration)?;
     let cause = checks::phase(&migration).cause;
     if !cause.is_empty() {
         return Err(failed(cause));
@@ -215,11 +216,21 @@ async fn open_at(
     propose_whole(migration, follow).await
 }
 
-/// Refuses a source cluster that answers. Without `force`, also refuses one that may live on elsewhere.
+/// Refuses a source cluster that answers with the copy's history. Without `force`, also refuses one that has
+/// diverged, or may live on elsewhere.
 async fn check_is_lost(migration: &Migration, force: bool) -> Result<()> {
     let source = migration.source()?;
-    let doubt = match source.nearest_member().await {
+    let floor = divergence::floor(migration);
+    let answer = source.nearest_member().await;
+    if let Ok((_, header)) = &answer
+        && let Err(error) = divergence::check_answer(migration, header, floor).await
+    {
+        return if force { Ok(()) } else { Err(error) };
+    }
+    let doubt = match answer {
+        Ok(_) if force && divergence::known(migration).is_some() => return Ok(()),
         Ok(_) => {
+            divergence::check(migration)?;
             return Err(failed(
                 "the source cluster answers: take over without --old-cluster-lost",
             ));
@@ -260,6 +271,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
         ..state
     };
     match propose_copy(migration, &bump).await?
+        && users::unlock(migration).await?
         && open_at(migration, &state, bump.compacted, Vec::new()).await?
     {
         true => Ok(revision),

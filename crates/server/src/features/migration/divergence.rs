@@ -3,7 +3,7 @@
 //! A revision never goes back. So an answer of the source cluster's majority that is below a revision that
 //! this member knew before the question proves a divergence. The proof goes into the log and stays: later
 //! writes would raise the revision again and hide it. From then on the cluster copies nothing and serves no
-//! data.
+//! keys. It may have what the source cluster has lost, so snapshots and a forced cutover work.
 //!
 //! The source cluster may pass the copy's revision before this member sees it again. So each watch begins
 //! with the last copied revision, whose events must fit the copy.
@@ -15,19 +15,25 @@ use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::AmendFollowState;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::mvccpb::{Event, KeyValue};
-use kvd_client::EventType;
+use kvd_client::{Client, EventType};
 use kvd_mvcc::{RangeOptions, Store};
 use prost::Message;
 
 use super::Migration;
+use super::compaction::is_compacted;
+use super::source::header_of;
 use super::steps::failed;
 use crate::error::{Error, Result};
 
 /// The end of the text of each divergence.
-pub(super) const REMEDY: &str = "begin again with empty data directories";
+pub(super) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
+    with the copy, if it is whole, stop the source cluster and run `kvctl follow take-over --old-cluster-lost \
+    --force`. To continue with the source cluster, run `kvctl snapshot save FILE` here, and follow it with new \
+    data directories";
+/// The end of the text that older releases have logged.
+const OLDER_REMEDY: &str = "begin again with empty data directories";
 /// The causes of a divergence.
-pub(super) const CAUSES: &str =
-    "it was restored, or an endpoint of --follow belongs to another cluster with the same ID";
+pub(super) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
 /// Most keys of a revision that are compared.
 const COMPARED_KEYS_MAX: usize = 1000;
 
@@ -40,6 +46,7 @@ pub(super) fn known(migration: &Migration) -> Option<String> {
     [logged, migration.notes.divergence.lock().clone()]
         .into_iter()
         .find(|text| !text.is_empty())
+        .map(|text| text.replace(OLDER_REMEDY, REMEDY))
 }
 
 /// Refuses a request after a divergence.
@@ -75,6 +82,27 @@ pub(super) async fn check_answer(
     let proof =
         format!("the source cluster went back from revision {floor} to {revision}: {CAUSES}");
     Err(record(migration, &proof).await)
+}
+
+/// Checks a member of the source cluster before its users or leases replace those of the copy. Returns its
+/// revision.
+///
+/// Errors: those of [`check_answer`]; a gap is not bridged, so the history may be another one.
+pub(super) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
+    let floor = floor(migration);
+    let header = header_of(client).await?;
+    check_answer(migration, &header, floor).await?;
+    let copied = migration.member.store.current_revision();
+    if migration.check_has_copy().is_ok()
+        && copied < header.revision
+        && is_compacted(client, copied).await?
+    {
+        return Err(failed(
+            "the copy is behind the last compaction of the source cluster: try again",
+        ));
+    }
+    check(migration)?;
+    Ok(header.revision)
 }
 
 /// Checks the source cluster's `events` of a `revision` that is copied already.
@@ -130,17 +158,24 @@ pub(super) async fn record(migration: &Migration, proof: &str) -> Error {
     if known(migration).is_none() && migration.following.owner().is_source() {
         tracing::error!("{divergence}");
         divergence.clone_into(&mut migration.notes.divergence.lock());
-        let amendment = AmendFollowState {
-            divergence: divergence.clone(),
-            ..AmendFollowState::default()
-        };
-        if let Err(error) = migration
-            .member
-            .propose(Request::AmendFollowState(amendment))
-            .await
-        {
+        if let Err(error) = replicate(migration).await {
             tracing::warn!(%error, "the log does not have the divergence; only this member refuses clients");
         }
     }
     failed(divergence)
+}
+
+/// Puts the divergence that this member has found into the log, unless that has one.
+pub(super) async fn replicate(migration: &Migration) -> Result<()> {
+    if migration.following.state().divergence.is_empty() {
+        let amendment = AmendFollowState {
+            divergence: migration.notes.divergence.lock().clone(),
+            ..AmendFollowState::default()
+        };
+        migration
+            .member
+            .propose(Request::AmendFollowState(amendment))
+            .await?;
+    }
+    Ok(())
 }

@@ -39,6 +39,8 @@ const REMEDY: &str = "`kvctl follow status` tells the reason.";
 /// The trouble of a member that has lost `--follow` too early.
 const GUARD_MISSING: &str = "a member runs without --follow and cannot check the fence of the source cluster: \
                              stop the old members, and run kvctl follow finish";
+/// The trouble of a whole copy whose endpoints all lead to other clusters.
+const REPLACED: &str = "Correct --follow, unless a new cluster has replaced the source cluster";
 
 /// A member's part in following a source cluster.
 pub struct Migration {
@@ -84,13 +86,20 @@ impl Migration {
             self.notes.obstacle.lock().clone(),
         );
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
-            "clients are refused until the users and roles are copied, which needs an account with the role \
-             root there (--follow-user and --follow-password-file, or --follow-cert)"
-                .to_owned()
+            format!(
+                "clients are refused until the users and roles are copied, which needs an account with the role \
+                 root there (--follow-user and --follow-password-file, or --follow-cert). If the source cluster \
+                 is lost, {}",
+                users::rescue_steps(self)
+            )
         });
         let mut reasons = divergence::known(self)
             .into_iter()
             .chain(locked)
+            .chain(
+                self.is_source_replaced()
+                    .then(|| format!("{obstacle}. {REPLACED}; {}", divergence::REMEDY)),
+            )
             .chain(
                 fence::check_no_foreign(self)
                     .err()
@@ -101,6 +110,42 @@ impl Migration {
         reasons
             .find(|reason| !reason.is_empty())
             .unwrap_or_default()
+    }
+
+    /// Returns true if this member leads, and all endpoints lead to other clusters.
+    fn is_source_replaced(&self) -> bool {
+        self.following.owner() == (Owner::Source { has_copy: true })
+            && !self.notes.obstacle.lock().is_empty()
+            && self
+                .source
+                .as_ref()
+                .is_some_and(|source| source.check_endpoints().is_err())
+    }
+
+    /// Returns the bad condition for an alarm of the source cluster, if it has one.
+    pub(super) fn source_alarm(&self) -> Option<Condition> {
+        let is_followed = self.owns_data() && divergence::known(self).is_none();
+        let source = self.source.as_ref().filter(|_| is_followed)?;
+        let alarm = if self.notes.has_foreign_fence.load(Ordering::Relaxed) {
+            "CORRUPT"
+        } else if self.notes.is_source_full.load(Ordering::Relaxed) {
+            "NOSPACE"
+        } else {
+            return None;
+        };
+        let endpoints = source
+            .client
+            .endpoints()
+            .map(kvd_api::secret::hide_credentials_in);
+        let endpoints = escape::shell_word(Vec::from_iter(endpoints).join(","));
+        Some(Condition::bad(
+            CONDITION,
+            format!("the source cluster has the alarm {alarm}, so puts fail"),
+            format!(
+                "Commands for alarms and defragmentation do not reach it through this cluster: run `kvctl \
+                 --endpoints={endpoints} doctor`, and follow its advice there."
+            ),
+        ))
     }
 
     /// Returns true if this member could not check the fence, although the migration is not finished.
@@ -136,7 +181,7 @@ impl Migration {
     /// Refuses a request that needs the store while the copy is incomplete.
     ///
     /// Errors: [`WireError::StillCopying`].
-    pub(super) fn check_has_copy(&self) -> Result<(), WireError> {
+    pub(crate) fn check_has_copy(&self) -> Result<(), WireError> {
         match self.following.owner() {
             Owner::Source { has_copy: false } => Err(WireError::StillCopying),
             Owner::Source { has_copy: true } | Owner::HereUnchanged | Owner::Here => Ok(()),
@@ -262,6 +307,8 @@ impl Reporter for Migration {
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {
             return Vec::new();
+        } else if let Some(alarm) = self.source_alarm() {
+            return vec![alarm];
         } else if let Some(skipped) = self.skipped_endpoints().first() {
             let cause = format!("{name} skips an endpoint: {skipped}");
             Condition::bad(
@@ -284,11 +331,13 @@ impl Reporter for Migration {
         } else {
             Condition::good(CONDITION)
         };
-        vec![condition]
+        [condition].into_iter().chain(self.source_alarm()).collect()
     }
 
     fn collect_metrics(&self) {
-        let has_trouble = !self.trouble().is_empty() || !self.skipped_endpoints().is_empty();
+        let has_trouble = !self.trouble().is_empty()
+            || !self.skipped_endpoints().is_empty()
+            || self.source_alarm().is_some();
         self.member.metrics.follow_trouble.set(has_trouble.into());
     }
 
@@ -314,7 +363,7 @@ pub(crate) fn check_start(has_source: bool, following: &Following, store: &Store
         (true, Phase::None) if store.current_revision() > 1 => {
             return Err(Error::Config(
                 "--follow: this member has data of its own. A cluster that follows another one begins \
-                 with empty data directories; otherwise remove the flag"
+                 with new data directories: name another --data-dir, or remove the flag"
                     .to_owned(),
             ));
         }

@@ -59,7 +59,7 @@ pub(super) async fn has_foreign(
     Ok(alarms.iter().any(|alarm| is_foreign(migration, alarm)))
 }
 
-/// Notes if the member behind `client` has a foreign fence.
+/// Notes if the member behind `client` has a foreign fence, or is full.
 pub(super) async fn look_for_foreign(
     migration: &Migration,
     client: &Client,
@@ -67,6 +67,13 @@ pub(super) async fn look_for_foreign(
     // The status comes first, because listing the alarms adds an entry to the log of etcd.
     let client = client.with_timeout(ANSWER_WAIT);
     let errors = client.any_status().await?.errors;
+    let is_full = errors
+        .iter()
+        .any(|error| error.contains(AlarmType::Nospace.as_str_name()));
+    migration
+        .notes
+        .is_source_full
+        .store(is_full, Ordering::Relaxed);
     let is_fenced = errors
         .iter()
         .any(|error| error.contains(AlarmType::Corrupt.as_str_name()))
@@ -86,7 +93,8 @@ pub(super) fn check_no_foreign(migration: &Migration) -> Result<()> {
     match is_fenced && migration.following.owner().is_source() {
         true => Err(failed(
             "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
-             has taken over from it, follow that one with empty data directories",
+             has taken over from it, follow that one with new data directories, and keep these until it is \
+             copied",
         )),
         false => Ok(()),
     }

@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::time::{Instant, sleep};
 
 use super::reads::wait_for_revision;
-use super::source::{SourceCluster, revision_of};
+use super::source::SourceCluster;
 use super::{Migration, divergence};
 use crate::error::Result;
 use crate::state::apply::{self, stored_leases};
@@ -80,7 +80,7 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
         let is_following = migration.following.state().phase() == Phase::Following;
         let syncing = async { sync(migration, source.nearest_member().await?.0).await };
         let mut count = 0;
-        if is_following && divergence::known(migration).is_none() {
+        if is_following {
             match syncing.await {
                 Ok(listed) => count = u32::try_from(listed).unwrap_or(u32::MAX),
                 Err(error) => tracing::debug!(%error, "leases could not be copied; trying again"),
@@ -97,7 +97,7 @@ pub(super) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     }
     let stored = stored_leases(&migration.member.store);
     // The list is local to the member. After this read it has all leases that were copied.
-    revision_of(client).await?;
+    divergence::confirm(migration, client).await?;
     let listed: HashSet<i64> = client
         .leases()
         .await?
@@ -115,7 +115,7 @@ pub(super) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     let mut ended: Vec<i64> = stored.iter().map(|it| it.id).collect();
     ended.retain(|id| !listed.contains(id) && state.phase() != Phase::Copying);
     if !ended.is_empty() {
-        wait_for_revision(migration, revision_of(client).await?).await?;
+        wait_for_revision(migration, divergence::confirm(migration, client).await?).await?;
     }
     for ids in ended.chunks(BATCH) {
         let ended = ids.to_vec();

@@ -69,6 +69,7 @@ pub(super) async fn time_to_live(
     if !migration.following.owner().is_source() {
         return Ok(Routed::Here);
     }
+    divergence::check(migration)?;
     let client = &migration.source()?.client;
     let answer = client.lease_time_to_live(id, keys).await;
     let remaining = answer.map(|answer| match answer.ttl {
@@ -89,6 +90,7 @@ pub(super) async fn leases(migration: &Migration) -> Result<Routed<Vec<i64>>> {
     if !migration.following.owner().is_source() {
         return Ok(Routed::Here);
     }
+    divergence::check(migration)?;
     let answer = migration.source()?.client.leases().await;
     let ids = answer.map(|answer| answer.leases.iter().map(|lease| lease.id).collect());
     unless_cut_over(migration, ids).await

@@ -22,6 +22,7 @@ mod batches;
 mod checks;
 mod compaction;
 mod compare;
+mod continuity;
 mod copy;
 mod cutover;
 mod direct_leases;

@@ -59,6 +59,8 @@ pub(super) struct Notes {
     pub(super) is_source_silent: AtomicBool,
     /// True if the source cluster had the fence of another migration at its last answer.
     pub(super) has_foreign_fence: AtomicBool,
+    /// True if it had the alarm NOSPACE at the last check.
+    pub(super) is_source_full: AtomicBool,
 }
 
 /// Counts a forwarded write until it is dropped.

@@ -27,7 +27,7 @@ use super::Migration;
 use super::batches::Batches;
 use super::histories::key_of;
 use super::steps::{compact, failed, propose_copy, propose_step};
-use super::{download, users};
+use super::{continuity, divergence, download, users};
 use crate::error::{Error, Result};
 use crate::state::apply::v2;
 
@@ -36,6 +36,18 @@ const BATCHES_AHEAD: usize = 2;
 
 /// Most bytes of a gap. Readers and writers wait while it is applied.
 const GAP_BYTES_MAX: usize = 64 << 20;
+
+/// The outcome of reading a snapshot.
+enum Reading {
+    /// All records are sent. `compacted` is the revision of its last compaction, or 0.
+    Sent {
+        compacted: i64,
+        users: FollowUsers,
+    },
+    GapTooLarge,
+    /// It contradicts this revision of the copy. Nothing was sent.
+    Diverged(i64),
+}
 
 /// Copies everything that a snapshot has and the copy has not. Returns false if the copy `is_whole` and the
 /// gap is too large.
@@ -53,8 +65,16 @@ pub(super) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
         }
         Ok(())
     };
-    let (Some((compacted, users)), ()) = tokio::try_join!(reading, proposing)? else {
-        return Ok(false);
+    let (compacted, users) = match tokio::try_join!(reading, proposing)?.0 {
+        Reading::Sent { compacted, users } => (compacted, users),
+        Reading::GapTooLarge => return Ok(false),
+        Reading::Diverged(revision) => {
+            let proof = format!(
+                "the source cluster does not continue the copy's history from revision {revision} on: {}",
+                divergence::CAUSES
+            );
+            return Err(divergence::record(migration, &proof).await);
+        }
     };
     if compacted > 0 {
         compact(migration, compacted).await?;
@@ -65,16 +85,21 @@ pub(super) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
     }
 }
 
-/// Sends the records that `store` lacks. Returns the compacted revision, or 0, and the users and roles, or
-/// `None` if the gap is too large.
+/// Sends the records that `store` lacks.
 fn read(
     file: &Reader,
     store: &Store,
     is_whole: bool,
     to: &mpsc::Sender<FollowCopy>,
-) -> Result<Option<(i64, FollowUsers)>> {
+) -> Result<Reading> {
     let compacted = compacted(file)?;
     let copied = store.current_revision();
+    if is_whole
+        && compacted > copied
+        && let Some(revision) = continuity::find_break(records(file)?, compacted, store)?
+    {
+        return Ok(Reading::Diverged(revision));
+    }
     let mut gone = match compacted > copied {
         true => deleted_keys(file, store, compacted)?,
         false => HashSet::new(),
@@ -104,12 +129,13 @@ fn read(
             to_log.add(key, pair)?;
         }
         if to_log.batches.gap_bytes() > GAP_BYTES_MAX {
-            return Ok(None);
+            return Ok(Reading::GapTooLarge);
         }
     }
     to_log.delete(&mut gone, deleted_at)?;
     to_log.finish()?;
-    Ok(Some((compacted, users::read(file)?)))
+    let users = users::read(file)?;
+    Ok(Reading::Sent { compacted, users })
 }
 
 /// Returns the records of a snapshot, in order.

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::reads::wait_for_revision;
 use super::source::revision_of;
 use super::steps::last_copied;
-use super::{Migration, direct_writes, held_leases, users};
+use super::{Migration, direct_writes, divergence, held_leases, users};
 use crate::cluster::members;
 use crate::error::Result;
 
@@ -46,6 +46,7 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
             let held = held_leases::describe(migration, client).await;
             troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
             if migration.following.owner().is_source()
+                && divergence::known(migration).is_none()
                 && reaches_soon(migration, header.revision).await
             {
                 status.behind_ms = Some(millis(started.elapsed()));
@@ -54,6 +55,9 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
         }
         if !is_open {
             status.skipped_endpoints = migration.skipped_endpoints();
+            if let Some(alarm) = migration.source_alarm() {
+                status.source_alarm = format!("{}. {}", alarm.cause, alarm.remedy);
+            }
             let ledger = migration.notes.ledger.borrow();
             status.quiet_ms = ledger.quiet_time().map(millis);
             // While the users are unknown, the caller may be anybody.

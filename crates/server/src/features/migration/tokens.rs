@@ -11,7 +11,7 @@ use kvd_client::{Client, Txn};
 
 use super::Migration;
 use super::source::{ANSWER_WAIT, unless_cut_over};
-use super::users;
+use super::{divergence, users};
 use crate::error::Result;
 use crate::replica::upstream::Routed;
 use crate::state::auth::Caller;
@@ -32,7 +32,8 @@ pub(super) async fn log_in(
     else {
         return Ok(Routed::Here);
     };
-    if !migration.following.owner().is_source() {
+    let is_cut_off = users::is_locked(migration) || divergence::known(migration).is_some();
+    if is_cut_off || !migration.following.owner().is_source() {
         return Ok(Routed::Here);
     }
     let anonymous = source.client.with_timeout(ANSWER_WAIT).with_token(None);

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::Migration;
 use super::source::{ANSWER_WAIT, SourceCluster, refusal};
-use super::{account, tokens, users};
+use super::{account, divergence, tokens, users};
 use crate::error::Result;
 use crate::replica::upstream::ChangedBy;
 use crate::state::auth::Caller;
@@ -35,6 +35,7 @@ pub(super) fn change_users<'a>(
         if source.is_read_only {
             return Err(WireError::FollowsReadOnly.into());
         }
+        divergence::check(migration)?;
         let _in_flight = migration.notes.begin_write();
         users::check(migration, &source.client, caller, request).await?;
         account::check_change(source, request)?;

@@ -5,15 +5,15 @@
 //! and `follow status`. They are unknown
 //! - until the first copy is complete;
 //! - from the moment the leader sees that the source cluster has turned authentication on, or refuses this
-//!   cluster's account, until it has copied them. The leader marks this in the log by turning
-//!   authentication on without any user. So all members refuse, also after a restart, and open watches end.
+//!   cluster's account, until it has copied them. The leader *locks* the copy through the log
+//!   (`state/auth/locked.rs`). So all members refuse, also after a restart, and open watches end.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use kvd_api::pb::authpb::{Role, User};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{LeaseRevokeRequest, RequestOp, TxnRequest};
@@ -27,9 +27,9 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Migration;
-use super::source::{ANSWER_WAIT, SourceCluster, refusal};
+use super::source::{ANSWER_WAIT, SourceCluster, header_of, refusal};
 use super::steps::{failed, propose_step};
-use super::{account, download};
+use super::{account, divergence, download};
 use crate::error::{Error, Result};
 use crate::state::apply::commands;
 use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
@@ -59,11 +59,52 @@ pub(super) fn check_known(migration: &Migration) -> Result<()> {
     }
 }
 
-/// Returns true if authentication is on without any user. No cluster gets there by itself, because it needs
-/// root.
+/// Returns true while the copy is locked.
 pub(super) fn is_locked(migration: &Migration) -> bool {
-    let view = migration.member.auth.view();
-    view.is_enabled() && view.users().next().is_none()
+    migration.member.auth.view().is_locked()
+}
+
+/// Returns the way to open a locked copy whose source cluster is lost.
+pub(super) fn rescue_steps(migration: &Migration) -> &'static str {
+    if migration.member.auth.view().unlocked().is_some() {
+        "stop its members, and run `kvctl follow take-over --old-cluster-lost --force` as root, with the last \
+         password that this copy knew"
+    } else {
+        "no root is known here: stop a member, and open its data with `kvutl snapshot save` and `kvutl \
+         snapshot restore`"
+    }
+}
+
+impl Migration {
+    /// Checks that the last known root of a locked copy counts. It does not while the source cluster answers,
+    /// because its password may have been changed there for a reason.
+    ///
+    /// Errors: those of [`check_known`].
+    pub(crate) async fn check_rescue(&self) -> Result<()> {
+        self.check_has_copy()?;
+        // Without a login, because a slow one would look like silence.
+        let questions = self
+            .source()?
+            .unverified
+            .iter()
+            .map(|client| async move { header_of(&client.with_token(None)).await });
+        let is_silent = self.member.auth.view().unlocked().is_some()
+            && join_all(questions).await.iter().all(|answer| {
+                answer.as_ref().is_err_and(|error| {
+                    error.is_temporary() || !matches!(error, kvd_client::Error::Etcd { .. })
+                })
+            });
+        if is_silent { Ok(()) } else { check_known(self) }
+    }
+}
+
+/// Makes the last known users of a locked copy valid again. Returns false if the cutover came first.
+pub(super) async fn unlock(migration: &Migration) -> Result<bool> {
+    let users = migration.member.auth.view().unlocked();
+    match users {
+        Some(users) => propose_step(migration, Step::Users(users)).await,
+        None => check_known(migration).map(|()| true),
+    }
 }
 
 /// Copies users and roles if they have changed. Locks this cluster first if it has lost track of them,
@@ -80,12 +121,8 @@ pub(super) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
             tracing::warn!(
                 "the users of the other cluster are unknown: refusing clients until they are copied"
             );
-            let nobody = FollowUsers {
-                enabled: true,
-                revision: auth.view().revision(),
-                ..FollowUsers::default()
-            };
-            propose_step(migration, Step::Users(nobody)).await?;
+            let locked = auth.view().locked();
+            propose_step(migration, Step::Users(locked)).await?;
         } else if auth.is_enabled() && matches!(is_current, Ok(None)) {
             is_current = have_same_rights(migration, &source.client).await.map(Some);
         }
@@ -214,6 +251,7 @@ pub(super) async fn wait_until_current(
 
 /// Copies users and roles again. Returns false if this cluster has taken over before.
 pub(super) async fn copy(migration: &Migration, client: &Client) -> Result<bool> {
+    divergence::confirm(migration, client).await?;
     let users = download::read(migration, client, read).await?;
     tracing::info!(revision = users.revision, "copying users and roles again");
     propose_step(migration, Step::Users(users)).await
@@ -222,11 +260,9 @@ pub(super) async fn copy(migration: &Migration, client: &Client) -> Result<bool>
 /// Gives the leader a moment to copy users and roles that have just changed in the source cluster.
 pub(super) fn wait_for_users(migration: &Migration) -> BoxFuture<'_, ()> {
     Box::pin(async move {
-        let Some(source) = migration
-            .source
-            .as_ref()
-            .filter(|_| migration.following.owner().is_source())
-        else {
+        let Some(source) = migration.source.as_ref().filter(|_| {
+            migration.following.owner().is_source() && divergence::known(migration).is_none()
+        }) else {
             return;
         };
         // Otherwise the older ones decide.

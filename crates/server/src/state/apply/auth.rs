@@ -168,7 +168,7 @@ pub(super) fn disable(writer: &mut Writer, auth: &Auth) -> Outcome<Applied> {
 /// Answers: [`WireError::AuthenticationIsNotEnabled`], [`WireError::AuthFailed`];
 /// [`WireError::RevisionOfAuthStoreIsOld`] if users or roles have changed since then.
 pub(super) fn authenticate(auth: &Auth, request: &Authenticate, index: u64) -> Outcome<Applied> {
-    let view = auth.view();
+    let view = auth.login_view();
     if !view.is_enabled() {
         return Err(WireError::AuthenticationIsNotEnabled.into());
     }

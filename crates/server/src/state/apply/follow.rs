@@ -92,6 +92,15 @@ pub(crate) fn is_copy(store: &Store) -> Result<bool> {
     Ok(!matches!(phase, Phase::None | Phase::Open))
 }
 
+/// Returns true if `tables` are those of a store that has only a part of its source cluster's keys.
+pub(crate) fn is_partial_copy(tables: &[(Table, Bytes, Bytes)]) -> bool {
+    let entry = tables
+        .iter()
+        .find(|(table, key, _)| *table == Table::Cluster && key == KEY);
+    let state = entry.and_then(|(.., record)| FollowState::decode(record.clone()).ok());
+    state.is_some_and(|state| state.phase() == Phase::Copying)
+}
+
 /// Returns the stored leases in order of ID. A store with a damaged one does not open.
 pub(crate) fn stored_leases(store: &Store) -> Vec<LeaseRecord> {
     let records = store.table_scan(Table::Lease).into_iter();

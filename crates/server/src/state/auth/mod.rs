@@ -32,6 +32,7 @@
 mod caller;
 mod held;
 mod jwt;
+mod locked;
 pub mod password;
 mod permissions;
 mod rules;
@@ -43,6 +44,7 @@ mod view;
 pub use caller::{Caller, Credentials};
 pub use held::{Held, Reading};
 pub use jwt::JwtSettings;
+pub(crate) use locked::unlock_tables;
 pub use permissions::{Access, is_valid_range};
 pub use rules::Rule;
 pub use store::{Auth, Settings, TokenKind, Unidentified};

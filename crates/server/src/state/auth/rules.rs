@@ -23,6 +23,8 @@ pub enum Rule {
     Admin,
     /// The same, but none while the users are unknown.
     AdminIfKnown,
+    /// The same, by the last known users of a locked copy.
+    LastAdmin,
 }
 
 impl Rule {
@@ -37,6 +39,9 @@ impl Rule {
         match self {
             Rule::Public | Rule::Open | Rule::Anyone | Rule::Messages => Ok(()),
             Rule::User => view.somebody(caller),
+            Rule::LastAdmin => {
+                Rule::Admin.check(view.last_admins().as_ref().unwrap_or(view), caller)
+            }
             Rule::Admin | Rule::AdminIfKnown => {
                 view.admin(caller)?;
                 view.fresh(caller)

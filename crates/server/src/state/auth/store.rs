@@ -128,7 +128,7 @@ impl Auth {
         let users = read_all::<authpb::User>(store, Table::AuthUsers, "user")?;
         let roles = read_all::<authpb::Role>(store, Table::AuthRoles, "role")?;
         let view = View::new(enabled.as_deref() == Some(&[1]), revision, users, roles);
-        let old = self.view();
+        let old = self.login_view();
         if view.is_enabled() {
             for user in old.users() {
                 let name = String::from_utf8_lossy(&user.record().name);
@@ -152,6 +152,12 @@ impl Auth {
     /// Returns the current users and roles.
     pub fn view(&self) -> Guard<Arc<View>> {
         self.view.load()
+    }
+
+    /// Returns the users who may log in: the current ones, or the last known administrators of a locked copy.
+    pub(crate) fn login_view(&self) -> Arc<View> {
+        let view = self.view.load_full();
+        view.last_admins().map_or(view, Arc::new)
     }
 
     /// Returns the number of the current view.

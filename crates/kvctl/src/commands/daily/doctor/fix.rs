@@ -3,7 +3,7 @@
 //! It defragments stores, and disarms NOSPACE if all members have room afterwards. It never compacts, because
 //! that drops history, and never disarms CORRUPT.
 
-use kvd_api::health::State;
+use kvd_api::health::{State, fence};
 use kvd_client::Client;
 use kvd_client::pb::{AlarmMember, AlarmType};
 
@@ -32,6 +32,12 @@ pub(super) async fn fix(
         true => session.client.alarm_list().await?.alarms,
         false => Vec::new(),
     };
+    let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
+    // Some releases of etcd lift a fence when another alarm ends.
+    if fence(&alarms, &members).is_some() {
+        notify(to, "--fix leaves a fenced cluster alone.")?;
+        return Ok(false);
+    }
     let is_no_space = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Nospace;
     let alarms: Vec<AlarmMember> = alarms.into_iter().filter(is_no_space).collect();
     let needs_space = |contact: &&Contact| {
