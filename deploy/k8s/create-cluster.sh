@@ -87,7 +87,7 @@ if [ "${running:-0}" -gt 0 ]; then
   [ "$running" = "$size" ] || echo "the cluster of $running members gets $size"
 elif [ $((size * 2)) -le "$disks" ]; then
   echo "create-cluster.sh: $namespace has the disks of a cluster of $disks, of which $size are no" \
-    "majority. Create that size and shrink it then, or delete the disks:" \
+    "majority. Create that size and shrink it then. Only if a backup has their data, delete the disks:" \
     "kubectl -n $namespace delete pvc data-etcd-N" >&2
   exit 1
 elif [ "$disks" -gt 0 ]; then

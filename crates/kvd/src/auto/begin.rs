@@ -233,7 +233,7 @@ impl<'a> Bootstrapper<'a> {
             }
             let why = format!(
                 "the data directory {} is of member {:x} of the cluster {own_cluster}, but {} \
-                 belong to another cluster: give this member its own disk, or remove the data for \
+                 belong to another cluster: give this member its own disk, or move the data away for \
                  it to join them",
                 self.settings.member.data_dir.display(),
                 identity.member_id,
@@ -249,7 +249,7 @@ impl<'a> Bootstrapper<'a> {
         self.board.note_auth(&self.ask().await);
         let why = format!(
             "the data directory {} belongs to the cluster with the token {:?} (ID {:x}), but \
-             --initial-cluster-token is {:?}: give this member its own disk, or remove the data for \
+             --initial-cluster-token is {:?}: give this member its own disk, or move the data away for \
              it to join",
             self.settings.member.data_dir.display(),
             identity.token,

@@ -54,8 +54,8 @@ impl Disk {
                 new
             }
             Ok(None) => anyhow::bail!(
-                "{} cannot be read by this version of kvd: restore it, or remove the data \
-                 directory to start without data",
+                "{} cannot be read by this version of kvd: restore it, or move the data \
+                 directory away to start without data",
                 path.display()
             ),
             Err(error) if error.kind() == io::ErrorKind::NotFound => new,

@@ -149,7 +149,7 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
             bail!(
                 "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the new \
                  one of --initial-cluster, {own_id:x}: to join it, run `member add` and start with \
-                 --initial-cluster-state=existing; to begin a new cluster, remove that member's data first",
+                 --initial-cluster-state=existing; to begin a new cluster, stop that member and move its data away",
                 cluster.id
             );
         }

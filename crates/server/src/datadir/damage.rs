@@ -159,7 +159,7 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
     count_finding(config, damage.kind);
     if identity::is_removed(&config.data_dir) {
         return Err(Error::Unrepairable(format!(
-            "{damage}, and the member was removed from its cluster: remove its data directory, and add it again"
+            "{damage}, and the member was removed from its cluster: move its data directory away, and add it again"
         )));
     }
     if !can_be_repaired(config) {
