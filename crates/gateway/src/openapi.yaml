@@ -486,7 +486,7 @@ paths:
                   behind_ms: *integer-or-null
                   trouble: *text
                   skipped_endpoints: *texts
-                  source_alarm: { type: string }
+                  source_alarm: *text
                   writes: *integer
                   direct_writes: *integer
                   last_direct_write:
