@@ -509,7 +509,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
             &cluster.members[0],
             "doctor --user=root:pw --command-timeout=500ms",
         )?;
-        ensure!(text.contains("It reaches 0 of 2 other members"), "{text}");
+        ensure!(text.contains("1 of 3 members run"), "{text}");
         ensure!(text.contains("--force-new-cluster"), "{text}");
         Ok(())
     })

@@ -431,7 +431,7 @@ async fn a_cluster_with_data_of_its_own_follows_nobody() -> Result<()> {
     let status = cluster.members[0].wait_exit(SOON).await?;
     let log = cluster.members[0].log();
     ensure!(
-        !status.success() && log.contains("empty data directories"),
+        !status.success() && log.contains("new data directories"),
         "{log}"
     );
     Ok(())

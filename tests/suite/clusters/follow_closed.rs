@@ -17,7 +17,7 @@ pub(super) fn root(cluster: &Cluster) -> Result<Client> {
         .build()?)
 }
 
-async fn turn_authentication_on(source: &Cluster) -> Result<()> {
+pub(super) async fn turn_authentication_on(source: &Cluster) -> Result<()> {
     let source = client(source)?;
     source.user_add("root", "secret").await?;
     source.user_grant_role("root", "root").await?;
@@ -64,7 +64,7 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
     turn_authentication_on(&source).await?;
     let [user, password] = account(&source)?;
     let from = format!("--follow={}", source.members[0].client_url());
-    let cluster = Cluster::start(1, &[&from, &user, &password, "--enable-v2"]).await?;
+    let mut cluster = Cluster::start(1, &[&from, &user, &password, "--enable-v2"]).await?;
     wait_phase(&cluster, "copying").await?;
 
     let anybody = client(&cluster)?;
@@ -104,6 +104,9 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
         &["follow", "status", "--user=root:secret"],
     )?)?;
     ensure!(status.starts_with("copying"), "{status}");
+    cluster.members[0].terminate(SOON).await?;
+    let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
+    ensure!(refusal.contains("only a part"), "{refusal}");
     Ok(())
 }
 
@@ -188,7 +191,7 @@ pub(super) async fn with_users(program: Option<&Path>) -> Result<(Cluster, Clust
 }
 
 /// Waits until the copy alone permits or refuses her read.
-async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<()> {
+pub(super) async fn wait_for_alice(cluster: &Cluster, may_read: bool) -> Result<()> {
     let alice = Client::builder(cluster.client_urls())
         .user("alice", "first")
         .build()?;

@@ -13,6 +13,7 @@ mod follow_checks;
 mod follow_closed;
 mod follow_faults;
 mod follow_guards;
+mod follow_last_copy;
 mod follow_users;
 mod hashes;
 mod hosts;

@@ -434,6 +434,11 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     fill(&ours, seed()?).await?;
     let expected = content(&ours).await?;
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
+    // The manual's way back: etcd 3.6 refuses a newer storage version.
+    if succeed(Command::new(&etcd).arg("--version").output())?.contains("Version: 3.6.") {
+        let line = format!("kvctl downgrade enable 3.6 --user=root:secret --endpoints={}", ours.url());
+        printed::succeed(&mut printed::shell(&line)?)?;
+    }
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same
     // status.
     let (theirs, kvd_file) = (folder.path().join("a.db"), folder.path().join("b.db"));

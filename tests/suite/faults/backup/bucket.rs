@@ -34,6 +34,8 @@ pub enum Behavior {
     Silent,
     /// Puts with more bytes are refused, as by a proxy.
     RefusesAbove(usize),
+    /// Requests with another key ID are refused.
+    NeedsKey(&'static str),
     /// Objects cannot be read.
     RefusesReads,
     /// Puts need a checksum, and objects cannot be removed, as with Object Lock.
@@ -176,6 +178,9 @@ async fn answer(
                 && !head.headers.contains_key("x-amz-checksum-sha256") =>
         {
             return Ok(refusal(400, "InvalidRequest"));
+        }
+        Behavior::NeedsKey(id) if !head.headers["authorization"].to_str().is_ok_and(|it| it.contains(id)) => {
+            return Ok(refusal(403, "InvalidAccessKeyId"));
         }
         Behavior::Silent => std::future::pending().await,
         Behavior::Fails(status, code) => return Ok(refusal(status, code)),

@@ -1,0 +1,140 @@
+//! A copy that may be the last one: its source cluster refuses it, is restored, or has an alarm.
+
+use anyhow::{Result, ensure};
+use kvd_client::pb::{AlarmMember, AlarmType};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{printed, programs, wait};
+
+use super::follow::{SOON, client, wait_phase};
+use super::follow_closed::{turn_authentication_on, wait_for_alice, with_users};
+
+const OPEN: &str = "kvctl follow take-over --old-cluster-lost --force";
+const LOCKED: &str = "its users are not copied";
+
+/// Runs `line` in the cluster's folder, with its first member as the endpoint.
+fn run(cluster: &Cluster, line: &str) -> Result<String> {
+    printed::at(&cluster.members[0], &format!("cd '{}'; {line} 2>&1", cluster.folder().display()))
+}
+
+async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
+    wait::until(line, SOON, || async {
+        let output = run(cluster, line)?;
+        ensure!(output.contains(text), "{output}");
+        Ok(output)
+    })
+    .await
+}
+
+async fn copy_of(source: &Cluster) -> Result<Cluster> {
+    let copy = Cluster::start(1, &[&format!("--follow={}", source.members[0].client_url())]).await?;
+    wait_phase(&copy, "following").await?;
+    Ok(copy)
+}
+
+pub(super) fn save_offline(cluster: &Cluster) -> Result<String> {
+    let data_dir = cluster.members[0].data_dir();
+    run(cluster, &format!("kvutl snapshot save saved.db --data-dir='{}'", data_dir.display()))
+}
+
+/// Restores the only member from `saved.db`, and starts it. Returns the output of kvutl.
+async fn restore(cluster: &mut Cluster, flags: &str) -> Result<String> {
+    let member = &mut cluster.members[0];
+    std::fs::remove_dir_all(member.data_dir())?;
+    member.add_arguments(&["--follow=", "--follow-user=", "--follow-password-file="]);
+    let line = format!(
+        "kvutl snapshot restore saved.db --data-dir='{}' --name=m0 --initial-cluster=m0={1} \
+         --initial-advertise-peer-urls={1} --initial-cluster-token=test {flags}",
+        member.data_dir().display(),
+        member.peer_url()
+    );
+    let output = run(cluster, &line)?;
+    cluster.restart(0).await.map(|()| output)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_silent() -> Result<()> {
+    let (mut source, mut copy) = with_users(None).await?;
+    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
+    wait_for_alice(&copy, false).await?;
+    let save = "kvctl snapshot save saved.db";
+    wait_for(&copy, &format!("! {save} --user=root:secret"), LOCKED).await?;
+    source.members[0].kill()?;
+    for user in ["", "--user=alice:first", "--user=root:rotated"] {
+        run(&copy, &format!("! {save} {user}"))?;
+    }
+    run(&copy, &format!("! {OPEN}"))?;
+    run(&copy, "! kvctl get secret --consistency=s --user=root:secret")?;
+    run(&copy, &format!("{save} --user=root:secret; {OPEN} --user=root:secret"))?;
+    wait_for_alice(&copy, true).await?;
+    copy.members[0].kill()?;
+    restore(&mut copy, "").await?;
+    run(&copy, "! kvctl get secret")?;
+    ensure!(run(&copy, "kvctl role list --user=root:secret")? == "reader\n");
+    wait_for_alice(&copy, true).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
+    let (mut source, mut copy) = with_users(None).await?;
+    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
+    wait_for(&copy, "kvctl follow status", "clients are refused").await?;
+    source.members[0].kill()?;
+    copy.members[0].kill()?;
+    copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
+    copy.restart(0).await?;
+    wait_for(&copy, "! kvctl get secret --consistency=s --user=root:secret", LOCKED).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<()> {
+    let mut source = Cluster::start(1, &["--bcrypt-cost=4"]).await?;
+    run(&source, "kvctl put color red")?;
+    let mut copy = copy_of(&source).await?;
+    copy.members[0].kill()?;
+    turn_authentication_on(&source).await?;
+    copy.restart(0).await?;
+    wait_for(&copy, "kvctl follow status", "no root is known").await?;
+    source.members[0].kill()?;
+    run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
+    copy.members[0].terminate(SOON).await?;
+    save_offline(&copy)?;
+    ensure!(restore(&mut copy, "").await?.contains("authentication is off"));
+    wait_for(&copy, "kvctl get color", "red").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Result<()> {
+    for change in ["put color blue", "put order 42", "del color", "get color"] {
+        let mut source = Cluster::start(1, &[]).await?;
+        run(&source, "kvctl put color red; kvctl snapshot save saved.db")?;
+        let copy = copy_of(&source).await?;
+        run(&copy, &format!("kvctl {change}"))?;
+        let keys = run(&copy, "kvctl get '' --prefix")?;
+        source.members[0].kill()?;
+        restore(&mut source, "--bump-revision=1000 --mark-compacted").await?;
+        if !change.starts_with("get") {
+            wait_for(&copy, "kvctl follow status", "does not continue").await?;
+            run(&copy, "! kvctl follow take-over --old-cluster-lost")?;
+            run(&copy, OPEN)?;
+        }
+        ensure!(wait_for(&copy, "kvctl get '' --prefix", "").await? == keys, "{change}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_full_source_and_recognises_its_fence() -> Result<()> {
+    let source = Cluster::start(1, &[]).await?;
+    let copy = copy_of(&source).await?;
+    let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() };
+    client(&source)?.alarm_raise(&alarm).await?;
+    wait_for(&copy, "! kvctl doctor", &source.members[0].client_address()).await?;
+    wait_for(&copy, "kvctl follow status", "NOSPACE").await?;
+    run(&source, "kvctl alarm disarm")?;
+    wait_for(&copy, "kvctl doctor", "nothing was found").await?;
+    wait_for(&copy, "kvctl follow take-over --force", "").await?;
+    let findings = wait_for(&source, "! kvctl doctor", "fence").await?;
+    ensure!(!findings.contains("disarm"), "{findings}");
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! A destination that refuses the uploads.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{printed, wait};
+
+use super::bucket::{Behavior, Bucket};
+use super::{SOON, URL, put, wait_fresh};
+
+fn prepare() -> Result<Cluster> {
+    Cluster::prepare(1, &[&format!("--backup-to={URL}"), "--backup-interval=200ms"])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replaced_credentials_file_is_read() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = prepare()?;
+    let file = cluster.folder().join("credentials");
+    let profile = "[default] # prod\naws_access_key_id = OLDKEY\naws_secret_access_key = s\n";
+    fs::write(&file, profile)?;
+    let member = &mut cluster.members[0];
+    let [(name, endpoint), ..] = bucket.variables();
+    member.set_variable(name, &endpoint);
+    // A member that ignored the file must not ask the machine for its role.
+    member.set_variable("AWS_METADATA_ENDPOINT", &endpoint);
+    member.set_variable("AWS_SHARED_CREDENTIALS_FILE", file.display());
+    bucket.set(Behavior::NeedsKey("OLDKEY"));
+    cluster.start_all().await?;
+    wait_fresh(&cluster.members[0]).await?;
+    fs::write(&file, profile.replace("OLDKEY", "NEWKEY"))?;
+    bucket.set(Behavior::NeedsKey("NEWKEY"));
+    put(&cluster.members[0], "key", "1", 0).await?;
+    wait_fresh(&cluster.members[0]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_after_the_end_is_read_only_if_the_cluster_was_quiet() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = prepare()?;
+    bucket.give_to(&mut cluster.members[0]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    put(member, "color", "red", 0).await?;
+    wait_fresh(member).await?;
+    let mut get = printed::shell(&format!("kvctl get color --at=@$(date +%s) --from-backup={URL}"))?;
+    get.envs(bucket.variables()).env("KVCTL_ENDPOINTS", member.client_url());
+    let written = printed::at(member, "date +%s")?;
+    wait::until("the next second", SOON, || async {
+        ensure!(printed::at(member, "date +%s")? != written);
+        Ok(())
+    })
+    .await?;
+    ensure!(printed::succeed(&mut get)? == "color\nred\n");
+    bucket.set(Behavior::RefusesAbove(0));
+    put(member, "color", "green", 0).await?;
+    let refusal = format!("{:?}", printed::succeed(&mut get));
+    ensure!(refusal.contains("the backup ends with revision 2 of 2"), "{refusal}");
+    Ok(())
+}
