@@ -13,7 +13,10 @@ const LOCKED: &str = "its users are not copied";
 
 /// Runs `line` in the cluster's folder, with its first member as the endpoint.
 fn run(cluster: &Cluster, line: &str) -> Result<String> {
-    printed::at(&cluster.members[0], &format!("cd '{}'; {line} 2>&1", cluster.folder().display()))
+    printed::at(
+        &cluster.members[0],
+        &format!("cd '{}'; {line} 2>&1", cluster.folder().display()),
+    )
 }
 
 async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
@@ -26,14 +29,24 @@ async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
 }
 
 async fn copy_of(source: &Cluster) -> Result<Cluster> {
-    let copy = Cluster::start(1, &[&format!("--follow={}", source.members[0].client_url())]).await?;
+    let copy = Cluster::start(
+        1,
+        &[&format!("--follow={}", source.members[0].client_url())],
+    )
+    .await?;
     wait_phase(&copy, "following").await?;
     Ok(copy)
 }
 
 pub(super) fn save_offline(cluster: &Cluster) -> Result<String> {
     let data_dir = cluster.members[0].data_dir();
-    run(cluster, &format!("kvutl snapshot save saved.db --data-dir='{}'", data_dir.display()))
+    run(
+        cluster,
+        &format!(
+            "kvutl snapshot save saved.db --data-dir='{}'",
+            data_dir.display()
+        ),
+    )
 }
 
 /// Restores the only member from `saved.db`, and starts it. Returns the output of kvutl.
@@ -52,9 +65,13 @@ async fn restore(cluster: &mut Cluster, flags: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_silent() -> Result<()> {
+async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_silent() -> Result<()>
+{
     let (mut source, mut copy) = with_users(None).await?;
-    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
+    run(
+        &source,
+        "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
+    )?;
     wait_for_alice(&copy, false).await?;
     let save = "kvctl snapshot save saved.db";
     wait_for(&copy, &format!("! {save} --user=root:secret"), LOCKED).await?;
@@ -63,8 +80,14 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
         run(&copy, &format!("! {save} {user}"))?;
     }
     run(&copy, &format!("! {OPEN}"))?;
-    run(&copy, "! kvctl get secret --consistency=s --user=root:secret")?;
-    run(&copy, &format!("{save} --user=root:secret; {OPEN} --user=root:secret"))?;
+    run(
+        &copy,
+        "! kvctl get secret --consistency=s --user=root:secret",
+    )?;
+    run(
+        &copy,
+        &format!("{save} --user=root:secret; {OPEN} --user=root:secret"),
+    )?;
     wait_for_alice(&copy, true).await?;
     copy.members[0].kill()?;
     restore(&mut copy, "").await?;
@@ -77,13 +100,22 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
 #[ignore = "needs KVD_RELEASED"]
 async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     let (mut source, mut copy) = with_users(None).await?;
-    run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
+    run(
+        &source,
+        "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
+    )?;
     wait_for(&copy, "kvctl follow status", "clients are refused").await?;
     source.members[0].kill()?;
     copy.members[0].kill()?;
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
     copy.restart(0).await?;
-    wait_for(&copy, "! kvctl get secret --consistency=s --user=root:secret", LOCKED).await.map(drop)
+    wait_for(
+        &copy,
+        "! kvctl get secret --consistency=s --user=root:secret",
+        LOCKED,
+    )
+    .await
+    .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +131,11 @@ async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<
     run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
     copy.members[0].terminate(SOON).await?;
     save_offline(&copy)?;
-    ensure!(restore(&mut copy, "").await?.contains("authentication is off"));
+    ensure!(
+        restore(&mut copy, "")
+            .await?
+            .contains("authentication is off")
+    );
     wait_for(&copy, "kvctl get color", "red").await.map(drop)
 }
 
@@ -118,7 +154,10 @@ async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Resu
             run(&copy, "! kvctl follow take-over --old-cluster-lost")?;
             run(&copy, OPEN)?;
         }
-        ensure!(wait_for(&copy, "kvctl get '' --prefix", "").await? == keys, "{change}");
+        ensure!(
+            wait_for(&copy, "kvctl get '' --prefix", "").await? == keys,
+            "{change}"
+        );
     }
     Ok(())
 }
@@ -127,7 +166,10 @@ async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Resu
 async fn doctor_reports_a_full_source_and_recognises_its_fence() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let copy = copy_of(&source).await?;
-    let alarm = AlarmMember { member_id: 1, alarm: AlarmType::Nospace.into() };
+    let alarm = AlarmMember {
+        member_id: 1,
+        alarm: AlarmType::Nospace.into(),
+    };
     client(&source)?.alarm_raise(&alarm).await?;
     wait_for(&copy, "! kvctl doctor", &source.members[0].client_address()).await?;
     wait_for(&copy, "kvctl follow status", "NOSPACE").await?;

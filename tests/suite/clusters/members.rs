@@ -629,7 +629,7 @@ async fn a_member_removed_before_it_heard_from_anybody_learns_of_it() -> Result<
     let member = &mut cluster.members[1];
     let status = member.wait_exit(AGREE).await?;
     ensure!(
-        !status.success() && member.log().contains("remove the data directory"),
+        !status.success() && member.log().contains("move the data directory away"),
         "{status}: {}",
         member.log()
     );

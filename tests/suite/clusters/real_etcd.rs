@@ -436,7 +436,10 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     // The manual's way back: etcd 3.6 refuses a newer storage version.
     if succeed(Command::new(&etcd).arg("--version").output())?.contains("Version: 3.6.") {
-        let line = format!("kvctl downgrade enable 3.6 --user=root:secret --endpoints={}", ours.url());
+        let line = format!(
+            "kvctl downgrade enable 3.6 --user=root:secret --endpoints={}",
+            ours.url()
+        );
         printed::succeed(&mut printed::shell(&line)?)?;
     }
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same

@@ -11,7 +11,7 @@ pub(crate) async fn removed(member: &Arc<MemberContext>) {
         local_member_id = format!("{:x}", member.member_id),
         data_dir = %member.config.data_dir.display(),
         "the member has been permanently removed from the cluster; the data-dir used by this \
-         member must be removed"
+         member must be moved away"
     );
     note_removal(member).await;
 }

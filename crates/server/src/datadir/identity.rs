@@ -239,8 +239,8 @@ pub(crate) fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
             .map(|dir| format!(" and {}", dir.display()))
             .collect();
         format!(
-            "replace the member: run {}, remove {}{wal}, and start it with the flags that the command \
-             prints",
+            "replace the member: run {}, move {}{wal} away, and start it with the flags that the \
+             command prints",
             kvd_api::health::replace_command(&config.name, member_id),
             config.member_dir().display(),
         )
@@ -261,9 +261,10 @@ fn refuse_removed(config: &Config) -> Result<()> {
     let what = match fs::read_to_string(&path) {
         Ok(text) if text.starts_with(OUTDATED) => text,
         Ok(_) => format!(
-            "the member has been permanently removed from the cluster, and an ID never comes back: remove \
-             the data directory, add the member again with `kvctl member add --peer-urls={} -- {}` unless \
-             `kvctl member replace` has done that, and start it with the settings that the command prints",
+            "the member has been permanently removed from the cluster, and an ID never comes back: move \
+             the data directory away, add the member again with `kvctl member add --peer-urls={} -- {}` \
+             unless `kvctl member replace` has done that, and start it with the settings that the command \
+             prints",
             shell_word(config.peer_urls.join(",")),
             shell_word(&config.name)
         ),

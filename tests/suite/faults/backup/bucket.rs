@@ -179,7 +179,11 @@ async fn answer(
         {
             return Ok(refusal(400, "InvalidRequest"));
         }
-        Behavior::NeedsKey(id) if !head.headers["authorization"].to_str().is_ok_and(|it| it.contains(id)) => {
+        Behavior::NeedsKey(id)
+            if !head.headers["authorization"]
+                .to_str()
+                .is_ok_and(|it| it.contains(id)) =>
+        {
             return Ok(refusal(403, "InvalidAccessKeyId"));
         }
         Behavior::Silent => std::future::pending().await,

@@ -19,18 +19,34 @@ const BUMP: i64 = 1_000_000_000;
 
 /// Returns the commands of kvctl below a heading.
 fn commands<const N: usize>(page: &'static str, heading: &str) -> Result<[&'static str; N]> {
-    let (_, rest) = page.split_once(&format!("# {heading}\n")).context("the heading")?;
-    let lines = rest.lines().take_while(|line| !line.starts_with('#')).map(str::trim);
+    let (_, rest) = page
+        .split_once(&format!("# {heading}\n"))
+        .context("the heading")?;
+    let lines = rest
+        .lines()
+        .take_while(|line| !line.starts_with('#'))
+        .map(str::trim);
     let commands: Vec<&str> = lines.filter(|line| line.starts_with("kvctl ")).collect();
-    commands[..].try_into().with_context(|| format!("{commands:?}"))
+    commands[..]
+        .try_into()
+        .with_context(|| format!("{commands:?}"))
 }
 
 fn run(production: &Production, member: &Member, line: &str) -> Result<String> {
-    printed::succeed(production.shell(line)?.env("KVCTL_ENDPOINTS", member.client_url()))
+    printed::succeed(
+        production
+            .shell(line)?
+            .env("KVCTL_ENDPOINTS", member.client_url()),
+    )
 }
 
 /// Runs `line` until it succeeds and prints `text`.
-async fn wait_for(production: &Production, member: &Member, line: &str, text: &str) -> Result<String> {
+async fn wait_for(
+    production: &Production,
+    member: &Member,
+    line: &str,
+    text: &str,
+) -> Result<String> {
     wait::until(line, SOON, || async {
         let output = run(production, member, line)?;
         ensure!(output.contains(text), "{output}");
@@ -45,7 +61,10 @@ async fn overwrite(production: &Production) -> Result<()> {
     write_to_backup(production, 0, "old").await?;
     for _ in 0..30 {
         let revision = put(member, "large", &"x".repeat(100_000), 0).await?;
-        let compaction = CompactionRequest { revision, physical: false };
+        let compaction = CompactionRequest {
+            revision,
+            physical: false,
+        };
         member.kv().await?.compact(compaction).await?;
     }
     Ok(())
@@ -56,7 +75,8 @@ async fn write_to_backup(production: &Production, index: usize, value: &str) -> 
     let member = &production.cluster.members[index];
     let revision = wait::until("a put", SOON, || put(member, "last", value, 0)).await?;
     wait::until("the upload", SOON, || async {
-        let status: Value = serde_json::from_str(&run(production, member, "kvctl backup status -w json")?)?;
+        let status: Value =
+            serde_json::from_str(&run(production, member, "kvctl backup status -w json")?)?;
         let is_uploaded = status["newest"]["revision"].as_i64() >= Some(revision);
         ensure!(is_uploaded && status["is_checked"] == true, "{status}");
         Ok(())
@@ -75,7 +95,10 @@ fn lose(members: &mut [Member]) -> Result<()> {
 async fn add_others(production: &mut Production, lines: [&str; 2]) -> Result<()> {
     for (index, line) in (1..).zip(lines) {
         let members = &production.cluster.members;
-        let line = line.replace(&format!("http://10.0.0.{}:2380", index + 1), &members[index].peer_url());
+        let line = line.replace(
+            &format!("http://10.0.0.{}:2380", index + 1),
+            &members[index].peer_url(),
+        );
         let settings = wait_for(production, &members[0], &line, "").await?;
         printed::add_settings(&mut production.cluster.members[index], &settings);
         production.cluster.restart(index).await?;
@@ -97,7 +120,9 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
     ensure!(run(production, member, &get)?.trim() == value);
     ensure!(run(production, member, "kvctl auth status")?.contains("true"));
     ensure!(put(member, "after", "1", 0).await? > BUMP);
-    wait_for(production, member, "kvctl doctor 2>&1", "nothing was found").await.map(drop)
+    wait_for(production, member, "kvctl doctor 2>&1", "nothing was found")
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,7 +133,13 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     lose(&mut production.cluster.members[1..])?;
     let [doctor, first, second] = commands(INCIDENTS, QUORUM_LOSS)?;
     let survivor = &production.cluster.members[0];
-    wait_for(&production, survivor, &format!("! {doctor}"), "The newest copy is").await?;
+    wait_for(
+        &production,
+        survivor,
+        &format!("! {doctor}"),
+        "The newest copy is",
+    )
+    .await?;
     let flags = Vec::from_iter(printed::command(INCIDENTS, "--force-new-cluster ")?.split(' '));
     production.cluster.members[0].kill()?;
     production.cluster.members[0].add_arguments(&flags);
@@ -140,10 +171,20 @@ async fn two_members_are_lost_and_the_backup_is_ahead_of_the_survivor() -> Resul
     // A login needs a quorum.
     let with_password = format!("! kvctl doctor --user=root:{ROOT_PASSWORD} --command-timeout=1s");
     wait_for(&production, survivor, &with_password, verdict).await?;
-    let findings = wait_for(&production, survivor, "! kvctl doctor", "--restore-from=file").await?;
+    let findings = wait_for(
+        &production,
+        survivor,
+        "! kvctl doctor",
+        "--restore-from=file",
+    )
+    .await?;
     ensure!(!findings.contains("--force-new-cluster"), "{findings}");
     lose(&mut production.cluster.members[..1])?;
-    restore(&mut production, printed::command(&findings, "--restore-from")?).await?;
+    restore(
+        &mut production,
+        printed::command(&findings, "--restore-from")?,
+    )
+    .await?;
     check_recovered(&production, &production.cluster.members[2], "backup").await
 }
 
@@ -189,7 +230,11 @@ async fn the_source_of_a_standby_returns_empty() -> Result<()> {
     for line in lines {
         run(&production, &standby, line)?;
     }
-    let lease = run(&production, &standby, "kvctl lease timetolive $(kvctl lease list | tail -1)")?;
+    let lease = run(
+        &production,
+        &standby,
+        "kvctl lease timetolive $(kvctl lease list | tail -1)",
+    )?;
     ensure!(lease.contains("TTL(900s)"), "{lease}");
     check_recovered(&production, &standby, "standby").await
 }

@@ -13,7 +13,11 @@ use super::{kvctl, put, read, restore, wait_fresh, wait_verification};
 async fn a_restore_writes_no_compacted_record() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = format!("file://{}", folder.path().display());
-    let cluster = Cluster::start(1, &[&format!("--backup-to={url}"), "--backup-interval=200ms"]).await?;
+    let cluster = Cluster::start(
+        1,
+        &[&format!("--backup-to={url}"), "--backup-interval=200ms"],
+    )
+    .await?;
     let member = &cluster.members[0];
     wait_fresh(member).await?;
     put(member, "key", "compacted-value", 0).await?;
@@ -40,11 +44,20 @@ async fn a_verification_without_room_fails_on_every_member() -> Result<()> {
     cluster.start_all().await?;
     wait_fresh(&cluster.members[0]).await?;
     // Leaves 190 MiB, which is just below two reserves.
-    let mut fill = printed::shell("fallocate -l $(($(df -m --output=avail . | tail -1) - 190))M filler")?;
+    let mut fill =
+        printed::shell("fallocate -l $(($(df -m --output=avail . | tail -1) - 190))M filler")?;
     printed::succeed(fill.current_dir(&data_dir))?;
-    ensure!(!cluster.members[0].kvctl(&["backup", "verify"])?.status.success());
+    ensure!(
+        !cluster.members[0]
+            .kvctl(&["backup", "verify"])?
+            .status
+            .success()
+    );
     let status = wait_verification(&cluster.members[1], false).await?;
-    ensure!(status["proof"].to_string().contains("free some space"), "{status}");
+    ensure!(
+        status["proof"].to_string().contains("free some space"),
+        "{status}"
+    );
     put(&cluster.members[0], "key", "1", 0).await?;
     cluster.members[0].kill()
 }
