@@ -129,6 +129,8 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
 async fn two_members_are_lost_and_later_all() -> Result<()> {
     let mut production = Production::start(&[]).await?;
     overwrite(&production).await?;
+    // No upload can be ahead of the leader.
+    production.run("kvctl move-leader m0")?;
     put(&production.cluster.members[0], "last", "survivor", 0).await?;
     lose(&mut production.cluster.members[1..])?;
     let [doctor, first, second] = commands(INCIDENTS, QUORUM_LOSS)?;
@@ -137,7 +139,7 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
         &production,
         survivor,
         &format!("! {doctor}"),
-        "The newest copy is",
+        "The newest copy is member m0",
     )
     .await?;
     let flags = Vec::from_iter(printed::command(INCIDENTS, "--force-new-cluster ")?.split(' '));

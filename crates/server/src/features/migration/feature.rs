@@ -87,9 +87,9 @@ impl Migration {
         );
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
             format!(
-                "clients are refused until the users and roles are copied, which needs an account with the role \
-                 root there (--follow-user and --follow-password-file, or --follow-cert). If the source cluster \
-                 is lost, {}",
+                "clients are refused until the users and roles are copied, which needs an account with the \
+                 role root there (--follow-user and --follow-password-file, or --follow-cert). If the source \
+                 cluster is lost, {}",
                 users::rescue_steps(self)
             )
         });

@@ -251,7 +251,11 @@ pub(super) async fn wait_until_current(
 
 /// Copies users and roles again. Returns false if this cluster has taken over before.
 pub(super) async fn copy(migration: &Migration, client: &Client) -> Result<bool> {
-    divergence::confirm(migration, client).await?;
+    let confirmed = divergence::confirm(migration, client).await;
+    if !migration.following.owner().is_source() {
+        return Ok(false);
+    }
+    confirmed?;
     let users = download::read(migration, client, read).await?;
     tracing::info!(revision = users.revision, "copying users and roles again");
     propose_step(migration, Step::Users(users)).await

@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 const KEY: &[u8] = b"backup";
 /// Prefix of the keys in [`Table::Meta`] that name the backup histories which the store continues.
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
-/// The value of such a key after `--force-new-cluster`. After a restore it has the flags that chose the point.
+/// The value of such a key after `--force-new-cluster`. A restore writes the flags that chose the point.
 pub(crate) const FORCED: &str = "forced";
 
 /// Returns the state of the continuous backup. It is empty if there was none.

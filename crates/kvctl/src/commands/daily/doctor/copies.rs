@@ -21,7 +21,8 @@ use super::super::metrics::Metrics;
 
 const END_REVISION: &str = "kvd_backup_end_revision";
 const LAST_INDEX: &str = "kvd_log_last_index";
-const UNNAMED_BACKUP: &str = "URL";
+const NO_CHOICE: &str =
+    "No copy is known to have the writes of all others, so keep them all, and choose one yourself.";
 
 /// A member that runs.
 pub(super) struct Survivor {
@@ -140,7 +141,7 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     if has_backup && copies.len() == survivors.len() {
         copies.push("the end of the backup is unknown".to_owned());
     }
-    let url = shell_word(url.unwrap_or(UNNAMED_BACKUP));
+    let url = shell_word(url.unwrap_or("URL"));
     let steps = match newest(survivors) {
         Some(Newest::Survivor(Survivor { name, .. })) => format!(
             "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster \
@@ -155,12 +156,8 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
              data directories. Start a single member, or all with autopilot, on an empty one with \
              `--restore-from={url}`, the destination in --backup-to."
         ),
-        None if has_backup => format!(
-            "No copy is known to have the writes of all others, so keep them all, and choose one yourself. \
-             `kvutl backup list {url}` lists the histories, or tells why it cannot."
-        ),
-        None => "No copy is known to have the writes of all others, so keep them all, and choose one yourself."
-            .to_owned(),
+        None if has_backup => format!("{NO_CHOICE} `kvutl backup list {url}` lists the histories."),
+        None => NO_CHOICE.to_owned(),
     };
     format!(
         "{START_MISSING} Only if their disks are lost for good, recover from a copy: {}. {steps} Runbook: \
