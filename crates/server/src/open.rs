@@ -23,7 +23,7 @@ use crate::replica::protocol::LevelRequests;
 use crate::replica::standings::Standings;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
-use crate::state::apply::{self, Alarms, Applier, Following};
+use crate::state::apply::{self, Alarms, Applier};
 use crate::state::auth::Auth;
 use crate::state::leases::Leases;
 use crate::state::rate_limits::RateLimits;
@@ -49,8 +49,7 @@ pub(crate) async fn open(
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(0);
     let alarms = Arc::new(Alarms::restore(&store)?);
-    let following = Arc::new(Following::restore(&store, settings.source.is_some())?);
-    migration::check_start(settings.source.is_some(), &following, &store)?;
+    let following = migration::restore_state(settings.source.is_some(), &store)?;
     let leases = Arc::new(Leases::restore(&store)?);
     let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
     let auth = Arc::new(Auth::restore(&store, &config.auth)?);

@@ -354,10 +354,11 @@ impl Reporter for Migration {
     }
 }
 
-/// Checks that `--follow` fits the data. Logs if it has no effect.
+/// Reads the replicated state, and checks that `--follow` fits it. Logs if it has no effect.
 ///
 /// Errors: [`Error::Config`] if this member has data of its own.
-pub(crate) fn check_start(has_source: bool, following: &Following, store: &Store) -> Result<()> {
+pub(crate) fn restore_state(has_source: bool, store: &Store) -> Result<Arc<Following>> {
+    let following = Following::restore(store, has_source)?;
     let state = following.state();
     match (has_source, state.phase()) {
         (true, Phase::None) if store.current_revision() > 1 => {
@@ -380,5 +381,5 @@ pub(crate) fn check_start(has_source: bool, following: &Following, store: &Store
         ),
         _ => {}
     }
-    Ok(())
+    Ok(Arc::new(following))
 }

@@ -54,7 +54,7 @@ pub(crate) use checks::check;
 pub(crate) use copy::run;
 pub use cutover::{give_back, take_over};
 pub use feature::Migration;
-pub(crate) use feature::check_start;
+pub(crate) use feature::restore_state;
 pub(crate) use guard::finish;
 pub(crate) use identity::id_in;
 pub use source::SourceCluster;
