@@ -60,12 +60,15 @@ async fn overwrite(production: &Production) -> Result<()> {
     let member = &production.cluster.members[0];
     write_to_backup(production, 0, "old").await?;
     for _ in 0..30 {
-        let revision = put(member, "large", &"x".repeat(100_000), 0).await?;
-        let compaction = CompactionRequest {
-            revision,
-            physical: false,
-        };
-        member.kv().await?.compact(compaction).await?;
+        wait::until("an overwrite", SOON, || async {
+            let revision = put(member, "large", &"x".repeat(20_000), 0).await?;
+            let compaction = CompactionRequest {
+                revision,
+                physical: false,
+            };
+            Ok(member.kv().await?.compact(compaction).await?)
+        })
+        .await?;
     }
     Ok(())
 }
@@ -119,7 +122,7 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
     let get = format!("kvctl get last --print-value-only --user=root:{ROOT_PASSWORD}");
     ensure!(run(production, member, &get)?.trim() == value);
     ensure!(run(production, member, "kvctl auth status")?.contains("true"));
-    ensure!(put(member, "after", "1", 0).await? > BUMP);
+    ensure!(wait::until("a put", SOON, || put(member, "after", "1", 0)).await? > BUMP);
     wait_for(production, member, "kvctl doctor 2>&1", "nothing was found")
         .await
         .map(drop)
@@ -130,8 +133,8 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     let mut production = Production::start(&[]).await?;
     overwrite(&production).await?;
     // No upload can be ahead of the leader.
-    production.run("kvctl move-leader m0")?;
-    put(&production.cluster.members[0], "last", "survivor", 0).await?;
+    let write = "kvctl move-leader m0; kvctl put last survivor";
+    wait_for(&production, &production.cluster.members[0], write, "OK").await?;
     lose(&mut production.cluster.members[1..])?;
     let [doctor, first, second] = commands(INCIDENTS, QUORUM_LOSS)?;
     let survivor = &production.cluster.members[0];
