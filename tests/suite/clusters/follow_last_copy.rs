@@ -1,6 +1,8 @@
 //! A copy that may be the last one: its source cluster refuses it, is restored, or has an alarm.
 
 use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::AuthenticateRequest;
+use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_client::pb::{AlarmMember, AlarmType};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{printed, programs, wait};
@@ -9,7 +11,6 @@ use super::follow::{SOON, client, wait_phase};
 use super::follow_closed::{turn_authentication_on, wait_for_alice, with_users};
 
 const OPEN: &str = "kvctl follow take-over --old-cluster-lost --force";
-const LOCKED: &str = "its users are not copied";
 
 /// Runs `line` in the cluster's folder, with its first member as the endpoint.
 fn run(cluster: &Cluster, line: &str) -> Result<String> {
@@ -24,6 +25,23 @@ async fn wait_for(cluster: &Cluster, line: &str, text: &str) -> Result<String> {
         let output = run(cluster, line)?;
         ensure!(output.contains(text), "{output}");
         Ok(output)
+    })
+    .await
+}
+
+/// Waits until the lock refuses the last known root. kvctl would repeat the login until its deadline.
+async fn wait_refused(copy: &Cluster) -> Result<()> {
+    wait::until("a refused login", SOON, || async {
+        let request = AuthenticateRequest {
+            name: "root".into(),
+            password: "secret".into(),
+        };
+        let answer = AuthClient::new(copy.members[0].channel().await?)
+            .authenticate(request)
+            .await;
+        let refusal = format!("{:?}", answer.err());
+        ensure!(refusal.contains("its users are not copied"), "{refusal}");
+        Ok(())
     })
     .await
 }
@@ -72,9 +90,8 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
         &source,
         "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
     )?;
-    wait_for_alice(&copy, false).await?;
+    wait_refused(&copy).await?;
     let save = "kvctl snapshot save saved.db";
-    wait_for(&copy, &format!("! {save} --user=root:secret"), LOCKED).await?;
     source.members[0].kill()?;
     for user in ["", "--user=alice:first", "--user=root:rotated"] {
         run(&copy, &format!("! {save} {user}"))?;
@@ -86,7 +103,7 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
     )?;
     run(
         &copy,
-        &format!("{save} --user=root:secret; {OPEN} --user=root:secret"),
+        &format!("export KVCTL_USER=root:secret KVCTL_COMMAND_TIMEOUT=60s; {save}; {OPEN}"),
     )?;
     wait_for_alice(&copy, true).await?;
     copy.members[0].kill()?;
@@ -109,13 +126,7 @@ async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     copy.members[0].kill()?;
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
     copy.restart(0).await?;
-    wait_for(
-        &copy,
-        "! kvctl get secret --consistency=s --user=root:secret",
-        LOCKED,
-    )
-    .await
-    .map(drop)
+    wait_refused(&copy).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
