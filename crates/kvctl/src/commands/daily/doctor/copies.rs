@@ -145,10 +145,10 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     let steps = match newest(survivors) {
         Some(Newest::Survivor(Survivor { name, .. })) => format!(
             "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster \
-             --force-bump-revision=1000000000, and add new members to it. Writes that it lacks are then lost. \
-             If its last start had the first flag, start it once without it first. A member with a config \
-             file ignores flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` into \
-             the file for that start.{}",
+             --force-bump-revision=1000000000, and add new members to it. Writes that it lacks are then \
+             lost. If its last start had the first flag, start it once without it first. A member with a \
+             config file ignores flags: write `force-new-cluster: true` and \
+             `force-bump-revision: 1000000000` into the file for that start.{}",
             script(name)
         ),
         Some(Newest::Backup) => format!(
