@@ -124,7 +124,6 @@ impl Node {
             .map_err(|fatal| Error::Stopped {
                 fault: Some(fatal.to_string()),
             })?;
-        let runtime = Handle::current();
         let context = Arc::new(NodeContext {
             options,
             limits: peers.limits,
@@ -141,7 +140,7 @@ impl Node {
             log,
             confirmations: Rounds::default(),
             process: rand::random::<u64>().max(1),
-            runtime,
+            runtime: Handle::current(),
         });
         if let Some(members) = bootstrap {
             initialize(&context, &members).await?;
