@@ -43,7 +43,7 @@ fn settings(line: &str) -> Settings {
     let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     match command_line(&words).expect("parse") {
         Parsed::Run(mut given) => resolve(&mut given, false).expect("resolve"),
-        Parsed::Help => panic!("help"),
+        Parsed::Help | Parsed::ShortHelp => panic!("help"),
     }
 }
 
