@@ -15,8 +15,6 @@ use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::state::apply;
 
-/// Time between two checks for members below the level.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time between two questions to the founders.
 const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -66,47 +64,8 @@ async fn serve_requests(member: Arc<MemberContext>) {
             };
             *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
         }
-        tokio::select! {
-            // `member` has the sender, so this cannot fail.
-            _ = requests.changed() => {}
-            () = stop_older_members(&member) => {}
-        }
-    }
-}
-
-/// Stops members that were started with a version below the cluster's level. Never returns.
-///
-/// Their own requests are refused, but they would answer the leader and count as healthy voters. They exit
-/// at a command that they do not know, with the advice to update them.
-async fn stop_older_members(member: &MemberContext) {
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let level = apply::protocol_level(&member.store);
-        if level == 0 || !member.is_leader() {
-            continue;
-        }
-        let standings = members::standings(member).await.unwrap_or_default();
-        let is_older = |it: &&Standing| {
-            it.answer
-                .as_ref()
-                .is_ok_and(|answer| answer.protocol_level < level)
-        };
-        let Some(older) = standings.iter().find(is_older) else {
-            continue;
-        };
-        let name = member_name(&older.member);
-        tracing::warn!(
-            name,
-            level,
-            "a member is below the cluster's protocol level: update kvd on it"
-        );
-        let again = SetProtocolLevel {
-            level,
-            members: Vec::new(),
-        };
-        if let Err(error) = member.propose(Request::SetProtocolLevel(again)).await {
-            tracing::debug!(%error, "the older member was not stopped; trying again");
-        }
+        // `member` has the sender, so this cannot fail.
+        let _ = requests.changed().await;
     }
 }
 
