@@ -126,8 +126,11 @@ impl Destination {
 }
 
 fn is_output(metadata: &Metadata) -> bool {
-    rustix::fs::fstat(io::stdout())
-        .is_ok_and(|output| (output.st_dev, output.st_ino) == (metadata.dev(), metadata.ino()))
+    io::stdout()
+        .as_fd()
+        .try_clone_to_owned()
+        .and_then(|output| blocking::File::from(output).metadata())
+        .is_ok_and(|output| (output.dev(), output.ino()) == (metadata.dev(), metadata.ino()))
 }
 
 /// Opens a pipe when it has a reader.
