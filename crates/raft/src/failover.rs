@@ -14,6 +14,9 @@
 //! A voter applies the same rule to an ordinary pre-vote. So the early election replaces the random timeout,
 //! and is no second chance to depose a leader that was only slow.
 //!
+//! Silence is long after 1.25 election timeouts and a round trip. A leader that answers probes, but has not
+//! renewed its broken connection, gets 1.65 election timeouts and a round trip.
+//!
 //! Two candidates would split the vote. So followers ask in the order of their IDs, a voter agrees only to a
 //! candidate that is better than itself, and then does not ask for a while.
 

@@ -2,7 +2,8 @@
 //! disarms it when there is room again.
 //!
 //! A member disarms only an alarm that it has raised itself. The leader also does so for members that were
-//! removed.
+//! removed. There is room when, for 2 s, store and index are below 90 % of their limits, and each disk has
+//! 1.25 times its reserve free.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

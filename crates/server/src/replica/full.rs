@@ -8,7 +8,9 @@
 //!
 //! No member raises it for history that a compaction is about to remove. A compaction may wait long for a
 //! snapshot or a full backup to be read, so the store may take [`OVERDRAFT`] times its quota until it ends.
-//! Slow clients and transfers to other members give way before that is used up.
+//! Slow clients and transfers to other members give way at 1.7 times the quota, or under the alarm.
+//!
+//! The index may take `--memory-limit` less 128 MiB, and at least half of that limit.
 //!
 //! Source: etcd `server/storage/quota.go`, `server/etcdserver/api/v3rpc/quota.go`.
 
