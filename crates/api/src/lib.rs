@@ -5,7 +5,7 @@
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
 //! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
-//! [`directory`] syncs directories. [`health`] judges a member by its figures.
+//! [`directory`] syncs directories. [`health`] has conditions and their remedies.
 //! [`escape`] makes text safe for terminals, logs and shells.
 //! [`go`] parses texts as Go does. [`follow`] has the status of a migration.
 //!

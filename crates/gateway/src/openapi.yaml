@@ -155,6 +155,8 @@ paths:
       operationId: GetMembers
       summary: Get the state of every member
       tags: [Monitoring]
+      parameters:
+        - {name: findings, in: query, schema: *flag, description: Adds the findings of `kvctl doctor`.}
       responses:
         default: &error {$ref: '#/components/responses/Error'}
         '200':
@@ -171,6 +173,9 @@ paths:
                   alarms:
                     type: array
                     items: {type: object, properties: {member_id: *id, alarm: *text}}
+                  findings:
+                    type: array
+                    items: {type: object, properties: {problem: *text, remedy: *text, runbook: {type: [string, 'null']}}}
                   members:
                     type: array
                     items:
@@ -195,6 +200,7 @@ paths:
                         lag: *integer
                         received_percent: *integer
                         silent_seconds: *integer
+                        lacks_vote: *flag
                         conditions: &conditions {type: array, items: {$ref: '#/components/schemas/Condition'}}
   /v1/history:
     get:

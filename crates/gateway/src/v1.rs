@@ -19,6 +19,7 @@
 //! To check a permission, an RPC that needs it is called in process, with the credentials of the request.
 //! If it refuses them, its error is the answer.
 
+mod findings;
 mod keys;
 mod members;
 mod operations;
@@ -33,6 +34,7 @@ use axum::response::Response;
 use axum::routing::any;
 use http::request::Parts;
 use http::{HeaderValue, header};
+use kvd_api::error::internal;
 use prost::Message;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -45,6 +47,8 @@ use crate::member::Member;
 struct V1 {
     rpcs: Arc<dyn Rpcs>,
     member: Arc<dyn Member>,
+    /// False on a port for monitoring, which shows no names of keys or users.
+    with_keys: bool,
 }
 
 /// Creates the routes under `/v1`. Without `with_keys` they tell nothing about keys.
@@ -68,7 +72,11 @@ pub(crate) fn router(rpcs: Arc<dyn Rpcs>, member: Arc<dyn Member>, with_keys: bo
             .route("/v1/follow/finish", any(operations::finish))
             .route("/v1/snapshot", any(snapshot::snapshot));
     }
-    router.with_state(Arc::new(V1 { rpcs, member }))
+    router.with_state(Arc::new(V1 {
+        rpcs,
+        member,
+        with_keys,
+    }))
 }
 
 impl V1 {
@@ -82,6 +90,20 @@ impl V1 {
     ) -> Result<Replies> {
         let message = call::one(message.encode_to_vec().into());
         call::call(&self.rpcs, rpc, head, message, deadline).await
+    }
+
+    /// Calls a method of `kvdpb.Operations` with the credentials of a request.
+    async fn operation<T: Message + Default>(
+        &self,
+        head: &Parts,
+        method: &str,
+        message: &impl Message,
+        deadline: Option<Instant>,
+    ) -> Result<T> {
+        let rpc = format!("/kvdpb.Operations/{method}");
+        let mut replies = self.call(head, &rpc, message, deadline).await?;
+        let reply = replies.next().await?.unwrap_or_default();
+        Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
     }
 
     /// Succeeds if the caller may make this call, and the call succeeds.

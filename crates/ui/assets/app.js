@@ -116,7 +116,7 @@ async function lookAtCluster() {
   // Only users may see the members. To ask without one would open the login form again and again.
   if (session.auth && session.user === null) return lookAtMember();
   try {
-    const members = await api.getJson('v1/members');
+    const members = await api.getJson('v1/members?findings');
     const own = members.members.find((member) => member.id === members.member_id);
     showWhere(own?.name || members.member_id, `This page is served by member ${members.member_id}`);
     setHealth(...cluster.mark(members));

@@ -4,10 +4,10 @@ import * as api from './api.js';
 import { busiestPanel } from './busiest.js';
 import { size } from './bytes.js';
 import { chartsView } from './charts.js';
-import { answers, checkedView, conditions, downSince, problems, problemsView, quorum, state } from './conditions.js';
+import { answers, checkedView, conditions, downSince, problemsView, quorum, state } from './conditions.js';
 import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
 import { quotasPanel } from './quotas.js';
-import { signIn } from './session.js';
+import { quorumNotice, signIn } from './session.js';
 
 const INTERVAL_MS = 2_000;
 /** Age of the backup in seconds that is a problem. */
@@ -36,15 +36,14 @@ const CHECKS = {
 };
 
 /** Returns the state of the whole cluster as [kind, text]. */
-export function mark({ members, alarms, leader_id: leader }) {
+export function mark({ members, alarms, findings, leader_id: leader }) {
   const { voters, answering, spare } = quorum(members);
   if (spare < 0) return ['bad', `${answering.length} of ${voters.length} answer: no quorum`];
   if (BigInt(`0x${leader}`) === 0n) return ['bad', 'no leader'];
   if (alarms.length) return ['bad', [...new Set(alarms.map(({ alarm }) => `alarm ${alarm}`))].join(', ')];
   const ailing = members.filter((member) => !member.healthy && member.received_percent === undefined);
   if (ailing.length) return ['warn', `${plural(ailing.length, 'member')} of ${members.length} not healthy`];
-  const bad = conditions(members).filter(({ state }) => state === 'bad');
-  if (bad.length) return ['warn', plural(bad.length, 'problem')];
+  if (findings.length) return ['warn', plural(findings.length, 'problem')];
   return ['good', 'cluster healthy'];
 }
 
@@ -94,7 +93,7 @@ class ClusterView {
 
   async loadMembers(signal) {
     try {
-      const cluster = await api.getJson('v1/members', signal);
+      const cluster = await api.getJson('v1/members?findings', signal);
       this.problem.show('');
       await this.learnUrls(cluster, signal);
       this.showCluster(cluster);
@@ -104,14 +103,16 @@ class ClusterView {
     } catch (error) {
       if (api.isAborted(error)) return;
       // The banner already reports it, with the time.
-      this.problem.show(error.unreachable ? '' : this.refusal(error));
+      this.problem.show(error.unreachable ? '' : await this.refusal(error));
       if (error.needsUser) this.told.hidden = true;
       if (error.needsUser && api.port.gateway) this.problem.element.append(' ', signInButton());
     }
   }
 
-  refusal(error) {
+  async refusal(error) {
     if (!error.needsUser) return api.explain(error);
+    const notice = await quorumNotice();
+    if (notice) return notice;
     return api.port.gateway
       ? 'Sign in to see the state of the members.'
       : 'Only users can see the state of the members. Sign in on the client port.';
@@ -151,9 +152,9 @@ class ClusterView {
       ...facts.map(([name, text, kind]) => h('div', {}, h('dt', {}, name), h('dd', { class: kind }, text))),
     );
     const hasQuorum = spare >= 0 && leader !== undefined;
-    const [found, all] = [problems(members, hasQuorum), conditions(members)];
-    this.problems.hidden = found.length === 0 && cluster.alarms.length === 0;
-    renew(this.problems, 'Problems', api.port.gateway && hasQuorum ? remedies(cluster) : [], alarmsView(cluster), problemsView(found));
+    const all = conditions(members);
+    this.problems.hidden = cluster.findings.length === 0 && cluster.alarms.length === 0;
+    renew(this.problems, 'Problems', api.port.gateway && hasQuorum ? remedies(cluster) : [], alarmsView(cluster), problemsView(cluster.findings));
     this.conditions.hidden = all.length === 0;
     renew(this.conditions, 'Conditions', [], checkedView(all));
     renew(this.actions, 'Maintenance', actions(cluster, members, hasQuorum));

@@ -1,4 +1,4 @@
-// The problems of the cluster with their remedies: members that are down, and the members' health conditions.
+// Shows the findings of the cluster and the members' health conditions. The member judges both.
 
 import { duration, h } from './dom.js';
 import { manualLink } from './runbooks.js';
@@ -14,7 +14,7 @@ export function answers(member) {
 
 /** Returns the members that vote, those of them that answer, and how many more may fail. */
 export function quorum(members) {
-  const voters = members.filter((member) => member.role !== 'learner');
+  const voters = members.filter((member) => member.role !== 'learner' && !member.lacks_vote);
   const answering = voters.filter(answers);
   return { voters, answering, spare: answering.length - (Math.floor(voters.length / 2) + 1) };
 }
@@ -40,39 +40,13 @@ export function downSince({ silent_seconds: seconds }) {
   return `down since ${time} (${duration(seconds)})`;
 }
 
-/** Returns { cause, remedy } for each problem. As in `kvctl doctor`, a change of members needs a quorum. */
-export function problems(members, hasQuorum) {
-  const found = members.filter((member) => !answers(member)).map((member) => absence(member, hasQuorum));
-  if (quorum(members).spare < 0) {
-    found.unshift({
-      runbook: 'runbooks.md#etcdinsufficientmembers',
-      cause: 'this member reaches no quorum, so it cannot write',
-      remedy: 'Start the missing members, or repair the network to them: they may be serving clients behind it. If their disks are lost for good, `kvctl doctor` names the steps.',
-    });
-  }
-  return [...found, ...conditions(members).filter(({ state: kind }) => kind === 'bad')];
-}
-
-function absence({ id, name, problems: [reason] }, hasQuorum) {
-  if (!name) {
-    const removal = hasQuorum ? ` If it is not wanted, run \`kvctl member remove ${id}\`.` : '';
-    return { cause: `member ${id} was added but never started`, remedy: `Start it with --initial-cluster-state=existing.${removal}` };
-  }
-  const cause = `${name} does not answer: ${reason}`;
-  if (reason.includes('repairs its damaged store')) return { cause, remedy: 'It needs no command while a healthy member runs.' };
-  // A shell must take the name as one word.
-  const word = /^\w[\w.-]*$/.test(name) ? name : id;
-  const replacement = hasQuorum ? ` If its disk is lost, run \`kvctl member replace ${word}\`.` : '';
-  return { cause, remedy: `Start it again. If it runs, check the network to it.${replacement}`, runbook: 'runbooks.md#etcdmembersdown' };
-}
-
 /** Lists problems. Those with the same remedy share it, and its commands stand out. */
 export function problemsView(found) {
   const items = [...Map.groupBy(found, ({ remedy }) => remedy)].map(([remedy, some]) =>
     h(
       'li',
       {},
-      some.map(({ cause }) => h('div', {}, state(false), ' ', h('strong', {}, cause))),
+      some.map(({ problem }) => h('div', {}, state(false), ' ', h('strong', {}, problem))),
       h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
       some[0].runbook ? h('p', {}, manualLink('Runbook', some[0].runbook)) : null,
     ),

@@ -129,6 +129,16 @@ export function signIn(reason = '') {
   return asking;
 }
 
+/** Explains why no login works, or returns '' if the member has a leader. The metrics need no login. */
+export async function quorumNotice() {
+  // The banner reports a member that does not answer.
+  const { text } = await api.probe('metrics').catch(() => ({ text: '' }));
+  if (!/^etcd_server_has_leader 0$/m.test(text)) return '';
+  const down = [...text.matchAll(/^etcd_network_active_peers\{.*Remote="(\w+)".*\} 0$/gm)].map(([, id]) => id);
+  const missing = down.length ? ` It does not reach the members ${down.join(', ')}.` : '';
+  return `This member has no quorum, so no login works.${missing} Run kvctl doctor with the endpoints of all members.`;
+}
+
 async function form(reason) {
   const dialog = openDialog('Sign in', { class: 'narrow' });
   const user = h('input', { name: 'user', autocomplete: 'username', required: true });
@@ -150,7 +160,7 @@ async function form(reason) {
       await authenticate(user.value, password.value);
       dialog.close(true);
     } catch (error) {
-      problem.show(api.explain(error));
+      problem.show((await quorumNotice()) || api.explain(error));
       password.select();
     } finally {
       submit.disabled = false;
@@ -169,6 +179,7 @@ async function form(reason) {
     ),
   );
   user.focus();
+  quorumNotice().then((notice) => notice && problem.show(notice));
   const done = await dialog.closed;
   declined = !done;
   if (done) changed(true);

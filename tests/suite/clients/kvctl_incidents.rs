@@ -6,9 +6,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use kvd_api::health::{Figures, TIE_REMEDY};
+use kvd_api::health::TIE_REMEDY;
 use kvd_client::pb::{AlarmMember, AlarmType, StatusResponse};
 use kvd_client::{Client, GetOptions, PutOptions};
+use kvd_health::Figures;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::ports::Port;
@@ -137,7 +138,7 @@ async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
     let text = diagnosis(member, "out of space").await?;
     follow(member, &text, "out of space")?;
     all_take_writes(cluster).await?;
-    follow(member, &text, "nearly full")?;
+    ensure!(text.matches("kvctl compaction now").count() == 1, "{text}");
 
     fill(member).await?;
     let (_, text) = run(member, "put a 1")?;
@@ -370,7 +371,8 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
             }
         }
     });
-    let text = diagnosis(member, "limit set --address=127.0.0.1").await?;
+    let text = diagnosis(member, "the client 127.0.0.1 takes 100 % of the load").await?;
+    ensure!(!text.contains("limit set"), "the only client: {text}");
     ensure!(text.contains("mostly for flood/"), "{text}");
     let overview: serde_json::Value =
         serde_json::from_str(&succeed(member, "top -w json --interval=100ms")?)?;
@@ -378,15 +380,9 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
         overview["addresses"][0]["latency_ms"].as_f64() > Some(0.0),
         "{overview}"
     );
-    follow(
-        member,
-        &text,
-        "the client 127.0.0.1 takes 100 % of the load",
-    )?;
 
     let [doctor, shut_out, let_in] = runbook("A client floods")?;
     ensure!(doctor.starts_with("doctor "), "{doctor}");
-    ensure!(text.contains("also applies to you"), "{text}");
     let warning = succeed(member, &shut_out.replace("10.0.0.7", "127.0.0.1"))?;
     ensure!(
         warning.contains("`kvctl limit delete --address=127.0.0.1`"),

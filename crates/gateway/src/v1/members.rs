@@ -17,6 +17,7 @@
 //! A member that does not answer has `silent_seconds`, unless it has not answered since this one started.
 //! `conditions` are those of `/v1/conditions`; members of older versions have none.
 //! Every member reports all alarms, but an alarm is listed only with the member that raised it.
+//! With `?findings`, the answer also has the `findings` of `kvctl doctor`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use kvd_api::standing::Standing;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{V1, answer};
+use super::{V1, answer, findings};
 use crate::error::{self, Error, Result};
 
 /// The RPC whose permission a caller needs.
@@ -70,13 +71,18 @@ async fn standings(v1: &V1, request: Request) -> Result<Value> {
     let (head, _) = request.into_parts();
     v1.authorize(&head, STATUS, &StatusRequest {}).await?;
     let standings = v1.member.standings().await.map_err(unavailable)?;
-    Ok(json!({
+    let mut body = json!({
         "cluster_id": id(v1.member.cluster_id()),
         "member_id": id(v1.member.id()),
         "leader_id": id(v1.member.leader()),
         "alarms": alarms(&standings),
         "members": list(v1, &standings),
-    }))
+    });
+    let mut parameters = head.uri.query().unwrap_or_default().split('&');
+    if parameters.any(|it| matches!(it, "findings" | "findings=true")) {
+        body["findings"] = findings::list(v1, &head, &standings).await;
+    }
+    Ok(body)
 }
 
 fn id(id: u64) -> String {
@@ -86,13 +92,16 @@ fn id(id: u64) -> String {
 fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
     let answers = standings
         .iter()
-        .filter_map(|standing| standing.answer.as_ref().ok());
-    let committed = answers.map(|answer| answer.status.raft_index).max();
+        .filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
+    let committed = answers.map(|status| status.raft_index).max();
     let committed = committed.unwrap_or(0);
     let describe = |standing: &Standing| {
         let mut member = one(standing, committed);
         if let (Err(_), Some(silence)) = (&standing.answer, v1.member.silence(standing.member.id)) {
             member["silent_seconds"] = json!(silence.as_secs());
+        }
+        if standing.lacks_vote && !standing.member.is_learner {
+            member["lacks_vote"] = json!(true);
         }
         member
     };
@@ -122,9 +131,9 @@ impl Alarm<'_> {
 fn alarms(standings: &[Standing]) -> Vec<Value> {
     let answers = standings
         .iter()
-        .filter_map(|standing| standing.answer.as_ref().ok());
+        .filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
     let alarms: BTreeSet<Alarm<'_>> = answers
-        .flat_map(|answer| &answer.status.errors)
+        .flat_map(|status| &status.errors)
         .filter_map(|text| Alarm::parse(text))
         .collect();
     alarms
@@ -148,7 +157,7 @@ fn one(standing: &Standing, committed: u64) -> Value {
             });
         }
     };
-    let status = &answer.status;
+    let status = answer.status.clone().unwrap_or_default();
     let problems: Vec<String> = status
         .errors
         .iter()

@@ -18,7 +18,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method};
-use kvd_api::error::{internal, passed_on};
+use kvd_api::error::passed_on;
 use kvd_api::go::parse_duration;
 use kvd_api::pb::etcdserverpb::DefragmentRequest;
 use kvd_api::pb::kvdpb::relay_request::Task;
@@ -49,7 +49,9 @@ pub(super) async fn busiest(State(v1): State<Arc<V1>>, request: Request) -> Resp
         Err(error) => return error.into_response(),
     };
     let deadline = Instant::now() + v1.member.request_timeout();
-    let reply = call(&v1, request, "Relay", &message, Some(deadline)).await;
+    let reply = v1
+        .operation(&request.into_parts().0, "Relay", &message, Some(deadline))
+        .await;
     reply
         .map(|Report { text }| uncached(JSON, text))
         .into_response()
@@ -106,7 +108,14 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
     }
     let deadline = Instant::now() + v1.member.request_timeout();
     let message = ListLimitsRequest { serializable: true };
-    let reply = call(&v1, request, "ListQuotas", &message, Some(deadline)).await;
+    let reply = v1
+        .operation(
+            &request.into_parts().0,
+            "ListQuotas",
+            &message,
+            Some(deadline),
+        )
+        .await;
     let page = |Quotas { quotas }| {
         let lines = quotas.into_iter().map(|usage| {
             let quota = usage.quota.unwrap_or_default();
@@ -189,7 +198,14 @@ async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue)
     }
     // A report about following waits for two clusters.
     let deadline = Instant::now() + 2 * v1.member.request_timeout();
-    let reply = call(v1, request, method, &ReportRequest {}, Some(deadline)).await;
+    let reply = v1
+        .operation(
+            &request.into_parts().0,
+            method,
+            &ReportRequest {},
+            Some(deadline),
+        )
+        .await;
     reply
         .map(|Report { text }| uncached(content_type, text))
         .into_response()
@@ -206,21 +222,10 @@ async fn post<T: Message + Default>(
     if request.method() != Method::POST {
         return Error::MethodNotAllowed.into_response();
     }
-    let reply = call(v1, request, method, message, None).await;
+    let reply = v1
+        .operation(&request.into_parts().0, method, message, None)
+        .await;
     reply
         .map(|reply| uncached(JSON, body(reply)))
         .into_response()
-}
-
-async fn call<T: Message + Default>(
-    v1: &V1,
-    request: Request,
-    method: &str,
-    message: &impl Message,
-    deadline: Option<Instant>,
-) -> Result<T> {
-    let ((head, _), rpc) = (request.into_parts(), format!("/kvdpb.Operations/{method}"));
-    let mut replies = v1.call(&head, &rpc, message, deadline).await?;
-    let reply = replies.next().await?.unwrap_or_default();
-    Ok(T::decode(reply).map_err(|error| internal(error.to_string()))?)
 }

@@ -218,38 +218,32 @@ impl Member for FakeMember {
     }
 
     fn standings(&self) -> BoxFuture<'_, Result<Arc<[Standing]>, String>> {
-        let leader = MemberStatus {
-            protocol_level: 0,
-            conditions: Vec::new(),
-            forwarded_revisions: Vec::new(),
-            unanswered_ms: 0,
-            forwarded_renewals: Default::default(),
-            oversized_write: String::new(),
-            status: StatusResponse {
-                version: "3.7.1".into(),
-                leader: 7,
-                header: Some(ResponseHeader {
-                    member_id: 7,
-                    revision: 4,
-                    ..ResponseHeader::default()
-                }),
-                raft_index: 12,
-                raft_applied_index: 12,
-                ..StatusResponse::default()
-            },
-            kvd_version: "0.1.0".into(),
-            received_percent: None,
-            backup: None,
-            can_follow: true,
-            passed_on: 0,
-            follow_trouble: String::new(),
-            needs_old_cluster: false,
-            backup_is_stuck: false,
+        let status = StatusResponse {
+            version: "3.7.1".into(),
+            leader: 7,
+            header: Some(ResponseHeader {
+                member_id: 7,
+                revision: 4,
+                ..ResponseHeader::default()
+            }),
+            raft_index: 12,
+            raft_applied_index: 12,
+            ..StatusResponse::default()
         };
-        let mut follower = leader.clone();
-        follower.received_percent = Some(43);
-        follower.status.raft_applied_index = 9;
-        follower.status.errors = vec!["memberID:8 alarm:NOSPACE".into()];
+        let leader = MemberStatus {
+            status: Some(status.clone()),
+            kvd_version: "0.1.0".into(),
+            ..MemberStatus::default()
+        };
+        let follower = MemberStatus {
+            received_percent: Some(43),
+            status: Some(StatusResponse {
+                raft_applied_index: 9,
+                errors: vec!["memberID:8 alarm:NOSPACE".into()],
+                ..status
+            }),
+            ..leader.clone()
+        };
         let standing = |id, name: &str, is_learner, answer| Standing {
             member: Record {
                 id,
@@ -258,6 +252,8 @@ impl Member for FakeMember {
                 ..Record::default()
             },
             answer,
+            lacks_vote: is_learner,
+            asked: Default::default(),
         };
         let standings = [
             standing(7, "a", false, Ok(leader.clone())),

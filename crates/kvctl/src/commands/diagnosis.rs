@@ -7,10 +7,11 @@ use std::time::Duration;
 use http::StatusCode;
 use kvd_api::health::START_MISSING;
 use kvd_client::{Client, Error};
+use kvd_health::Presence;
 use tokio::task::JoinSet;
 
 use super::daily::Metrics;
-use super::roster::{self, Contact, Presence};
+use super::roster::{self, Contact};
 use super::session::anonymous;
 use crate::args::Globals;
 use crate::failure::{Diagnosis, Failure, Outcome};

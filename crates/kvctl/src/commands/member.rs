@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use kvd_api::health::member_name;
 use kvd_client::Client;
 use kvd_client::pb::{Member, MemberListResponse, ResponseHeader};
+use kvd_health::initial_cluster;
 
 use super::{Session, is_serializable, receiving, replace};
 use crate::args::{Globals, MemberAddArgs, MemberCommand, MemberListArgs, MemberUpdateArgs};
@@ -84,19 +85,6 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     writeln!(to.out, "ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}")?;
     writeln!(to.out, "ETCD_INITIAL_CLUSTER_STATE=\"existing\"")?;
     Ok(())
-}
-
-/// Returns the value of `--initial-cluster` for the member that was added as `name`.
-pub(super) fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
-    let entries = members.iter().flat_map(|member| {
-        let name = if member.id == added {
-            name
-        } else {
-            &member.name
-        };
-        (member.peer_ur_ls.iter()).map(move |url| format!("{name}={url}"))
-    });
-    entries.collect::<Vec<_>>().join(",")
 }
 
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {

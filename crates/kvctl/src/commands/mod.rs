@@ -27,7 +27,6 @@ mod endpoint;
 mod follow;
 mod kv;
 mod lease;
-mod load;
 mod lock;
 mod maintenance;
 mod member;

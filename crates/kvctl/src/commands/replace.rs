@@ -8,9 +8,10 @@ use std::time::Duration;
 use kvd_api::escape::shell_word;
 use kvd_client::pb::{AlarmType, Member};
 use kvd_client::{Client, Error, WireError};
+use kvd_health::initial_cluster;
 use tokio::time::{Instant, sleep};
 
-use super::member::{id_among, initial_cluster, member_word, urls};
+use super::member::{id_among, member_word, urls};
 use super::roster::{self, Contact};
 use super::{Session, progress};
 use crate::args::{Globals, MemberReplaceArgs};
@@ -102,9 +103,9 @@ fn other_endpoints(
     if let Some(other) = others().find(uses_url) {
         return refuse(format!("{} has that peer URL", other.name()));
     }
-    let voters = || others().filter(|it| it.votes());
+    let voters = || others().filter(|it| !it.lacks_vote);
     let running = voters().filter(|it| it.is_running()).count();
-    let all = contacts.iter().filter(|it| it.votes()).count();
+    let all = contacts.iter().filter(|it| !it.lacks_vote).count();
     // Of two voters that run, one can go on alone.
     let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
     if running <= all / 2 && !is_pair {

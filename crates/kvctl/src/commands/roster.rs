@@ -20,9 +20,10 @@ use kvd_client::pb::{
     DefragmentRequest, Member, MemberListResponse, MoveLeaderRequest, StatusResponse,
 };
 use kvd_client::{Client, Error, Inspection, Subject, Task};
+use kvd_health::{Load, Presence};
 use tokio::time::timeout;
 
-use super::daily::Metrics;
+use super::daily::{Metrics, excerpt};
 use crate::failure::{self, Failure};
 
 /// Time limit of each question. A member waits 2 s for another one.
@@ -31,21 +32,6 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 const GRACE: Duration = Duration::from_millis(500);
 pub(super) const ACTIVE_PEERS: &str = "etcd_network_active_peers";
 
-/// The state of a member, as far as it is known.
-#[derive(Clone, Debug)]
-pub(super) enum Presence {
-    /// It has answered, directly or through another member.
-    Answers(Box<StatusResponse>),
-    /// Another member is connected to it, but cannot pass on questions.
-    Connected,
-    /// Neither kvctl nor the member that answers reaches it, for this reason.
-    Down(String),
-    /// kvctl does not reach it for this reason, and no member tells more.
-    Unknown(String),
-    /// It was added, and has not joined.
-    Unstarted,
-}
-
 /// A member, and the ways to it.
 #[derive(Clone)]
 pub(super) struct Contact {
@@ -53,6 +39,8 @@ pub(super) struct Contact {
     pub(super) presence: Presence,
     /// The URL at which it has answered.
     pub(super) url: Option<String>,
+    /// True if it is a learner, or a new voter that waits for its vote.
+    pub(super) lacks_vote: bool,
     /// Its answer through the endpoints.
     pub(super) inspection: Option<Inspection>,
 }
@@ -75,6 +63,14 @@ pub(super) async fn contacts_of(client: &Client, listed: MemberListResponse) -> 
         add_connections(client, &mut contacts).await;
     }
     contacts
+}
+
+/// Asks the members for their load. A member begins to count at the first question. An etcd adds nothing,
+/// nor does any member for a user without the role root.
+pub(super) async fn load(client: &Client, contacts: &[Contact]) -> Load {
+    let answering = contacts.iter().filter(|it| it.status().is_some());
+    let answers = join_all(answering.map(|it| it.busiest(client))).await;
+    Load::sum(answers.into_iter().flatten(), excerpt)
 }
 
 async fn probe(client: &Client, url: &str) -> Probe {
@@ -105,9 +101,10 @@ async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[P
         (None, Err(reason), None) => Presence::Unknown(reason),
     };
     Contact {
-        member,
         presence,
         url,
+        lacks_vote: member.is_learner || inspection.as_ref().is_some_and(|it| it.lacks_vote),
+        member,
         inspection: inspection.filter(|it| it.status.is_some()),
     }
 }
@@ -162,19 +159,11 @@ impl Contact {
     }
 
     pub(super) fn status(&self) -> Option<&StatusResponse> {
-        match &self.presence {
-            Presence::Answers(status) => Some(status),
-            _ => None,
-        }
-    }
-
-    /// Returns true if it counts for the quorum. A new member may be listed as a voter before it does.
-    pub(super) fn votes(&self) -> bool {
-        !self.member.is_learner && self.inspection.as_ref().is_none_or(|it| !it.lacks_vote)
+        self.presence.status()
     }
 
     pub(super) fn is_running(&self) -> bool {
-        matches!(self.presence, Presence::Answers(_) | Presence::Connected)
+        self.presence.is_running()
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -218,7 +207,7 @@ impl Contact {
     }
 
     /// Returns its report of the busiest names.
-    pub(super) async fn busiest(&self, client: &Client) -> Result<String, Error> {
+    async fn busiest(&self, client: &Client) -> Result<String, Error> {
         match self.direct_url() {
             Some(url) => client.only(url)?.report(Subject::Busiest).await,
             None => (client.relay(self.member.id, Task::Busiest(ReportRequest {}))).await,

@@ -129,6 +129,8 @@ mod tests {
                 ..Member::default()
             },
             answer: answer.ok_or_else(|| "cannot connect".to_owned()),
+            lacks_vote: false,
+            asked: Default::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The member's clock in the commands that it proposes, so that the store knows the times of revisions.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Tells the time with the first write of each second. A put needs six bytes for it in the log.
 #[derive(Debug, Default)]
@@ -26,10 +26,14 @@ impl Clock {
     }
 }
 
-/// Returns the seconds since 1970, or 0 if the clock is before that.
+/// Returns the time since 1970, or 0 if the clock is before that.
+pub(crate) fn unix_time() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Returns the whole seconds of [`unix_time`].
 pub(crate) fn unix_seconds() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(0))
+    i64::try_from(unix_time().as_secs()).unwrap_or(0)
 }
 
 #[cfg(test)]

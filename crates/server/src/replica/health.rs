@@ -1,14 +1,15 @@
 //! The list of this member's health conditions. Metrics, `kvctl doctor` and the web UI show it.
 //!
-//! The rules for figures that etcd has, too, are in [`kvd_api::health`]. Each feature adds its own
+//! The rules for figures that etcd has, too, are in [`kvd_health`]. Each feature adds its own
 //! conditions as a [`Reporter`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use kvd_api::amounts::{counted, size};
-use kvd_api::health::{Condition, Figures, WATCH_LAG, check_remedy};
+use kvd_api::health::{Condition, check_remedy};
 use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_health::{Figures, WATCH_LAG};
 use parking_lot::RwLock;
 
 use super::clock::unix_seconds;

@@ -7,6 +7,7 @@ use kvd_tests::ports::Port;
 use serde_json::json;
 
 use super::{look, no_complaints, turn};
+use crate::kvctl_incidents::succeed;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium, chromedriver"]
@@ -38,7 +39,15 @@ async fn a_port_for_monitoring_shows_members_and_metrics_and_no_keys() -> Result
         reply.status == 404,
         "no keys on a port for monitoring: {reply:?}"
     );
-    drop(cluster);
+    succeed(&cluster.members[0], "put private 1")?;
+    succeed(&cluster.members[0], "quota set private --keys=1")?;
+    for (address, is_shown) in [
+        (address, false),
+        (cluster.members[0].client_address(), true),
+    ] {
+        let reply = format!("{:?}", http::get(&address, "/v1/members?findings")?);
+        ensure!(reply.contains("private") == is_shown, "{reply}");
+    }
     Ok(())
 }
 
@@ -65,7 +74,7 @@ async fn members_are_shown_at_once_without_a_majority() -> Result<()> {
     };
     let answered = time("/v3/auth/status", "responseEnd");
     browser.until(&answered).await?;
-    let early = format!("{} < {answered}", time("/v1/members", "startTime"));
+    let early = format!("{} < {answered}", time("/v1/members?findings", "startTime"));
     ensure!(browser.eval(&early)? == json!(true), "the page has waited");
     Ok(())
 }
@@ -130,4 +139,20 @@ async fn the_page_can_be_switched_off_and_members_are_told_to_those_who_may_know
     let reply = http::request_with(&client, "GET", "/v1/members", "Authorization: no\r\n", "")?;
     assert_eq!(reply.status, 401, "{reply:?}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn a_quorum_loss_is_told_without_a_login() -> Result<()> {
+    let turn = turn().await?;
+    let mut cluster = Cluster::start(3, &[]).await?;
+    succeed(&cluster.members[0], "user add root:secret")?;
+    succeed(&cluster.members[0], "auth enable")?;
+    for member in &mut cluster.members[1..] {
+        member.kill()?;
+    }
+    turn.browser.open(&cluster.members[0].client_url())?;
+    turn.browser
+        .until_shown("no login works. It does not reach the members")
+        .await
 }

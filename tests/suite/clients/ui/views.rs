@@ -5,10 +5,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kvd_tests::browser::{Browser, PATIENCE, keys};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::member::Member;
 use kvd_tests::wait;
 use serde_json::json;
 
 use super::{call, encode, get, look, no_complaints, put, turn};
+use crate::kvctl_incidents::run;
 
 /// A value that changes the title if the page ever treats it as markup.
 const HOSTILE: &str =
@@ -83,6 +85,7 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
         .await?;
     browser.until_shown("down since ").await?;
     browser.until_shown("kvctl member replace m2").await?;
+    the_findings_of_doctor(browser, &cluster.members[0]).await?;
     look(browser, "cluster-one-down")?;
     cluster.members[0]
         .terminate(Duration::from_secs(30))
@@ -91,6 +94,26 @@ async fn every_view_shows_what_the_cluster_has() -> Result<()> {
         .until_shown("This member has not answered since")
         .await?;
     look(browser, "no-answer")
+}
+
+async fn the_findings_of_doctor(browser: &Browser, member: &Member) -> Result<()> {
+    let (is_set, text) = run(member, "quota set /last --keys=1")?;
+    ensure!(is_set, "{text}");
+    wait::until("the same findings", PATIENCE, || async {
+        let (_, text) = run(member, "doctor -w json")?;
+        let findings = text
+            .lines()
+            .flat_map(serde_json::from_str::<serde_json::Value>);
+        let problems = Vec::from_iter(findings.map(|it| it["problem"].clone()));
+        let script = "[...document.querySelectorAll('.problems strong')].map(it => it.textContent)";
+        let shown = browser.eval(script)?;
+        ensure!(
+            problems.len() >= 2 && shown == json!(problems),
+            "{shown}\n{text}"
+        );
+        Ok(())
+    })
+    .await
 }
 
 async fn the_cluster(browser: &Browser) -> Result<()> {

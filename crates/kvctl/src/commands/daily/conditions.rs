@@ -2,9 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use kvd_api::health::{Condition, Figures, State, WATCH_LAG, fence};
+use kvd_api::health::{Condition, State};
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
+use kvd_health::{Figures, WATCH_LAG, fence};
 use serde::Deserialize;
 
 use super::super::roster::Contact;

@@ -1,10 +1,9 @@
 //! limit set, limit list, limit delete.
 
-use std::net::IpAddr;
-
 use kvd_api::escape::shell_word;
 use kvd_api::go;
 use kvd_client::{Client, Code, RateLimit};
+use kvd_health::operator_caveat;
 use serde_json::json;
 
 use super::quota::needs_newer;
@@ -99,17 +98,6 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     Some(format!(
         "Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."
     ))
-}
-
-/// Returns a sentence if operators usually share this user or address. The other one is empty.
-pub(super) fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
-    if user == "root" {
-        return Some("The limit also applies to you when you are logged in as root.");
-    }
-    let address: IpAddr = address.parse().ok()?;
-    address.to_canonical().is_loopback().then_some(
-        "The limit also applies to you on a member's machine, and through a forwarded port.",
-    )
 }
 
 fn is_shut_out(limit: &RateLimit) -> bool {

@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
+use kvd_health::{Load, Presence};
 use serde::Serialize;
 
 use super::super::daily::Metrics;
-use super::super::load::Load;
-use super::super::roster::{self, Contact, Presence};
+use super::super::roster::{self, Contact};
 use crate::failure::Failure;
 
 const STARTED: &str = "grpc_server_started_total";
@@ -43,7 +43,7 @@ impl Sample {
         let figures = futures_util::future::join_all(questions).await;
         Ok(Sample {
             at: Instant::now(),
-            load: Load::of(client, &contacts).await,
+            load: roster::load(client, &contacts).await,
             members: contacts.into_iter().zip(figures).collect(),
         })
     }

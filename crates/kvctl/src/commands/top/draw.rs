@@ -1,5 +1,6 @@
 //! Draws an overview of the cluster, for a terminal or as text.
 
+use kvd_health::LoadRow;
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -7,7 +8,6 @@ use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
 
 use super::super::daily::{counted, size};
-use super::super::load::LoadRow;
 use super::cluster::{MemberRow, Overview};
 
 /// Size of the text without a terminal.
@@ -166,7 +166,8 @@ fn rate(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::load::Load;
+    use kvd_health::Load;
+
     use super::*;
 
     #[test]

@@ -191,7 +191,9 @@ async fn leave(member: &MemberContext) -> Result<Done> {
 /// Waits until a promoted member knows that it has a vote, because the caller may send it a request next.
 /// The member is in sync, so this takes a moment.
 async fn wait_for_vote(member: &MemberContext, id: u64) {
-    let is_voter = status::ask_until(member, id, |it| it.is_some_and(|it| !it.status.is_learner));
+    let is_voter = status::ask_until(member, id, |it| {
+        it.and_then(|it| it.status).is_some_and(|it| !it.is_learner)
+    });
     if timeout(VOTE_PATIENCE, is_voter).await.is_err() {
         tracing::warn!(
             member = format!("{id:x}"),

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use kvd_api::PROTOCOL_LEVEL;
-use kvd_api::pb::kvdpb::Inspection;
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_api::pb::kvdpb::{Inspection, Timing};
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
@@ -16,6 +17,7 @@ use tonic::{Request, Response, Status};
 
 use crate::error::Result;
 use crate::limits;
+use crate::replica::clock::unix_time;
 use crate::replica::context::MemberContext;
 use crate::replica::status::status;
 use crate::state::apply;
@@ -35,13 +37,9 @@ pub(crate) async fn ask_all(
     request: StandingRequest,
 ) -> Result<Arc<[Standing]>> {
     let members = apply::members(&member.store)?;
-    let standings = members.into_iter().map(|record| async move {
-        let answer = ask(member, record.id, request).await;
-        Standing {
-            member: record,
-            answer,
-        }
-    });
+    let standings = members
+        .into_iter()
+        .map(|record| ask(member, record, request));
     Ok(futures_util::future::join_all(standings).await.into())
 }
 
@@ -51,37 +49,21 @@ pub(crate) async fn ask_until(
     id: u64,
     is_reached: impl Fn(Option<MemberStatus>) -> bool,
 ) {
-    while !is_reached(ask(member, id, StandingRequest::default()).await.ok()) {
+    while !is_reached(reply_of(member, id, StandingRequest::default()).await.ok()) {
         tokio::time::sleep(limits::CHANGE_PAUSE).await;
     }
 }
 
 /// Asks one member for its status.
-///
-/// Errors: the reason why it did not answer.
-async fn ask(
-    member: &MemberContext,
-    id: u64,
-    request: StandingRequest,
-) -> std::result::Result<MemberStatus, String> {
-    let reply = reply_of(member, id, request).await?;
-    Ok(MemberStatus {
-        status: reply.status.ok_or("it answered without a status")?,
-        kvd_version: reply.kvd_version,
-        received_percent: reply.received_percent,
-        backup: reply.backup,
-        can_follow: reply.can_follow,
-        passed_on: reply.passed_on,
-        follow_trouble: reply.follow_trouble,
-        needs_old_cluster: reply.needs_old_cluster,
-        backup_is_stuck: reply.backup_is_stuck,
-        protocol_level: reply.protocol_level,
-        conditions: reply.conditions,
-        forwarded_revisions: reply.forwarded_revisions,
-        unanswered_ms: reply.unanswered_ms,
-        forwarded_renewals: reply.forwarded_renewals,
-        oversized_write: reply.oversized_write,
-    })
+async fn ask(member: &MemberContext, record: Member, request: StandingRequest) -> Standing {
+    let began = unix_time();
+    let answer = reply_of(member, record.id, request).await;
+    Standing {
+        lacks_vote: member.status().learners.contains(&record.id),
+        member: record,
+        answer,
+        asked: began..unix_time(),
+    }
 }
 
 /// Asks one member for its status, conditions and metrics.
@@ -90,22 +72,11 @@ pub(crate) async fn inspect(member: &MemberContext, id: u64) -> Inspection {
         with_metrics: true,
         ..StandingRequest::default()
     };
-    let lacks_vote = member.status().learners.contains(&id);
-    match reply_of(member, id, request).await {
-        Ok(reply) => Inspection {
-            failure: String::new(),
-            lacks_vote,
-            status: reply.status,
-            conditions: reply.conditions,
-            metrics: reply.metrics,
-            received_percent: reply.received_percent,
-        },
-        Err(failure) => Inspection {
-            failure,
-            lacks_vote,
-            ..Inspection::default()
-        },
-    }
+    let record = Member {
+        id,
+        ..Member::default()
+    };
+    ask(member, record, request).await.into_inspection()
 }
 
 /// Asks all members for the history of their metrics. Each has its `history`, or the `failure` to get it.
@@ -155,6 +126,11 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
         received_percent: member.metrics.received_percent(),
         protocol_level: PROTOCOL_LEVEL,
         conditions: member.conditions(),
+        timing: Some(Timing {
+            clock_ms: unix_time().as_millis() as u64,
+            heartbeat_interval_ms: member.config.heartbeat_interval.as_millis() as u64,
+            election_timeout_ms: member.config.election_timeout.as_millis() as u64,
+        }),
         ..StandingReply::default()
     };
     if request.with_metrics {

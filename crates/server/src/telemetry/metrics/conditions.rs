@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kvd_api::health::{Condition, State, VALUES_MIN};
+use kvd_api::health::{Condition, State};
+use kvd_health::VALUES_MIN;
 use parking_lot::Mutex;
 use prometheus::IntGaugeVec;
 use prometheus::core::Collector;

@@ -3,9 +3,10 @@
 //! It defragments stores, and disarms NOSPACE if all members have room afterwards. It never compacts, because
 //! that drops history, and never disarms CORRUPT.
 
-use kvd_api::health::{State, fence};
+use kvd_api::health::State;
 use kvd_client::Client;
 use kvd_client::pb::{AlarmMember, AlarmType};
+use kvd_health::fence;
 
 use super::{Examination, MemberReport};
 use crate::args::Globals;
@@ -75,11 +76,15 @@ pub(super) async fn fix(
 }
 
 fn report_of<'e>(examination: &'e Examination, contact: &Contact) -> Option<&'e MemberReport> {
-    (examination.reports.iter()).find(|report| report.id == contact.member.id)
+    (examination.reports.iter()).find(|report| report.view.member.id == contact.member.id)
 }
 
 fn is_bad(report: &MemberReport, condition: &str) -> bool {
-    (report.conditions.iter()).any(|it| it.name == condition && it.state() == State::Bad)
+    report
+        .view
+        .conditions()
+        .iter()
+        .any(|it| it.name == condition && it.state() == State::Bad)
 }
 
 /// Disarms the alarms, unless a member that runs has no room or cannot be checked.

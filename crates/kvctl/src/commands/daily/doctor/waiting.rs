@@ -8,19 +8,15 @@ use http::StatusCode;
 use kvd_api::escape;
 use kvd_api::health::{REPAIRING, START_MISSING};
 use kvd_client::Client;
+use kvd_health::{Finding, LET_IT_REPAIR};
 
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
-use super::{BACKUP_POLL, BACKUP_WAIT, Finding};
+use super::{BACKUP_POLL, BACKUP_WAIT};
 use crate::commands::roster::ACTIVE_PEERS;
 use crate::failure::{Diagnosis, Failure};
 
 const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";
-
-/// The remedy for a member that repairs its store.
-pub(super) const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
-    members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
-    again.";
 
 /// Explains the `failure` to list the members. Returns nothing if no endpoint waits.
 pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Finding> {
@@ -61,8 +57,10 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
         return None;
     }
     Some(Finding {
+        runbook: None,
         problem: format!(
-            "{running} of {all} members run: nothing can be written, and no login works"
+            "{running} of {all} members run: the quorum is lost, so nothing can be written, and no login \
+             works. In /metrics, {ACTIVE_PEERS} is 0 for each member that is down"
         ),
         remedy: if survivors.len() < running {
             format!(
@@ -121,6 +119,7 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
         }
     };
     Some(Finding {
+        runbook: None,
         problem: format!("{endpoint} runs, but serves no clients: {reason}"),
         remedy: format!("{steps} {ASK_ANOTHER}"),
     })
@@ -145,6 +144,7 @@ async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
         ),
     };
     Some(Finding {
+        runbook: None,
         problem: format!("{endpoint} runs, but has not joined the cluster: {cause}"),
         remedy: format!("{steps} {ASK_ANOTHER}"),
     })

@@ -1,22 +1,19 @@
 //! Finds a client that takes most of the load.
 //!
-//! The only client of a cluster always has all of its load. So a large share is a finding only at a high
-//! rate, and a note at a lower one. It is also a note if the client has the advised rate limit or a lower
-//! one.
+//! A large share is a note, because a cluster may exist for one client, such as an API server. It is a
+//! finding only at a high rate, while the calls of another client are slow, and without the advised rate
+//! limit.
 
-use std::time::Duration;
+use std::net::IpAddr;
 
+use kvd_api::amounts::size;
 use kvd_api::escape::shell_word;
-use kvd_client::{Client, RateLimit};
+use kvd_api::pb::kvdpb::RateLimit;
 
-use super::Finding;
-use crate::commands::daily::limit::operator_caveat;
-use crate::commands::daily::size;
-use crate::commands::load::{Load, LoadRow};
-use crate::commands::roster::Contact;
+use crate::{Finding, Judgement, Load, LoadRow};
 
-/// Time for which the members count.
-const MEASURED: Duration = Duration::from_secs(1);
+/// Mean time of a client's calls in milliseconds from which it suffers. etcd logs calls that take so long.
+const SLOW_MS: f64 = 100.0;
 /// Share of the load above which a client takes most of it.
 const MOST: f64 = 0.6;
 /// Calls or bytes in a second above which that is a finding.
@@ -26,11 +23,25 @@ const BUSY: (f64, f64) = (20.0, (256 << 10) as f64);
 /// The rate limit that is advised: requests and bytes in a second.
 const ADVISED: (u64, u64) = (100, 1_000_000);
 
-pub(super) async fn measure(client: &Client, contacts: &[Contact]) -> Load {
-    // The first question begins the count.
-    Load::of(client, contacts).await;
-    tokio::time::sleep(MEASURED).await;
-    Load::of(client, contacts).await
+/// Returns a sentence if operators usually share this user or address. The other one is empty.
+pub fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
+    if user == "root" {
+        return Some("The limit also applies to you when you are logged in as root.");
+    }
+    let address: IpAddr = address.parse().ok()?;
+    address.to_canonical().is_loopback().then_some(
+        "The limit also applies to you on a member's machine, and through a forwarded port.",
+    )
+}
+
+/// Returns true if any client but the busiest one is slow.
+fn do_others_suffer(load: &Load) -> bool {
+    let mut others = load
+        .users
+        .iter()
+        .skip(1)
+        .chain(load.addresses.iter().skip(1));
+    others.any(|row| row.latency_ms >= Some(SLOW_MS))
 }
 
 /// Returns the flags for the rates of a client that has these limits, or `None` if they are low enough.
@@ -54,12 +65,8 @@ fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Opt
     ))
 }
 
-pub(super) fn of_load(
-    load: &Load,
-    limits: &[RateLimit],
-    findings: &mut Vec<Finding>,
-    notes: &mut Vec<String>,
-) {
+pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgement) {
+    let Judgement { findings, notes } = judgement;
     let exceeds = |row: &LoadRow, (calls, bytes)| row.calls() > calls || row.bytes > bytes;
     let dominant = |rows: &[LoadRow]| {
         let mut largest = rows.iter().take_while(|row| row.share > MOST);
@@ -108,8 +115,9 @@ pub(super) fn of_load(
             "{problem}. It has a rate limit, and {:.0} of these calls fail: fix or stop the client",
             row.errors
         )),
-        Some(rates) if exceeds(&row, FLOOD) => findings.push(Finding {
-            problem,
+        Some(rates) if exceeds(&row, FLOOD) && do_others_suffer(load) => findings.push(Finding {
+            problem: problem + ", while other clients are slow",
+            runbook: None,
             remedy: format!(
                 "`kvctl top --once` shows the other clients. If this load is not expected, slow the client \
                  down with `kvctl limit set {flag} {rates}`. `kvctl limit delete {flag}` \
@@ -143,12 +151,14 @@ mod tests {
     }
 
     #[test]
-    fn a_large_share_is_a_finding_at_a_high_rate_and_a_note_at_a_lower_one() {
-        for (share, reads, expected) in [
-            (0.9, 5000.0, (1, 0)),
-            (0.9, 50.0, (0, 1)),
-            (0.9, 5.0, (0, 0)),
-            (0.4, 5000.0, (0, 0)),
+    fn a_large_share_is_a_finding_only_at_a_high_rate_and_if_others_suffer() {
+        for (share, reads, latency_ms, expected) in [
+            (0.9, 5000.0, Some(300.0), (1, 0)),
+            (0.9, 5000.0, Some(3.0), (0, 1)),
+            (1.0, 5000.0, None, (0, 1)),
+            (0.9, 50.0, Some(300.0), (0, 1)),
+            (0.9, 5.0, Some(300.0), (0, 0)),
+            (0.4, 5000.0, Some(300.0), (0, 0)),
         ] {
             let row = LoadRow {
                 name: "10.0.0.7".to_owned(),
@@ -157,11 +167,18 @@ mod tests {
                 ..LoadRow::default()
             };
             let load = Load {
-                addresses: vec![row],
+                addresses: vec![
+                    row,
+                    LoadRow {
+                        latency_ms,
+                        ..LoadRow::default()
+                    },
+                ],
                 ..Load::default()
             };
-            let (mut findings, mut notes) = (Vec::new(), Vec::new());
-            of_load(&load, &[], &mut findings, &mut notes);
+            let mut judgement = Judgement::default();
+            of_load(&load, &[], &mut judgement);
+            let Judgement { findings, notes } = judgement;
             assert_eq!((findings.len(), notes.len()), expected, "{share} {reads}");
         }
     }

@@ -4,11 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_client::Client;
 use serde::{Deserialize, Serialize};
-
-use super::daily::excerpt;
-use super::roster::Contact;
 
 /// The answer of `/v1/busiest`.
 #[derive(Deserialize)]
@@ -35,44 +31,55 @@ struct Counts {
 
 /// The work for a name in a second.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct LoadRow {
-    pub(super) name: String,
-    pub(super) reads: f64,
-    pub(super) writes: f64,
-    pub(super) events: f64,
-    pub(super) bytes: f64,
-    pub(super) errors: f64,
+pub struct LoadRow {
+    /// The prefix, user or address.
+    pub name: String,
+    /// Number of reads.
+    pub reads: f64,
+    /// Number of writes.
+    pub writes: f64,
+    /// Number of watch events.
+    pub events: f64,
+    /// Bytes of all requests, answers and events.
+    pub bytes: f64,
+    /// Number of failed calls.
+    pub errors: f64,
     /// The mean time of its calls, if any was measured.
-    pub(super) latency_ms: Option<f64>,
+    pub latency_ms: Option<f64>,
     /// Its part of all calls or of all bytes, whichever is larger.
-    pub(super) share: f64,
+    pub share: f64,
 }
 
 impl LoadRow {
-    pub(super) fn calls(&self) -> f64 {
+    /// Returns the number of reads, writes and events.
+    pub fn calls(&self) -> f64 {
         self.reads + self.writes + self.events
     }
 }
 
 /// The load of the cluster. Each list begins with the largest share.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(super) struct Load {
-    pub(super) prefixes: Vec<LoadRow>,
-    pub(super) users: Vec<LoadRow>,
-    pub(super) addresses: Vec<LoadRow>,
+pub struct Load {
+    /// The work by prefix.
+    pub prefixes: Vec<LoadRow>,
+    /// The work by user.
+    pub users: Vec<LoadRow>,
+    /// The work by client address.
+    pub addresses: Vec<LoadRow>,
 }
 
 impl Load {
-    /// Asks the members that answer. A member begins to count at the first question. An etcd adds nothing,
-    /// nor does any member for a user without the role root.
-    pub(super) async fn of(client: &Client, contacts: &[Contact]) -> Load {
-        let answering = contacts.iter().filter(|it| it.status().is_some());
-        let answers = futures_util::future::join_all(answering.map(|it| it.busiest(client))).await;
-        let read = |text: String| serde_json::from_str(&text).ok();
-        let reports: Vec<Report> = answers.into_iter().flatten().filter_map(read).collect();
-        let prefix = |name: &str| excerpt(&STANDARD.decode(name).unwrap_or_default());
+    /// Adds up the members' answers to `/v1/busiest`. `show` makes a prefix printable.
+    pub fn sum(answers: impl Iterator<Item = String>, show: fn(&[u8]) -> String) -> Load {
+        let reports: Vec<Report> = answers
+            .filter_map(|text| serde_json::from_str(&text).ok())
+            .collect();
         Load {
-            prefixes: rows(&reports, |it| &it.prefixes, prefix),
+            prefixes: rows(
+                &reports,
+                |it| &it.prefixes,
+                |name| show(&STANDARD.decode(name).unwrap_or_default()),
+            ),
             users: rows(&reports, |it| &it.users, str::to_owned),
             addresses: rows(&reports, |it| &it.addresses, str::to_owned),
         }

@@ -1,0 +1,76 @@
+//! The findings of `kvctl doctor`, as far as this member and the caller's rights reach.
+
+use futures_util::future::join_all;
+use http::request::Parts;
+use kvd_api::escape::shell_word;
+use kvd_api::pb::kvdpb::relay_request::Task;
+use kvd_api::pb::kvdpb::{
+    ListLimitsRequest, Quotas, RateLimits, RelayRequest, Report, ReportRequest,
+};
+use kvd_api::standing::Standing;
+use kvd_health::{ClusterView, Load, MemberView, judge};
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::V1;
+
+pub(super) async fn list(v1: &V1, head: &Parts, standings: &[Standing]) -> Value {
+    let members: Vec<MemberView> = standings.iter().map(MemberView::from).collect();
+    let mut view = ClusterView {
+        has_quorum: has_quorum(&members),
+        members,
+        ..ClusterView::default()
+    };
+    let local = ListLimitsRequest { serializable: true };
+    if v1.with_keys
+        && let Some(Quotas { quotas }) = ask(v1, head, "ListQuotas", &local).await
+    {
+        view.quotas = quotas;
+    }
+    // Only root sees rate limits and load.
+    if v1.with_keys
+        && let Some(RateLimits { limits }) = ask(v1, head, "ListRateLimits", &local).await
+    {
+        view.rate_limits = limits;
+        view.load = load(v1, head, &view.members).await;
+    }
+    let findings = judge(&view).findings.into_iter();
+    findings
+        .map(|it| json!({ "problem": it.problem, "remedy": it.remedy, "runbook": it.runbook }))
+        .collect()
+}
+
+/// Returns true if a majority of the voters has a leader. A read would take seconds to fail.
+fn has_quorum(members: &[MemberView]) -> bool {
+    let voters = members.iter().filter(|it| it.votes());
+    let statuses = voters.clone().filter_map(|it| it.presence.status());
+    statuses.filter(|it| it.leader != 0).count() > voters.count() / 2
+}
+
+async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
+    let running = members.iter().filter(|it| it.presence.is_running());
+    let questions = running.map(|it| async {
+        let request = RelayRequest {
+            member_id: it.member.id,
+            task: Some(Task::Busiest(ReportRequest {})),
+        };
+        ask::<Report>(v1, head, "Relay", &request).await
+    });
+    let reports = join_all(questions).await.into_iter().flatten();
+    Load::sum(reports.map(|it| it.text), |prefix| shell_word(prefix))
+}
+
+/// Calls a method of `Operations` for the caller. Returns `None` if it is refused, because the other findings
+/// hold without it.
+async fn ask<T: Message + Default>(
+    v1: &V1,
+    head: &Parts,
+    method: &str,
+    message: &impl Message,
+) -> Option<T> {
+    let deadline = Instant::now() + v1.member.request_timeout();
+    v1.operation(head, method, message, Some(deadline))
+        .await
+        .ok()
+}

@@ -1,0 +1,319 @@
+//! Turns the figures of a member into its conditions.
+//!
+//! A member of kvd judges its own figures. `kvctl doctor` judges those of a member that reports no
+//! conditions, such as an etcd. A missing figure makes its condition unknown, never good.
+
+use std::collections::BTreeMap;
+
+use kvd_api::amounts::{counted, size};
+use kvd_api::health::{
+    Condition, FREE_SPACE, TIE_REMEDY, member_name, no_space_remedy, replacement,
+};
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
+
+/// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
+pub const WATCH_LAG: i64 = 10_000;
+/// Share of the quota above which a store is nearly full.
+const FULL: f64 = 0.8;
+/// Share of a store's file above which unused space is worth freeing, and the smallest such file.
+const UNUSED: (f64, i64) = (0.5, 256 << 20);
+/// The 99th percentile of a sync, in seconds, above which a disk is too slow for the default timeouts.
+const SYNC_MAX: f64 = 0.064;
+/// The same for a message to another member and its answer.
+const ROUND_TRIP_MAX: f64 = 0.256;
+/// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
+pub const VALUES_MIN: f64 = 1000.0;
+/// Seconds before the expiry of a certificate at which it should be renewed.
+const RENEWAL: i64 = 14 * 24 * 3600;
+
+/// The measurements by which a member is judged.
+pub struct Figures<'a> {
+    /// The member's name.
+    pub name: &'a str,
+    /// Its status.
+    pub status: &'a StatusResponse,
+    /// The members of its cluster.
+    pub members: &'a [Member],
+    /// The cluster's alarms. `None` if they are not known.
+    pub alarms: Option<&'a [AlarmMember]>,
+    /// Number of watchers that lag by [`WATCH_LAG`] revisions or more. `None` if it is not known.
+    pub lagging_watchers: Option<u64>,
+    /// The histogram of syncs: upper bounds in seconds, each with the number of values up to it.
+    pub syncs: Vec<(f64, f64)>,
+    /// The same for round trips to the other members.
+    pub round_trips: Vec<(f64, f64)>,
+    /// The kind of port of each certificate, and the seconds until it expires.
+    pub certificates: Vec<(String, i64)>,
+}
+
+impl Figures<'_> {
+    /// Returns the conditions that follow from the figures.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let no_leader =
+            (self.status.leader == 0).then(|| format!("member {} has no leader", self.name));
+        let mut conditions = vec![
+            Condition::checked(
+                "leader",
+                no_leader,
+                "Check the network between the members, and their logs.",
+            ),
+            self.watchers(),
+            self.quota(),
+            self.fragmentation(),
+            self.disk_latency(),
+        ];
+        conditions.extend((self.members.len() > 1).then(|| self.network_latency()));
+        let mut earliest: BTreeMap<&str, i64> = BTreeMap::new();
+        for (port, left) in &self.certificates {
+            let least = earliest.entry(port).or_insert(*left);
+            *least = (*least).min(*left);
+        }
+        conditions.extend(
+            earliest
+                .iter()
+                .map(|(port, left)| self.certificate(port, *left)),
+        );
+        conditions.extend(self.alarms());
+        conditions
+    }
+
+    fn watchers(&self) -> Condition {
+        let Some(lagging) = self.lagging_watchers else {
+            return Condition::unknown("watchers", "the member does not count slow watchers");
+        };
+        let (name, watchers) = (self.name, counted(lagging, "watcher"));
+        Condition::checked(
+            "watchers",
+            (lagging > 0)
+                .then(|| format!("{watchers} of {name} lag by {WATCH_LAG} revisions or more")),
+            "A client reads too slowly: find it with `kvctl top`, or let it watch fewer keys.",
+        )
+    }
+
+    fn quota(&self) -> Condition {
+        let (used, quota) = (self.status.db_size, self.status.db_size_quota);
+        // The quota counts the file, with its unused part.
+        if quota == 0 {
+            return Condition::unknown("quota", "the member does not report its quota");
+        }
+        let cause = (quota > 0 && used as f64 > FULL * quota as f64).then(|| {
+            let (used, quota) = (size(used.unsigned_abs()), size(quota.unsigned_abs()));
+            format!(
+                "the store of {} is nearly full: {used} of {quota}",
+                self.name
+            )
+        });
+        Condition::checked(
+            "quota",
+            cause,
+            format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
+        )
+    }
+
+    fn fragmentation(&self) -> Condition {
+        let whole = self.status.db_size;
+        let unused = whole - self.status.db_size_in_use;
+        let cause = (whole >= UNUSED.1 && unused as f64 > UNUSED.0 * whole as f64).then(|| {
+            let unused = size(unused.unsigned_abs());
+            format!("{unused} of the store of {} are unused", self.name)
+        });
+        let remedy = "Free them with `kvctl defrag --cluster`, which takes one member at a time.";
+        Condition::checked("fragmentation", cause, remedy)
+    }
+
+    fn disk_latency(&self) -> Condition {
+        let Some(took) = percentile(&self.syncs) else {
+            return Condition::unknown(
+                "disk_latency",
+                format!("fewer than {VALUES_MIN} syncs were measured"),
+            );
+        };
+        let (name, ms) = (self.name, took * 1000.0);
+        Condition::checked(
+            "disk_latency",
+            (took > SYNC_MAX).then(|| {
+                format!("the disk of {name} is slow: 1 of 100 syncs takes {ms:.0} ms or more")
+            }),
+            "Use a faster disk, or one that the member does not share.",
+        )
+    }
+
+    fn network_latency(&self) -> Condition {
+        let Some(took) = percentile(&self.round_trips) else {
+            let cause = format!("fewer than {VALUES_MIN} round trips were measured");
+            return Condition::unknown("network_latency", cause);
+        };
+        let (name, ms) = (self.name, took * 1000.0);
+        Condition::checked(
+            "network_latency",
+            (took > ROUND_TRIP_MAX).then(|| {
+                format!("the network of {name} is slow: 1 of 100 answers takes {ms:.0} ms or more")
+            }),
+            "Set --heartbeat-interval to the round trip, and --election-timeout to ten times as much.",
+        )
+    }
+
+    fn certificate(&self, port: &str, seconds_left: i64) -> Condition {
+        let when = match (seconds_left, seconds_left.unsigned_abs() / 3600) {
+            (..=0, _) => "has expired".to_owned(),
+            (_, hours @ ..48) => format!("expires in {}", counted(hours, "hour")),
+            (_, hours) => format!("expires in {}", counted(hours / 24, "day")),
+        };
+        let cause = format!("a certificate on the {port} port of {} {when}", self.name);
+        Condition::checked(
+            &format!("{port}_certificates"),
+            (seconds_left < RENEWAL).then_some(cause),
+            "Write the new one over its file. The member reads it without a restart.",
+        )
+    }
+
+    /// Returns one bad condition for each alarm, or else a single condition.
+    fn alarms(&self) -> Vec<Condition> {
+        let Some(alarms) = self.alarms else {
+            return vec![Condition::unknown(
+                "alarms",
+                "the alarms could not be listed",
+            )];
+        };
+        // The remedies of other alarms would lift the fence.
+        if let Some(fence) = fence(alarms, self.members) {
+            return vec![fence];
+        }
+        let mut conditions: Vec<Condition> = alarms
+            .iter()
+            .filter_map(|alarm| self.alarm(alarm))
+            .collect();
+        if conditions.is_empty() {
+            conditions.push(Condition::good("alarms"));
+        }
+        conditions
+    }
+
+    fn alarm(&self, alarm: &AlarmMember) -> Option<Condition> {
+        let member = self
+            .members
+            .iter()
+            .find(|member| member.id == alarm.member_id);
+        let name = member.map_or_else(|| format!("{:x}", alarm.member_id), member_name);
+        match alarm.alarm() {
+            AlarmType::None => None,
+            AlarmType::Nospace => Some(Condition::bad(
+                "alarms",
+                format!("{name} is out of space: the cluster takes no writes"),
+                no_space_remedy(),
+            )),
+            AlarmType::Corrupt if alarm.member_id == 0 => Some(Condition::bad(
+                "alarms",
+                "the data of the members differs, and none has a majority",
+                TIE_REMEDY,
+            )),
+            AlarmType::Corrupt => Some(Condition::bad(
+                "alarms",
+                format!("the data of {name} differs from that of the others"),
+                match member {
+                    Some(member) => format!("Stop it, and replace it: {}.", replacement(member)),
+                    None => "Disarm the alarm of a member that is gone: `kvctl alarm disarm`."
+                        .to_owned(),
+                },
+            )),
+        }
+    }
+}
+
+/// Returns the bad condition of a cluster that a cutover has fenced, or `None` if no alarm is a fence.
+///
+/// A fence is an alarm CORRUPT of a member that does not exist. The second half of its ID is a small number.
+pub fn fence(alarms: &[AlarmMember], members: &[Member]) -> Option<Condition> {
+    let is_fenced = alarms.iter().any(|alarm| {
+        alarm.alarm() == AlarmType::Corrupt
+            && alarm.member_id >> 32 != 0
+            && alarm.member_id as u32 <= u16::MAX.into()
+            && members.iter().all(|member| member.id != alarm.member_id)
+    });
+    is_fenced.then(|| {
+        Condition::bad(
+            "alarms",
+            "the alarm CORRUPT is the fence of a cutover: another cluster has taken over from this one",
+            "Point the clients to that cluster, and stop these members. Leave the alarm, or both clusters \
+             take writes.",
+        )
+    })
+}
+
+/// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]
+/// values.
+fn percentile(buckets: &[(f64, f64)]) -> Option<f64> {
+    let all = buckets.iter().map(|(_, count)| *count).fold(0.0, f64::max);
+    let below = buckets.iter().filter(|(_, count)| *count < 0.99 * all);
+    (all >= VALUES_MIN).then(|| below.map(|(bound, _)| *bound).fold(0.0, f64::max))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::health::State;
+
+    use super::*;
+
+    /// Returns the condition `name` of a member with figures that `change` has set.
+    fn judge(name: &str, change: impl FnOnce(&mut Figures<'_>)) -> Condition {
+        let status = StatusResponse::default();
+        let mut figures = Figures {
+            name: "m0",
+            status: &status,
+            members: &[],
+            alarms: None,
+            lagging_watchers: None,
+            syncs: Vec::new(),
+            round_trips: Vec::new(),
+            certificates: Vec::new(),
+        };
+        change(&mut figures);
+        let mut conditions = figures.conditions().into_iter();
+        conditions
+            .find(|it| it.name == name)
+            .expect("the condition")
+    }
+
+    #[test]
+    fn a_missing_figure_makes_its_condition_unknown() {
+        for name in ["watchers", "quota", "disk_latency", "alarms"] {
+            assert_eq!(judge(name, |_| {}).state(), State::Unknown, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_disk_is_judged_by_the_percentile_of_enough_syncs() {
+        let with = |syncs: &[(f64, f64)]| judge("disk_latency", |it| it.syncs = syncs.to_vec());
+        let slow = with(&[
+            (0.1, 500.0),
+            (0.2, 980.0),
+            (0.4, 1000.0),
+            (f64::INFINITY, 1000.0),
+        ]);
+        assert_eq!(
+            slow.cause,
+            "the disk of m0 is slow: 1 of 100 syncs takes 200 ms or more"
+        );
+        assert_eq!(
+            with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(),
+            State::Good
+        );
+        assert_eq!(
+            with(&[(0.1, 0.0), (f64::INFINITY, 999.0)]).state(),
+            State::Unknown
+        );
+    }
+
+    #[test]
+    fn certificates_are_renewed_two_weeks_before_they_expire() {
+        let expiry = |days: i64| {
+            let certificates = [400, days]
+                .map(|days| ("client".to_owned(), days * 86_400))
+                .to_vec();
+            judge("client_certificates", |it| it.certificates = certificates)
+        };
+        assert_eq!(expiry(15).state(), State::Good);
+        let soon = "a certificate on the client port of m0 expires in 3 days";
+        assert_eq!(expiry(3).cause, soon);
+    }
+}

@@ -1,0 +1,25 @@
+//! Judges the health of a member and of a cluster. Opens no file and no connection, and reads no clock.
+//!
+//! ```text
+//! a member's Figures ─► its conditions ─┬─► /v1/conditions, kvd_health_condition
+//!                                       └─► ClusterView ─► judge ─► kvctl doctor, the web UI
+//! ```
+//!
+//! A *condition* is one aspect of one member. A *finding* is one cause of trouble in the cluster, with its
+//! remedy, and may stand for the conditions of several members.
+
+mod differences;
+mod figures;
+mod findings;
+mod flood;
+mod load;
+mod quorum;
+mod quotas;
+mod view;
+
+pub use figures::{Figures, VALUES_MIN, WATCH_LAG, fence};
+pub use findings::{Finding, Judgement, judge};
+pub use flood::operator_caveat;
+pub use load::{Load, LoadRow};
+pub use quorum::{LET_IT_REPAIR, initial_cluster};
+pub use view::{ClusterView, MemberView, Presence};

@@ -1,0 +1,272 @@
+//! Findings about missing members and the quorum.
+//!
+//! A change of the members needs a quorum, so it is advised only after a majority has confirmed a read.
+//! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
+//! others for a majority.
+
+use kvd_api::escape::shell_word;
+use kvd_api::health::{NOT_JOINED, REPAIRING, START_MISSING, replacement};
+use kvd_api::pb::etcdserverpb::Member;
+
+use crate::{ClusterView, Finding, MemberView, Presence};
+
+/// The remedy for a member that repairs its store.
+pub const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
+    members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
+    again.";
+
+/// Returns the finding of a cluster without a quorum, or `None` if it has one.
+pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
+    if view.has_quorum {
+        return None;
+    }
+    let voters = Voters::of(view);
+    let answering = voters.describe();
+    let quorum = voters.quorum();
+    let mut problem = format!("{answering}, {quorum} are needed: nothing can be written");
+    let remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
+        "Writes resume when the repair has ended, or when you start the missing members.".to_owned()
+    } else if voters.running >= quorum || !voters.is_certain {
+        problem = format!("{answering}, but no majority has confirmed a read: writes may fail");
+        "An election may be under way, so ask again. If this lasts, check that the members run and \
+         reach each other's peer URLs."
+            .to_owned()
+    } else if let Some(recovery) = &view.recovery {
+        recovery.clone()
+    } else {
+        format!("{START_MISSING} If their disks are lost for good, `kvctl doctor` names the steps.")
+    };
+    let runbook = Some("docs/runbooks.md#etcdinsufficientmembers".to_owned());
+    Some(Finding {
+        problem,
+        remedy,
+        runbook,
+    })
+}
+
+/// Returns a finding for each member that does not run, and one for an even number of voters.
+pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
+    let records = Vec::from_iter(view.members.iter().map(|it| it.member.clone()));
+    let mut members = Vec::from_iter(&view.members);
+    members.sort_by_key(|it| !it.votes());
+    let mut findings = Vec::from_iter(
+        members
+            .iter()
+            .filter_map(|it| absence(it, &records, view.has_quorum)),
+    );
+    let voters = Voters::of(view);
+    if let Some(first) = findings.first_mut()
+        && view.has_quorum
+        && voters.is_certain
+        && voters.running < voters.all
+        && voters.running <= voters.quorum()
+    {
+        let mut answering = voters.describe();
+        // Older versions do not tell that a new member has no vote.
+        if voters.running < voters.quorum() {
+            answering += &format!(", {} are needed once all have joined", voters.quorum());
+        }
+        first.add_symptom(&format!("{answering}: one more failure stops all writes"));
+        first.remedy += " Bring the missing members back before you restart others.";
+    }
+    findings.extend(parity(&view.members, view.has_quorum));
+    findings
+}
+
+/// The numbers of the members that vote.
+struct Voters {
+    all: usize,
+    running: usize,
+    repairing: usize,
+    /// True if each of them is known to run or to be down.
+    is_certain: bool,
+}
+
+impl Voters {
+    fn of(view: &ClusterView) -> Voters {
+        let mut voters = view.members.iter().filter(|it| it.votes());
+        Voters {
+            all: voters.clone().count(),
+            running: voters.clone().filter(|it| it.presence.is_running()).count(),
+            repairing: voters.clone().filter(|it| is_repairing(it)).count(),
+            is_certain: !voters.any(|it| matches!(it.presence, Presence::Unknown(_))),
+        }
+    }
+
+    fn quorum(&self) -> usize {
+        self.all / 2 + 1
+    }
+
+    fn describe(&self) -> String {
+        format!("{} of {} voting members answer", self.running, self.all)
+    }
+}
+
+/// Returns the value of `--initial-cluster` for the member that was added as `name`.
+pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
+    let entries = members.iter().flat_map(|member| {
+        let name = if member.id == added {
+            name
+        } else {
+            &member.name
+        };
+        (member.peer_ur_ls.iter()).map(move |url| format!("{name}={url}"))
+    });
+    entries.collect::<Vec<_>>().join(",")
+}
+
+fn is_repairing(viewed: &MemberView) -> bool {
+    match &viewed.presence {
+        Presence::Down(reason) | Presence::Unknown(reason) => reason.contains(REPAIRING),
+        _ => false,
+    }
+}
+
+fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<Finding> {
+    let (member, name) = (&viewed.member, viewed.name());
+    let (urls, peer_urls) = (member.client_ur_ls.join(", "), member.peer_ur_ls.join(", "));
+    let (problem, first_step, with_quorum) = match &viewed.presence {
+        Presence::Answers(_) | Presence::Connected => return None,
+        Presence::Unstarted => (
+            format!("member {name} ({peer_urls}) was added but never started"),
+            format!(
+                "Start it with --initial-cluster-state=existing and --initial-cluster={}, with its name for \
+                 NAME.",
+                shell_word(initial_cluster(members, member.id, "NAME"))
+            ),
+            format!(
+                " If it is not wanted, run `kvctl member remove {:x}`.",
+                member.id
+            ),
+        ),
+        _ if is_repairing(viewed) => (
+            format!("member {name} at {urls} repairs its damaged store"),
+            LET_IT_REPAIR.to_owned(),
+            String::new(),
+        ),
+        Presence::Down(reason) if reason == NOT_JOINED => (
+            format!("member {name} at {urls} runs, but has not joined the cluster"),
+            "Its log tells what it waits for. With an empty disk, it can join only a cluster that has a quorum."
+                .to_owned(),
+            String::new(),
+        ),
+        Presence::Down(reason) => (
+            format!("member {name} at {urls} does not answer: {reason}"),
+            format!("Start it again. If it runs, check the network to {peer_urls}."),
+            format!(" If its disk is lost, replace it: {}.", replacement(member)),
+        ),
+        Presence::Unknown(reason) => (
+            format!("member {name} at {urls} is not reachable from here: {reason}"),
+            "It may be running. Ask again from a machine that reaches this URL.".to_owned(),
+            String::new(),
+        ),
+    };
+    let remedy = first_step + if has_quorum { &with_quorum } else { "" };
+    let runbook = Some("docs/runbooks.md#etcdmembersdown".to_owned());
+    Some(Finding {
+        problem,
+        remedy,
+        runbook,
+    })
+}
+
+fn parity(members: &[MemberView], has_quorum: bool) -> Option<Finding> {
+    let voters = members.iter().filter(|it| !it.member.is_learner).count();
+    let has_learner = voters < members.len();
+    // A learner is the member that makes the number odd.
+    if voters % 2 == 1 || voters == 0 || has_learner {
+        return None;
+    }
+    let is_settled = |it: &MemberView| {
+        it.presence.is_running()
+            && !it.member.name.is_empty()
+            && it.inspection.received_percent.is_none()
+    };
+    let remedy = match has_quorum && members.iter().all(is_settled) {
+        true if voters == 2 => "Add a third member, so that one may fail.",
+        true => "Add or remove one, so that the number is odd.",
+        false => "Wait until all members run and have joined. Only then make the number odd.",
+    };
+    Some(Finding {
+        problem: format!(
+            "{voters} members vote: as many may fail as with {}",
+            voters - 1
+        ),
+        remedy: remedy.to_owned(),
+        runbook: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::pb::kvdpb::Inspection;
+
+    use super::*;
+
+    /// Returns all findings about members that answer (`a`), are down (`d`), unknown (`?`), new (`n`),
+    /// learners (`l`), or wait for their vote (`p`).
+    fn advice(members: &str, has_quorum: bool) -> String {
+        let viewed = |(number, letter)| MemberView {
+            member: Member {
+                name: format!("m{number}"),
+                is_learner: letter == 'l',
+                ..Member::default()
+            },
+            presence: match letter {
+                'd' => Presence::Down(String::new()),
+                '?' => Presence::Unknown(String::new()),
+                'n' => Presence::Unstarted,
+                _ => Presence::Answers(Box::default()),
+            },
+            asked: Default::default(),
+            inspection: Inspection {
+                lacks_vote: letter == 'p',
+                ..Inspection::default()
+            },
+        };
+        let view = ClusterView {
+            members: members.chars().enumerate().map(viewed).collect(),
+            has_quorum,
+            recovery: Some("--force-new-cluster".to_owned()),
+            ..ClusterView::default()
+        };
+        crate::judge(&view)
+            .findings
+            .into_iter()
+            .map(|it| it.problem + &it.remedy)
+            .collect()
+    }
+
+    #[test]
+    fn advice_that_loses_data_or_needs_a_quorum_has_proof() {
+        for (members, has_quorum, may_force, may_change) in [
+            ("aad", true, false, true),
+            ("aad", false, false, false),
+            ("add", false, true, false),
+            ("add", true, false, true),
+            ("a??", true, false, false),
+            ("a??", false, false, false),
+            ("and", false, true, false),
+        ] {
+            let text = advice(members, has_quorum);
+            let named = (
+                text.contains("--force-new-cluster"),
+                text.contains("kvctl member"),
+            );
+            assert_eq!(named, (may_force, may_change), "{members}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_member_that_waits_for_its_vote_is_not_counted() {
+        assert!(advice("aadp", true).contains("2 of 3 voting members answer"));
+    }
+
+    #[test]
+    fn no_member_is_to_be_added_while_one_joins() {
+        assert!(advice("aa", true).contains("Add a third"));
+        assert!(advice("aaaa", true).contains("Add or remove"));
+        assert!(!advice("aaan", true).contains("Add or remove"));
+        assert_eq!(advice("aal", true), "");
+    }
+}

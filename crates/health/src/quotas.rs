@@ -1,0 +1,51 @@
+//! Finds quotas that are nearly full.
+
+use kvd_api::escape::shell_word;
+use kvd_api::pb::kvdpb::QuotaUsage;
+use kvd_api::quota::{Level, Resource};
+
+use crate::Finding;
+
+/// Usage in percent from which a quota is a finding.
+const NEARLY_FULL: u64 = 90;
+
+pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
+    let levels = quota.levels();
+    // A limit of 0 forbids keys on purpose.
+    let is_tight = |level: &Level| level.used > 0 && level.percent() >= NEARLY_FULL;
+    let tight = levels.iter().find(|level| is_tight(level))?;
+    let prefix = shell_word(quota.prefix());
+    let mut raise = "kvctl quota set".to_owned();
+    for level in &levels {
+        let flag = match level.resource {
+            Resource::Bytes => "bytes",
+            Resource::Keys => "keys",
+            Resource::History => "history-bytes",
+        };
+        let limit = match is_tight(level) {
+            true => level.limit.max(level.used).saturating_mul(2),
+            false => level.limit,
+        };
+        raise.push_str(&format!(" --{flag}={limit}"));
+    }
+    let effect = match quota.is_warn_only() {
+        true => {
+            raise.push_str(" --warn-only");
+            "it only warns"
+        }
+        false => "writes are refused at the limit",
+    };
+    let free = match tight.resource {
+        Resource::History => "Run `kvctl compaction now` and compact by time (kvd \
+            --auto-compaction-mode=periodic --auto-compaction-retention=5m)"
+            .to_owned(),
+        Resource::Bytes | Resource::Keys => {
+            format!("Delete keys (`kvctl tree --by=size -- {prefix}` shows the largest)")
+        }
+    };
+    Some(Finding {
+        problem: format!("the quota of {prefix} has {tight}; {effect}"),
+        runbook: None,
+        remedy: format!("{free}, or raise the quota: `{raise} -- {prefix}`."),
+    })
+}

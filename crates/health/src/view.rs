@@ -1,0 +1,128 @@
+//! The facts about a cluster that are judged.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use kvd_api::health::{Condition, member_name};
+use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
+use kvd_api::pb::kvdpb::{Inspection, QuotaUsage, RateLimit};
+use kvd_api::standing::Standing;
+
+use crate::Load;
+
+/// A cluster as one caller sees it. The parts that the caller may not read are empty.
+#[derive(Debug, Default)]
+pub struct ClusterView {
+    /// All members.
+    pub members: Vec<MemberView>,
+    /// True if a majority follows a leader.
+    pub has_quorum: bool,
+    /// The remedy for a quorum loss, if the caller has compared the surviving copies.
+    pub recovery: Option<String>,
+    /// The quotas by prefix.
+    pub quotas: Vec<QuotaUsage>,
+    /// The rate limits.
+    pub rate_limits: Vec<RateLimit>,
+    /// The work for each client.
+    pub load: Load,
+}
+
+/// A member as the caller sees it.
+#[derive(Clone, Debug)]
+pub struct MemberView {
+    /// Its record.
+    pub member: Member,
+    /// Its status, or the reason why there is none.
+    pub presence: Presence,
+    /// Its answer. For etcd and older versions, the caller fills in what their metrics tell.
+    pub inspection: Inspection,
+    /// The times of the question and of the answer, since 1970.
+    pub asked: Range<Duration>,
+}
+
+/// The state of a member, as far as it is known.
+#[derive(Clone, Debug)]
+pub enum Presence {
+    /// It has answered, directly or through another member.
+    Answers(Box<StatusResponse>),
+    /// Another member is connected to it, but cannot pass on questions.
+    Connected,
+    /// The member that answers does not reach it, for this reason.
+    Down(String),
+    /// kvctl does not reach it for this reason, and no member tells more.
+    Unknown(String),
+    /// It was added, and has not joined.
+    Unstarted,
+}
+
+impl Presence {
+    /// Returns the member's status, or `None` if it has not answered.
+    pub fn status(&self) -> Option<&StatusResponse> {
+        match self {
+            Presence::Answers(status) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the member is known to run.
+    pub fn is_running(&self) -> bool {
+        matches!(self, Presence::Answers(_) | Presence::Connected)
+    }
+}
+
+impl MemberView {
+    /// Returns its name, or its ID until it has started.
+    pub fn name(&self) -> String {
+        member_name(&self.member)
+    }
+
+    /// Returns true if it counts for the quorum. A new member may be listed as a voter before it does.
+    pub fn votes(&self) -> bool {
+        !self.member.is_learner && !self.inspection.lacks_vote
+    }
+
+    /// Returns its status, or `None` if it has not answered or receives the store. A member that receives
+    /// the store does nothing else, and that is no problem.
+    pub fn serving_status(&self) -> Option<&StatusResponse> {
+        self.presence
+            .status()
+            .filter(|_| self.inspection.received_percent.is_none())
+    }
+
+    /// Returns its conditions, if it has a [`MemberView::serving_status`].
+    pub fn conditions(&self) -> &[Condition] {
+        self.serving_status()
+            .map_or(&[], |_| &self.inspection.conditions)
+    }
+
+    /// Makes a member that answers.
+    #[cfg(test)]
+    pub(crate) fn answering(name: &str, inspection: Inspection) -> MemberView {
+        MemberView {
+            member: Member {
+                name: name.to_owned(),
+                ..Member::default()
+            },
+            presence: Presence::Answers(Box::new(inspection.status.clone().unwrap_or_default())),
+            inspection,
+            asked: Duration::from_secs(1000)..Duration::from_millis(1_000_200),
+        }
+    }
+}
+
+impl From<&Standing> for MemberView {
+    fn from(standing: &Standing) -> MemberView {
+        let inspection = standing.clone().into_inspection();
+        let presence = match &inspection.status {
+            Some(status) => Presence::Answers(Box::new(status.clone())),
+            None if standing.member.client_ur_ls.is_empty() => Presence::Unstarted,
+            None => Presence::Down(inspection.failure.clone()),
+        };
+        MemberView {
+            member: standing.member.clone(),
+            presence,
+            inspection,
+            asked: standing.asked.clone(),
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Finds the host names of members that this machine cannot resolve.
+
+use std::collections::BTreeSet;
+
+use kvd_client::Endpoint;
+use kvd_health::Finding;
+
+use crate::commands::roster::{Contact, PATIENCE};
+
+/// Looks up the hosts of the members that do not run.
+pub(super) async fn of_names(contacts: &[Contact], findings: &mut Vec<Finding>) {
+    let hosts = |is_running: bool| -> BTreeSet<String> {
+        let members = contacts.iter().filter(|it| it.is_running() == is_running);
+        let urls =
+            members.flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls));
+        urls.filter_map(|url| host(url)).collect()
+    };
+    let missing = unresolved(hosts(false)).await;
+    // If the names of running members are missing too, this machine has another name server.
+    if missing.is_empty() || !unresolved(hosts(true)).await.is_empty() {
+        return;
+    }
+    findings.extend(missing.into_iter().map(|host| Finding {
+        problem: format!("the name {host} is not found from here"),
+        remedy: "Check the name server, and the URLs of that member.".to_owned(),
+        runbook: None,
+    }));
+}
+
+async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
+    let lookups = hosts.into_iter().map(|host| async move {
+        let lookup = tokio::time::timeout(PATIENCE, tokio::net::lookup_host(host.clone())).await;
+        let is_found = lookup.is_ok_and(|result| result.is_ok_and(|mut all| all.next().is_some()));
+        (!is_found).then_some(host)
+    });
+    let hosts = futures_util::future::join_all(lookups).await;
+    hosts.into_iter().flatten().collect()
+}
+
+/// Returns `host:port` of a URL.
+fn host(url: &str) -> Option<String> {
+    Endpoint::parse(url).ok()?;
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    rest.contains(':')
+        .then(|| rest.trim_end_matches('/').to_owned())
+}
