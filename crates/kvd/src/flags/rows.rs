@@ -282,7 +282,7 @@ pub(super) const FLAGS: &[Flag] = &[
          them, and the comparison of data between members."),
     row(Own, "storage-stall-timeout", Duration, "1s", Works,
         "Time after which a write or sync of the log counts as stalled. A leader then hands over \
-         leadership, and other members do not campaign (0 to disable)."),
+         leadership, and other members campaign last (0 to disable)."),
     row(Own, "storage-stall-recovery", Duration, "5s", Works,
         "Time without a stall after which the disk is trusted again."),
     row(Own, "client-cert-allowed-cn", List, "", Works,
