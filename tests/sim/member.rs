@@ -237,6 +237,7 @@ impl Machine {
             txn_ops_max: 128,
             memory_limit: u64::MAX,
             memory_available: u64::MAX,
+            auto_finalize_after: None,
             auto_compaction: AutoCompaction::Off,
             auth: Default::default(),
             audit: Default::default(),

@@ -46,7 +46,11 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | 1 | the commands `SetProtocolLevel`, `SetBackupState` and `AmendFollowState` |
 /// | 2 | the command `CopyLeases`, and the ID of a migration |
 /// | 3 | the commands of quotas and rate limits |
-pub const PROTOCOL_LEVEL: u32 = 3;
+/// | 4 | nothing: it marks a finalized upgrade from 0.2.0 |
+pub const PROTOCOL_LEVEL: u32 = 4;
+
+/// The highest protocol level of the release before. A cluster passes it only when its upgrade is finalized.
+pub const ROLLBACK_LEVEL: u32 = 3;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd_descriptor.bin"));

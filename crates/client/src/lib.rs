@@ -91,7 +91,7 @@ pub use kvd_api::error::WireError;
 pub use kvd_api::pb::authpb::{Permission, permission::Type as PermissionType};
 pub use kvd_api::pb::etcdserverpb as pb;
 pub use kvd_api::pb::kvdpb::relay_request::Task;
-pub use kvd_api::pb::kvdpb::{Inspection, Quota, QuotaUsage, RateLimit};
+pub use kvd_api::pb::kvdpb::{Inspection, Quota, QuotaUsage, RateLimit, UpgradeStatus};
 pub use kvd_api::pb::mvccpb::event::EventType;
 pub use kvd_api::pb::mvccpb::{Event, KeyValue};
 pub use kvd_api::wire::RangeResponse;

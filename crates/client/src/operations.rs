@@ -7,7 +7,7 @@ use kvd_api::pb::kvdpb::operations_client::OperationsClient;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, Condition, InspectRequest, Inspection, RelayRequest, ReportRequest,
-    TakeOverRequest,
+    TakeOverRequest, UpgradeStatus,
 };
 use tonic::Code;
 
@@ -155,6 +155,32 @@ impl Client {
             },
         );
         Ok(reply.await?.text)
+    }
+
+    /// Tells if the last upgrade of the cluster can be rolled back.
+    pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
+        let reply = self.unary(
+            Rule::Repeatable,
+            ReportRequest {},
+            |channel, request| async { OperationsClient::new(channel).upgrade(request).await },
+        );
+        reply.await
+    }
+
+    /// Finalizes the upgrade, which ends the way back to the release before.
+    ///
+    /// Errors: a member is not upgraded, or does not answer.
+    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus> {
+        let reply = self.unary(
+            Rule::Repeatable,
+            ReportRequest {},
+            |channel, request| async {
+                OperationsClient::new(channel)
+                    .finalize_upgrade(request)
+                    .await
+            },
+        );
+        reply.await
     }
 
     /// Checks every precondition of [`Client::take_over_after`], and changes nothing. It takes as long.

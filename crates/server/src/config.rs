@@ -86,6 +86,8 @@ pub struct Config {
     pub memory_limit: u64,
     /// The memory of the container or the machine, in bytes.
     pub memory_available: u64,
+    /// Time after its start at which the member agrees to finalize an upgrade. `None` waits for an operator.
+    pub auto_finalize_after: Option<Duration>,
     /// Automatic compaction.
     pub auto_compaction: AutoCompaction,
     /// Time between two progress notifications of a watcher.

@@ -339,7 +339,7 @@ async fn a_snapshot_keeps_the_limits() -> Result<()> {
     let member = &cluster.members[0];
     ensure!(fails(member, "put a/2 x")?.contains("has 1 of 1 keys"));
     ensure!(kvctl(member, "limit list")?.starts_with("user b: 0 requests"));
-    ensure!(member.metric("kvd_protocol_level")? == 3.0);
+    ensure!(member.metric("kvd_protocol_level")? >= 3.0);
     Ok(())
 }
 

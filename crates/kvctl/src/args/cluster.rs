@@ -23,6 +23,14 @@ pub(crate) enum AutopilotCommand {
 }
 
 #[derive(Subcommand, Clone, Debug)]
+pub(crate) enum UpgradeCommand {
+    /// Prints if the last upgrade of kvd can be rolled back, and for how long
+    Status(Ignored),
+    /// Finalizes the upgrade. The release before then refuses the data
+    Finalize(Ignored),
+}
+
+#[derive(Subcommand, Clone, Debug)]
 pub(crate) enum BackupCommand {
     /// Prints how much the continuous backup has, and if it works
     Status(Ignored),

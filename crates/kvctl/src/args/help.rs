@@ -66,6 +66,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "member",
             "move-leader",
             "snapshot",
+            "upgrade",
         ],
     ),
     ("Commands for daily work", DAILY),

@@ -34,7 +34,7 @@ pub(crate) use certs::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};
 pub(crate) use cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
     EndpointCommand, FollowCommand, HashKvArgs, MemberAddArgs, MemberCommand, MemberListArgs,
-    MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs,
+    MemberReplaceArgs, MemberUpdateArgs, SnapshotCommand, TakeOverArgs, UpgradeCommand,
 };
 pub(crate) use common::{revision, time_to_live};
 pub(crate) use daily::{

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 
 use super::cluster::{
     AutopilotCommand, BackupCommand, DowngradeCommand, EndpointCommand, FollowCommand,
-    MemberCommand,
+    MemberCommand, UpgradeCommand,
 };
 use super::kv::{DelArgs, GetArgs, LeaseCommand, LineOp, PutArgs, WatchArgs};
 use super::tools::CheckCommand;
@@ -39,6 +39,7 @@ pub(super) fn refuse(command: &Command) -> Outcome {
         Command::Member(MemberCommand::List(args)) => after(0, &args.words, NOTHING),
         Command::Lease(LeaseCommand::List(args))
         | Command::Downgrade(DowngradeCommand::Cancel(args))
+        | Command::Upgrade(UpgradeCommand::Status(args) | UpgradeCommand::Finalize(args))
         | Command::Autopilot(AutopilotCommand::Status(args))
         | Command::Backup(
             BackupCommand::Status(args) | BackupCommand::Now(args) | BackupCommand::Verify(args),

@@ -7,7 +7,7 @@ use super::auth::{AuthCommand, RoleCommand, UserCommand};
 use super::certs::CertsCommand;
 use super::cluster::{
     AlarmCommand, AutopilotCommand, BackupCommand, DefragArgs, DowngradeCommand, EndpointArgs,
-    FollowCommand, MemberCommand, SnapshotCommand,
+    FollowCommand, MemberCommand, SnapshotCommand, UpgradeCommand,
 };
 use super::common::Ignored;
 use super::daily::{
@@ -117,6 +117,9 @@ pub(crate) enum Command {
     /// Autopilot related commands. Use `kvctl autopilot --help` to see subcommands
     #[command(subcommand, long_about = "Autopilot related commands")]
     Autopilot(AutopilotCommand),
+    /// Shows and finalizes an upgrade of kvd. Use `kvctl upgrade --help` to see subcommands
+    #[command(subcommand, long_about = "Shows and finalizes an upgrade of kvd")]
+    Upgrade(UpgradeCommand),
     /// Shows, uploads and verifies the continuous backup. Use `kvctl backup --help` to see subcommands
     #[command(
         subcommand,
@@ -186,6 +189,7 @@ impl Command {
         matches!(
             self,
             Command::Autopilot(_)
+                | Command::Upgrade(_)
                 | Command::Backup(_)
                 | Command::Follow(_)
                 | Command::Quota(_)

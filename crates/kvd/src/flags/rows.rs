@@ -372,6 +372,9 @@ pub(super) const FLAGS: &[Flag] = &[
         "Threads that serve connections (0 means one per core)."),
     row(Own, "auto-disarm-nospace", Bool, "true", Works,
         "Clear the alarm NOSPACE that this member has raised when it has room again."),
+    row(Own, "auto-finalize-upgrade-after", Duration, "24h", Works,
+        "Time after the last member's start at which an upgrade is finalized, and cannot be rolled back (0 on \
+         any member waits for kvctl upgrade finalize)."),
     row(Own, "memory-limit", Size, "0", Works,
         "Bytes of memory above which long requests and answers wait, and then fail with 'too many requests' (0 means \
          80 % of the container's or machine's memory). An index that nearly fills it raises the alarm NOSPACE."),

@@ -59,6 +59,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         txn_ops_max: read.size("max-txn-ops"),
         memory_limit: read.uint("memory-limit"),
         memory_available: u64::MAX,
+        auto_finalize_after: read.positive_duration("auto-finalize-upgrade-after")?,
         auto_compaction: auto_compaction(read)?,
         watch_progress_interval: watch_progress(read)?,
         watchers_per_stream_max: read.size("max-watches-per-stream").max(1),

@@ -1,13 +1,18 @@
-//! Raises the cluster's protocol level at its founding or when a command needs it, if all members support it.
+//! Raises the cluster's protocol level, if all members support it: at its founding, when a command needs it, and
+//! to finalize an upgrade.
+//!
+//! An upgrade is *finalized* when the cluster has the newest level, which the release before refuses. Each member
+//! counts the wait from its own start. So the wait needs no stored time, and begins again after a rollback.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::SetProtocolLevel;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_api::pb::kvdpb::UpgradeStatus;
 use kvd_api::standing::Standing;
+use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
 use tokio::time::sleep;
 
 use super::members;
@@ -17,39 +22,109 @@ use crate::state::apply;
 
 /// Time between two questions to the founders.
 const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
+/// Longest time between two checks if an upgrade is due to be finalized.
+const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the task is aborted.
 pub(crate) async fn run(member: Arc<MemberContext>) {
     tokio::join!(
         start_at_newest(&member),
+        finalize_when_due(&member),
         serve_requests(Arc::clone(&member))
     );
 }
 
 /// Gives a new cluster the newest level once all founders answer, so that no feature needs all of them later.
-/// Gives up if one is older, because its upgrade must leave a way back.
+/// An older founder keeps the level down, because its upgrade must leave a way back.
 async fn start_at_newest(member: &MemberContext) {
     let mut status = member.subscribe_raft_status();
     if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
     {
         return;
     }
-    while apply::protocol_level(&member.store) < PROTOCOL_LEVEL {
+    let mut level = PROTOCOL_LEVEL;
+    while apply::protocol_level(&member.store) < level {
         let standings = members::ask_all(member, Default::default())
             .await
             .unwrap_or_default();
-        let mut answers = standings.iter().flat_map(|it| &it.answer);
-        if answers.any(|answer| answer.protocol_level < PROTOCOL_LEVEL) {
+        let answers = standings.iter().flat_map(|it| &it.answer);
+        level = answers.map(|it| it.protocol_level).fold(level, u32::min);
+        if level < ROLLBACK_LEVEL {
             return;
         }
         if member.is_leader()
             && !standings.is_empty()
-            && let Err(error) = raise(member, &standings, PROTOCOL_LEVEL).await
+            && let Err(error) = raise(member, &standings, level).await
         {
             tracing::debug!(%error, "the new cluster is below the newest protocol level; trying again");
         }
         sleep(FOUNDING_INTERVAL).await;
     }
+}
+
+fn is_finalized(member: &MemberContext) -> bool {
+    apply::protocol_level(&member.store) >= PROTOCOL_LEVEL
+}
+
+/// Has the leader finalize the upgrade once the wait of every member is over.
+async fn finalize_when_due(member: &MemberContext) {
+    let Some(wait) = member.config.auto_finalize_after else {
+        return;
+    };
+    sleep(wait).await;
+    while !is_finalized(member) {
+        if member.is_leader()
+            && let Ok(standings) = members::ask_all(member, Default::default()).await
+            && longest_wait(&standings) == Some(0)
+            && let Err(error) = raise(member, &standings, PROTOCOL_LEVEL).await
+        {
+            tracing::warn!(%error, "cannot finalize the upgrade; trying again");
+        }
+        sleep(wait.clamp(FOUNDING_INTERVAL, FINALIZE_INTERVAL)).await;
+    }
+}
+
+/// Returns the seconds until all members agree to finalize. `None` if one is silent, is older or never agrees.
+fn longest_wait(standings: &[Standing]) -> Option<u64> {
+    supporters(standings, PROTOCOL_LEVEL).ok()?;
+    let mut answers = standings.iter().flat_map(|it| &it.answer);
+    answers.try_fold(0, |longest, it| Some(it.finalizes_in_seconds?.max(longest)))
+}
+
+/// Returns the state of the upgrade.
+///
+/// Errors: there is no quorum, so the others may have finalized it.
+pub(crate) async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
+    if !is_finalized(member) {
+        member.read_barrier().await?;
+    }
+    let protocol_level = apply::protocol_level(&member.store);
+    let mut status = UpgradeStatus {
+        finalized: protocol_level >= PROTOCOL_LEVEL,
+        protocol_level,
+        ..UpgradeStatus::default()
+    };
+    if !status.finalized {
+        let standings = members::ask_all(member, Default::default()).await?;
+        status.finalizes_in_seconds = longest_wait(&standings);
+        if let Err(obstacle) = supporters(&standings, PROTOCOL_LEVEL) {
+            status.obstacle = obstacle.to_string();
+        }
+    }
+    Ok(status)
+}
+
+/// Finalizes the upgrade, unless it is finalized.
+///
+/// Errors: [`Error::Refused`] with the member that is in the way.
+pub(crate) async fn finalize(member: &MemberContext) -> Result<()> {
+    member.read_barrier().await?;
+    // The command has no effect if a member was added since the question.
+    while !is_finalized(member) {
+        let standings = members::ask_all(member, Default::default()).await?;
+        raise(member, &standings, PROTOCOL_LEVEL).await?;
+    }
+    Ok(())
 }
 
 /// Serves this member's requests for a higher level. Never returns.

@@ -501,6 +501,7 @@ pub(crate) mod tests {
             txn_ops_max: 128,
             memory_limit: u64::MAX,
             memory_available: u64::MAX,
+            auto_finalize_after: None,
             auto_compaction: AutoCompaction::Off,
             auth: crate::state::auth::Settings::default(),
             audit: crate::telemetry::audit::Settings::Off,

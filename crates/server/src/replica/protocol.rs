@@ -1,12 +1,15 @@
 //! The version gate: a command is proposed only when all members can apply it.
 //!
-//! The cluster's protocol level is in the replicated state. It rises when a member first needs a higher one,
-//! and not with the upgrade itself. So a cluster that uses nothing new still takes members of the release
-//! before. `cluster/protocol.rs` asks the members and proposes the new level.
+//! The cluster's protocol level is in the replicated state. Up to [`ROLLBACK_LEVEL`] it rises when a member
+//! first needs a higher one. Above that it rises only when the upgrade is finalized, so that the release before
+//! can return until then. `cluster/protocol.rs` asks the members and proposes the new level.
 
+use std::time::Duration;
+
+use kvd_api::ROLLBACK_LEVEL;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::context::MemberContext;
 use crate::error::{Error, Result};
@@ -14,10 +17,10 @@ use crate::limits;
 use crate::state::apply;
 
 /// This member's requests for a higher level.
-#[derive(Default)]
 pub(crate) struct LevelRequests {
     /// True if this start of the member founds the cluster.
     pub(crate) is_founder: bool,
+    started: Instant,
     /// The highest level that a command has needed. Each request notifies the receiver.
     pub(crate) wanted: watch::Sender<u32>,
     /// The reason why the last attempt to raise the level failed.
@@ -28,16 +31,24 @@ impl LevelRequests {
     pub(crate) fn new(is_founder: bool) -> LevelRequests {
         LevelRequests {
             is_founder,
-            ..LevelRequests::default()
+            started: Instant::now(),
+            wanted: watch::Sender::default(),
+            obstacle: Mutex::default(),
         }
     }
 }
 
 impl MemberContext {
+    /// Returns the time until this member agrees to finalize an upgrade, or `None` if it waits for an operator.
+    pub(crate) fn finalizes_in(&self) -> Option<Duration> {
+        let uptime = self.level_requests.started.elapsed();
+        Some(self.config.auto_finalize_after?.saturating_sub(uptime))
+    }
+
     /// Returns true if all members support `level`. Otherwise has the cluster try to reach it.
     pub(crate) fn request_level(&self, level: u32) -> bool {
         let is_reached = apply::protocol_level(&self.store) >= level;
-        if !is_reached {
+        if !is_reached && level <= ROLLBACK_LEVEL {
             let wanted = &self.level_requests.wanted;
             wanted.send_modify(|wanted| *wanted = level.max(*wanted));
         }
@@ -50,6 +61,11 @@ impl MemberContext {
     pub(crate) async fn require_level(&self, name: &str, level: u32) -> Result<()> {
         if self.request_level(level) {
             return Ok(());
+        }
+        if level > ROLLBACK_LEVEL {
+            return Err(Error::Refused(format!(
+                "kvd: {name} needs a finalized upgrade: see kvctl upgrade status"
+            )));
         }
         let reached = self.wait_until(|| apply::protocol_level(&self.store) >= level);
         timeout(limits::LEVEL_WAIT, reached)

@@ -136,6 +136,8 @@ rpcs! {
         unary::handler "SetRateLimit" Admin Voters rate_limit::set;
         unary::handler "DeleteRateLimit" Admin Voters rate_limit::delete;
         unary::handler "ListRateLimits" Admin All rate_limit::list;
+        unary::handler "Upgrade" User Voters operations::upgrade;
+        unary::handler "FinalizeUpgrade" Admin Voters operations::finalize_upgrade;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {

@@ -6,11 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
-    TakeOverResponse,
+    TakeOverResponse, UpgradeStatus,
 };
 use serde_json::{Value, json};
 
 use super::call::Call;
+use crate::cluster::protocol;
 use crate::error::Result;
 use crate::features::migration;
 use crate::replica::context::MemberContext;
@@ -72,6 +73,17 @@ pub(crate) async fn backup_now(call: Call, request: ReportRequest) -> Result<Rep
 pub(crate) async fn verify_backup(call: Call, request: ReportRequest) -> Result<Report> {
     call.features.backup.verify_now().await?;
     backup(call, request).await
+}
+
+/// Answers Upgrade.
+pub(crate) async fn upgrade(call: Call, _: ReportRequest) -> Result<UpgradeStatus> {
+    protocol::upgrade_status(&call.member).await
+}
+
+/// Answers FinalizeUpgrade.
+pub(crate) async fn finalize_upgrade(call: Call, request: ReportRequest) -> Result<UpgradeStatus> {
+    protocol::finalize(&call.member).await?;
+    upgrade(call, request).await
 }
 
 /// Answers Follow.

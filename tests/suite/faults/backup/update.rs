@@ -1,14 +1,15 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::programs;
 use kvd_tests::workload::{self, Histories, Options, Workload};
+use kvd_tests::{programs, wait};
 use serde_json::json;
 
-use super::{SOON, open, restore, wait_fresh};
+use super::{SOON, kvctl, open, put, restore, wait_fresh};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
@@ -84,6 +85,66 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
         ensure!(open(&restored)?.hash_history(0)?.hash == hash.hash);
     }
     Ok(())
+}
+
+async fn restart_with(cluster: &mut Cluster, index: usize, program: Option<&Path>) -> Result<()> {
+    cluster.members[index].terminate(SOON).await?;
+    cluster.members[index].set_program(program);
+    cluster.restart(index).await?;
+    put(&cluster.members[index], "key", "value", 0)
+        .await
+        .map(drop)
+}
+
+async fn wait_upgrade_status(cluster: &Cluster, text: &str) -> Result<()> {
+    wait::until(text, SOON, || async {
+        let status = kvctl(&cluster.members[0], &["upgrade", "status"])?;
+        ensure!(status.contains(text), "{status}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn an_upgrade_can_be_rolled_back_until_it_is_finalized() -> Result<()> {
+    let old = programs::released()?.join("kvd");
+    let destination = tempfile::tempdir()?;
+    let to = format!("--backup-to=file://{}", destination.path().display());
+    let mut cluster =
+        Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
+    restart_with(&mut cluster, 0, None).await?;
+    wait_upgrade_status(&cluster, "supports level 3").await?;
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"]).is_err());
+    for program in [None, Some(&*old), None] {
+        for index in 0..3 {
+            restart_with(&mut cluster, index, program).await?;
+        }
+        kvctl(&cluster.members[0], &["quota", "set", "a/", "--keys=5"])?;
+        wait_fresh(&cluster.members[0]).await?;
+        kvctl(&cluster.members[0], &["backup", "verify"])?;
+    }
+    wait_upgrade_status(&cluster, "or wait 23h").await?;
+    ensure!(kvctl(&cluster.members[0], &["upgrade", "finalize"])?.starts_with("finalized"));
+    ensure!(restart_with(&mut cluster, 0, Some(&old)).await.is_err());
+    ensure!(cluster.members[0].log().contains("uses protocol level 4"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Result<()> {
+    let old = programs::released()?.join("kvd");
+    let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
+    for (index, wait) in ["0", "1ms", "1ms"].into_iter().enumerate() {
+        cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after", wait]);
+        restart_with(&mut cluster, index, None).await?;
+    }
+    serve_under_each_leader(&cluster, &Histories::new()).await?;
+    wait_upgrade_status(&cluster, "--auto-finalize-upgrade-after=0").await?;
+    cluster.members[0].add_arguments(&["--auto-finalize-upgrade-after=1s"]);
+    restart_with(&mut cluster, 0, None).await?;
+    wait_upgrade_status(&cluster, "the release before cannot run").await
 }
 
 /// Lets each member lead while clients use all of them. Returns the checked histories.

@@ -26,6 +26,7 @@ mod replay;
 mod revert;
 mod times;
 mod tree;
+mod upgrade;
 
 use std::ffi::OsString;
 use std::io::{BufRead as _, IsTerminal as _};
@@ -61,6 +62,7 @@ pub(super) use revert::revert;
 use times::past_revision;
 pub(super) use times::{EventTimes, is_time, revision, revision_to_compact};
 pub(super) use tree::tree;
+pub(super) use upgrade::upgrade;
 
 /// Number of characters of a value that a line shows.
 const SHOWN: usize = 60;

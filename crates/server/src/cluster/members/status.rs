@@ -125,6 +125,7 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
         kvd_version: member.config.version.to_owned(),
         received_percent: member.metrics.received_percent(),
         protocol_level: PROTOCOL_LEVEL,
+        finalizes_in_seconds: member.finalizes_in().map(|time| time.as_secs()),
         conditions: member.conditions(),
         timing: Some(Timing {
             clock_ms: unix_time().as_millis() as u64,

@@ -1,0 +1,57 @@
+//! upgrade status, upgrade finalize.
+
+use std::time::Duration;
+
+use kvd_client::{Code, UpgradeStatus};
+use serde_json::json;
+
+use super::{Session, wants_json};
+use crate::args::{Globals, UpgradeCommand};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(in super::super) async fn upgrade(
+    globals: &Globals,
+    command: &UpgradeCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let is_json = wants_json(globals)?;
+    let client = Session::open(globals, to).await?.client;
+    let answer = match command {
+        UpgradeCommand::Status(_) => client.upgrade_status().await,
+        UpgradeCommand::Finalize(_) => client.finalize_upgrade().await,
+    };
+    let status = answer.map_err(|error| match error.code() {
+        Some(Code::Unimplemented) => {
+            Failure::error("this member is not upgraded: update kvd on it, or ask another member")
+        }
+        _ => error.into(),
+    })?;
+    if is_json {
+        let fields = json!({
+            "finalized": status.finalized,
+            "protocol_level": status.protocol_level,
+            "obstacle": status.obstacle,
+            "finalizes_in_seconds": status.finalizes_in_seconds,
+        });
+        return Ok(writeln!(to.out, "{fields}")?);
+    }
+    Ok(writeln!(to.out, "{}", describe(&status))?)
+}
+
+fn describe(status: &UpgradeStatus) -> String {
+    if status.finalized {
+        return "finalized: the release before cannot run in this cluster".to_owned();
+    }
+    let next = match status.finalizes_in_seconds {
+        Some(seconds) => format!(
+            "All members are upgraded. Run `kvctl upgrade finalize`, or wait {}.",
+            humantime::format_duration(Duration::from_secs(seconds))
+        ),
+        None if status.obstacle.is_empty() => "All members are upgraded. One has \
+            --auto-finalize-upgrade-after=0, so run `kvctl upgrade finalize`."
+            .to_owned(),
+        None => format!("It cannot be finalized: {}.", status.obstacle),
+    };
+    format!("not finalized: the upgrade can be rolled back\n{next}")
+}
