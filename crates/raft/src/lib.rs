@@ -126,4 +126,6 @@ pub use sender_check::SenderCheck;
 pub use state_machine::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
 pub use status::{Damage, Role, Status};
 pub use transport::identity::SENDER_HEADER;
-pub use transport::{Connection, Dialer, Dialing, PeerHandle, PlainDialer, lookup, was_not_sent};
+pub use transport::{
+    Connection, Dialer, Dialing, Hints, PeerHandle, PlainDialer, lookup, was_not_sent,
+};

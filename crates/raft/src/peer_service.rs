@@ -263,6 +263,9 @@ impl Peer for PeerService {
         let sender = request.extensions().get::<PeerInfo>();
         let address = sender.and_then(|sender| sender.address);
         let request = request.into_inner();
+        if let Some((peer, address)) = self.context.peer(from).zip(address) {
+            peer.note_caller(address);
+        }
         self.context.peers.note_process(from, request.process);
         if !request.lost.is_empty()
             && let Some(peer) = self.context.peer(from)

@@ -19,6 +19,7 @@ pub fn connect(
     timers: (Duration, Duration),
 ) -> Channel {
     let target = Target {
+        addresses: Arc::default(),
         id,
         urls: Arc::new(Mutex::new(urls.to_vec())),
         dialer: Arc::clone(dialer),

@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use kvd_raft::{Connection, Dialer, Dialing, PlainDialer};
+use kvd_raft::{Connection, Dialer, Dialing, Hints, PlainDialer};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::timeout;
@@ -63,18 +63,24 @@ impl PeerDialer {
     pub fn dial_at(&self, place: &PeerAddress) -> Dialing {
         let (dialer, place) = (self.clone(), place.clone());
         Box::pin(async move {
-            let connecting = dialer.connect(0, &place.url, Some(place.address));
+            let connecting = dialer.connect(0, &place.url, Some(place.address), Hints::default());
             connecting.await.map_err(|error| named(&place.url, &error))
         })
     }
 
     /// Connects to the member `to` with the peer URL `url`.
-    async fn connect_to_member(&self, to: u64, url: &str) -> io::Result<Box<dyn Connection>> {
+    async fn connect_to_member(
+        &self,
+        to: u64,
+        url: &str,
+        hints: Hints,
+    ) -> io::Result<Box<dyn Connection>> {
         let Some(finder) = &self.finder else {
-            return self.connect(to, url, None).await;
+            return self.connect(to, url, None, hints).await;
         };
         let place = finder.find(url.to_owned()).await?;
-        self.connect(to, &place.url, Some(place.address)).await
+        self.connect(to, &place.url, Some(place.address), Hints::default())
+            .await
     }
 
     async fn connect(
@@ -82,13 +88,14 @@ impl PeerDialer {
         to: u64,
         url: &str,
         at: Option<SocketAddr>,
+        hints: Hints,
     ) -> io::Result<Box<dyn Connection>> {
         let parsed = Url::parse(url)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
         let at = at.map(|address| format!("http://{address}"));
         if !parsed.scheme().is_tls() {
             let plain = at.unwrap_or_else(|| url.to_owned());
-            return PlainDialer.dial(to, vec![plain]).await;
+            return PlainDialer.dial_with(to, vec![plain], hints).await;
         }
         let (plain, host) = match parsed.host_and_port() {
             Some((host, _)) => (format!("http://{}", parsed.authority()), host),
@@ -106,7 +113,7 @@ impl PeerDialer {
             None => tokio::task::spawn_blocking(move || material.dialling()).await?,
         };
         let dialling = result.map_err(io::Error::other)?;
-        let stream = PlainDialer.dial(to, vec![plain]).await?;
+        let stream = PlainDialer.dial_with(to, vec![plain], hints).await?;
         let connecting = TlsConnector::from(dialling.config).connect(name.clone(), stream);
         let stream = match timeout(HANDSHAKE, connecting).await {
             Ok(Ok(stream)) => stream,
@@ -158,11 +165,15 @@ fn explained(error: io::Error) -> io::Error {
 
 impl Dialer for PeerDialer {
     fn dial(&self, to: u64, urls: Vec<String>) -> Dialing {
+        self.dial_with(to, urls, Hints::default())
+    }
+
+    fn dial_with(&self, to: u64, urls: Vec<String>, hints: Hints) -> Dialing {
         let dialer = self.clone();
         Box::pin(async move {
             let mut last = io::Error::new(io::ErrorKind::InvalidInput, "the member has no URL");
             for url in &urls {
-                match dialer.connect_to_member(to, url).await {
+                match dialer.connect_to_member(to, url, hints.clone()).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => last = named(url, &error),
                 }

@@ -24,6 +24,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Status};
 
 use super::MESSAGE_BYTES_MAX;
+use super::hints::{Hints, PeerAddresses};
 use super::resolve::{Connection, Dialer};
 use crate::limits::{Limits, Purpose};
 
@@ -39,6 +40,7 @@ pub(crate) struct Target {
     /// Read for every new connection.
     pub(crate) urls: Arc<Mutex<Vec<String>>>,
     pub(crate) dialer: Arc<dyn Dialer>,
+    pub(crate) addresses: Arc<Mutex<PeerAddresses>>,
 }
 
 /// The connection of one purpose.
@@ -47,6 +49,7 @@ pub(crate) struct PeerChannel {
     client: Client,
     /// Cancelled when the current connection must not be used any more.
     current: Arc<Mutex<CancellationToken>>,
+    pub(super) hints: Hints,
 }
 
 impl PeerChannel {
@@ -54,11 +57,15 @@ impl PeerChannel {
     pub(crate) fn new(purpose: Purpose, target: &Target, limits: Limits) -> PeerChannel {
         let current = Arc::new(Mutex::new(CancellationToken::new()));
         let (target, tokens) = (target.clone(), current.clone());
+        let hints = Hints::new(&target.addresses, matches!(purpose, Purpose::Control));
+        let dial_hints = hints.clone();
         let connector = tower::service_fn(move |_: Uri| {
             // Taken before the name is resolved, so that a hang-up during that time ends this
             // connection, too.
             let token = tokens.lock().clone();
-            let dialing = target.dialer.dial(target.id, target.urls.lock().clone());
+            dial_hints.forget_connection();
+            let urls = target.urls.lock().clone();
+            let dialing = target.dialer.dial_with(target.id, urls, dial_hints.clone());
             async move {
                 let connection = dialing.await.map_err(NotConnected)?;
                 Ok::<_, NotConnected>(TokioIo::new(ClosableConnection {
@@ -84,6 +91,7 @@ impl PeerChannel {
             channel,
             client,
             current,
+            hints,
         }
     }
 
@@ -255,6 +263,7 @@ mod tests {
             id: 1,
             urls: Arc::new(Mutex::new(vec![url])),
             dialer: Arc::new(PlainDialer),
+            addresses: Arc::default(),
         };
         let second = Duration::from_secs(1);
         let channel = PeerChannel::new(Purpose::Control, &target, Limits::new(second / 10, second));

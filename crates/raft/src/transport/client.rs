@@ -1,6 +1,7 @@
 //! The sending side of the transport: a [`Peer`] for each member.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use tonic::{Code, Status};
 use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadata};
 use super::evidence::Evidence;
 use super::forwards::Forwards;
+use super::hints::PeerAddresses;
 use super::identity::{Identity, LogLimit};
 use super::notices::NoticeWanted;
 use super::questions::Questions;
@@ -95,7 +97,15 @@ impl Peers {
             .as_ref()
             .map(|old| old.evidence.clone())
             .unwrap_or_default();
-        let peer = Arc::new(Peer::new(id, urls, generation, evidence, self));
+        let addresses = old.as_ref().map(|old| old.addresses.clone());
+        let peer = Arc::new(Peer::new(
+            id,
+            urls,
+            addresses.unwrap_or_default(),
+            generation,
+            evidence,
+            self,
+        ));
         if let Some(old) = old {
             *peer.connected_since.lock() = *old.connected_since.lock();
             peer.processes.lock().clone_from(&old.processes.lock());
@@ -184,6 +194,7 @@ pub(crate) struct Peer {
     pub(crate) id: u64,
     /// Written when the membership changes, and read for every new connection.
     urls: Arc<Mutex<Vec<String>>>,
+    addresses: Arc<Mutex<PeerAddresses>>,
     /// The dialer's generation when the connections were made.
     generation: u64,
     pub(super) metadata: MetadataMap,
@@ -257,6 +268,7 @@ impl Peer {
     fn new(
         id: u64,
         urls: Arc<Mutex<Vec<String>>>,
+        addresses: Arc<Mutex<PeerAddresses>>,
         generation: u64,
         evidence: Arc<Evidence>,
         peers: &Peers,
@@ -265,6 +277,7 @@ impl Peer {
             id,
             urls: urls.clone(),
             dialer: peers.dialer.clone(),
+            addresses: addresses.clone(),
         };
         let channel = |purpose| PeerChannel::new(purpose, &target, peers.limits);
         let (control, forward) = (channel(Purpose::Control), channel(Purpose::Forward));
@@ -293,6 +306,7 @@ impl Peer {
             evidence,
             hurry: NoticeWanted::default(),
             generation,
+            addresses,
             urls,
         }
     }
@@ -423,9 +437,33 @@ impl Peer {
         });
         let reply = self.client(Purpose::Control).probe(request).await;
         *self.probe_error.lock() = reply.as_ref().err().map(Status::code);
+        self.judge_address(reply.as_ref().err());
         let reply = reply?.into_inner();
         *self.report.lock() = Some(reply.clone());
         Ok(reply)
+    }
+
+    /// Closes the connections that may lead to another process, according to the result of a probe.
+    fn judge_address(&self, failure: Option<&Status>) {
+        if let Some(status) = failure {
+            let is_answer = status.source().is_none();
+            if is_answer && self.control.hints.connected().is_some() {
+                self.control.disconnect();
+            }
+        } else if let Some(moved) = self.addresses.lock().prove() {
+            for channel in [&self.append, &self.forward, &self.snapshot] {
+                if channel.hints.connected().is_some_and(|it| it != moved) {
+                    channel.disconnect();
+                }
+            }
+        }
+    }
+
+    /// Notes the address of a call. While the peer answers elsewhere, the caller could only be a clone.
+    pub(crate) fn note_caller(&self, address: SocketAddr) {
+        if !self.is_connected() {
+            self.addresses.lock().caller = Some(address.ip().to_canonical());
+        }
     }
 
     /// Returns true if the peer has said that it supports the protocol `level`. Logs if it has denied that.

@@ -27,6 +27,7 @@ pub(crate) mod contact;
 pub(crate) mod evidence;
 pub(crate) mod forwards;
 mod handle;
+mod hints;
 pub(crate) mod identity;
 pub mod lookup;
 pub(crate) mod notices;
@@ -37,4 +38,5 @@ pub(crate) mod transfers;
 
 pub use channel::was_not_sent;
 pub use handle::PeerHandle;
+pub use hints::Hints;
 pub use resolve::{Connection, Dialer, Dialing, PlainDialer};

@@ -2,7 +2,7 @@
 //!
 //! A peer is known by the text of its URLs, never by its address, because in Kubernetes a member
 //! comes back under the same name with another address. So names are resolved at every attempt
-//! ([`lookup`]).
+//! ([`lookup`]), and [`Hints`] bridge the time in which the answers are stale.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,6 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::hints::Hints;
 use super::lookup;
 use crate::error::{Error, Result};
 
@@ -40,6 +41,11 @@ pub trait Dialer: Send + Sync + 'static {
     /// Connects to member `to`, trying its URLs in order. Called for every new connection.
     fn dial(&self, to: u64, urls: Vec<String>) -> Dialing;
 
+    /// As [`Dialer::dial`], but may also try the addresses of `hints`.
+    fn dial_with(&self, to: u64, urls: Vec<String>, _hints: Hints) -> Dialing {
+        self.dial(to, urls)
+    }
+
     /// Returns a number that grows when requests should use new connections, for example because
     /// the certificate was replaced. Requests in flight on the old connections can finish.
     fn generation(&self) -> u64 {
@@ -58,12 +64,16 @@ impl fmt::Debug for dyn Dialer {
 pub struct PlainDialer;
 
 impl Dialer for PlainDialer {
-    fn dial(&self, _to: u64, urls: Vec<String>) -> Dialing {
+    fn dial(&self, to: u64, urls: Vec<String>) -> Dialing {
+        self.dial_with(to, urls, Hints::default())
+    }
+
+    fn dial_with(&self, _to: u64, urls: Vec<String>, hints: Hints) -> Dialing {
         Box::pin(async move {
             let mut last =
                 io::Error::new(io::ErrorKind::InvalidInput, "the member has no peer URL");
             for url in &urls {
-                match connect(url).await {
+                match connect(url, &hints).await {
                     Ok(connection) => return Ok(connection),
                     Err(error) => last = io::Error::new(error.kind(), format!("{url}: {error}")),
                 }
@@ -73,10 +83,10 @@ impl Dialer for PlainDialer {
     }
 }
 
-async fn connect(url: &str) -> io::Result<Box<dyn Connection>> {
+async fn connect(url: &str, hints: &Hints) -> io::Result<Box<dyn Connection>> {
     let target = parse(url).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     match target {
-        Target::Tcp(host_and_port) => Ok(Box::new(connect_tcp(host_and_port).await?)),
+        Target::Tcp(host_and_port) => Ok(Box::new(connect_tcp(host_and_port, hints).await?)),
         #[cfg(unix)]
         Target::Unix(path) => {
             let connecting = tokio::net::UnixStream::connect(path);
@@ -87,26 +97,61 @@ async fn connect(url: &str) -> io::Result<Box<dyn Connection>> {
     }
 }
 
-/// Connects to `host:port` with `TCP_NODELAY`. Resolves the name and tries all of its addresses,
-/// one after the other but without waiting long for any. A name may still have the address of a pod
-/// that is gone, which does not answer at all.
-pub(crate) async fn connect_tcp(host_and_port: &str) -> io::Result<TcpStream> {
+/// Connects to `host:port` with `TCP_NODELAY`.
+async fn connect_tcp(host_and_port: &str, hints: &Hints) -> io::Result<TcpStream> {
+    let stream = if let Ok(address) = host_and_port.parse() {
+        attempt(address).await.1?
+    } else {
+        let (address, stream) = connect_to_name(host_and_port, hints).await?;
+        hints.note_connection(host_and_port, address);
+        stream
+    };
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+    (address, stream.unwrap_or_else(|late| Err(late.into())))
+}
+
+/// Tries the hints and the addresses of `name`, one after the other but without waiting long for any. The address
+/// of a pod that is gone does not answer at all.
+///
+/// Errors: those of the name alone, because a refusal tells the caller that the member's process has ended.
+async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, TcpStream)> {
+    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "must be HOST:PORT");
+    let (host, port) = name.rsplit_once(':').ok_or_else(invalid)?;
+    let port = port.parse().map_err(|_| invalid())?;
+    let suspect = hints.suspect();
+    let proven = hints.proven(name);
+    let first = proven.filter(|_| proven != suspect);
+    let mut attempts = FuturesUnordered::from_iter(first.map(attempt));
+    if let Ok(Some((address, Ok(stream)))) = timeout(HEAD_START, attempts.next()).await {
+        return Ok((address, stream));
+    }
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    let mut addresses = look_up(host_and_port).await?;
-    let mut attempts = FuturesUnordered::new();
+    let named = look_up(host, port).await.unwrap_or_else(|error| {
+        last = error;
+        Vec::new()
+    });
+    let caller = hints.take_caller().map(|ip| SocketAddr::new(ip, port));
+    let hinted = caller
+        .iter()
+        .chain(&proven)
+        .filter(|it| !named.contains(it));
+    let mut addresses = VecDeque::from_iter(named.iter().chain(hinted).copied());
+    addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
+    addresses
+        .make_contiguous()
+        .sort_by_key(|it| Some(*it) == suspect);
     loop {
-        if let Some(address) = addresses.pop_front() {
-            attempts.push(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)));
-        }
+        attempts.extend(addresses.pop_front().map(attempt));
         tokio::select! {
             ended = attempts.next(), if !attempts.is_empty() => match ended {
-                Some(Ok(Ok(stream))) => {
-                    stream.set_nodelay(true)?;
-                    return Ok(stream);
-                }
-                Some(Ok(Err(error))) => last = error,
-                Some(Err(elapsed)) => last = elapsed.into(),
-                None => {}
+                Some((address, Ok(stream))) => return Ok((address, stream)),
+                Some((address, Err(error))) if named.contains(&address) => last = error,
+                _ => {}
             },
             () = tokio::time::sleep(HEAD_START), if !addresses.is_empty() => {}
             else => return Err(last),
@@ -114,17 +159,11 @@ pub(crate) async fn connect_tcp(host_and_port: &str) -> io::Result<TcpStream> {
     }
 }
 
-/// Returns the addresses of `host:port`. A look-up that takes longer than an attempt to connect
+/// Returns the addresses of `host`. A look-up that takes longer than an attempt to connect
 /// continues, and a later attempt gets its answer.
-async fn look_up(host_and_port: &str) -> io::Result<VecDeque<SocketAddr>> {
-    if let Ok(address) = host_and_port.parse() {
-        return Ok(VecDeque::from([address]));
-    }
-    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "must be HOST:PORT");
-    let (host, port) = host_and_port.rsplit_once(':').ok_or_else(invalid)?;
-    let port = port.parse().map_err(|_| invalid())?;
+async fn look_up(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     match timeout(lookup::IN_TIME, lookup::addresses(host, port)).await {
-        Ok(addresses) => Ok(addresses?.into()),
+        Ok(addresses) => addresses,
         Err(_) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
             format!(
