@@ -251,6 +251,8 @@ fn client_options(prefix: &str, endpoint: &[&str]) -> ClientOptions {
     let defaults = ClientOptions::new()
         .with_timeout(REQUEST)
         .with_connect_timeout(CONNECT)
+        // Otherwise the library refuses a system without CAs, even for HTTP.
+        .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
         .with_allow_http(is_plain(endpoint));
     let settings = std::env::vars_os().filter_map(|(name, value)| {
         let key = name

@@ -1,11 +1,8 @@
-//! The disk space of restores and verifications.
-
-use std::fs;
+//! The disk space and the memory of restores and verifications.
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::printed;
-use kvd_tests::tmpfs::Tmpfs;
 
 use super::{kvctl, put, read, restore, wait_fresh, wait_verification};
 
@@ -33,31 +30,34 @@ async fn a_restore_writes_no_compacted_record() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs tmpfs"]
-async fn a_verification_without_room_fails_on_every_member() -> Result<()> {
+async fn a_verification_without_memory_fails_on_every_member() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let to = format!("--backup-to=file://{}", folder.path().display());
     let mut cluster = Cluster::prepare(2, &[&to, "--backup-verify-interval=0"])?;
-    let data_dir = cluster.members[0].data_dir();
-    fs::create_dir_all(&data_dir)?;
-    let _disk = Tmpfs::mount(&data_dir, 400)?;
+    cluster.members[0].add_arguments(&["--memory-limit=1000000"]);
     cluster.start_all().await?;
-    wait_fresh(&cluster.members[0]).await?;
-    // Leaves 190 MiB, which is just below two reserves.
-    let mut fill =
-        printed::shell("fallocate -l $(($(df -m --output=avail . | tail -1) - 190))M filler")?;
-    printed::succeed(fill.current_dir(&data_dir))?;
-    ensure!(
-        !cluster.members[0]
-            .kvctl(&["backup", "verify"])?
-            .status
-            .success()
-    );
+    wait_fresh(&cluster.members[1]).await?;
+    ensure!(kvctl(&cluster.members[0], &["backup", "verify"]).is_err());
     let status = wait_verification(&cluster.members[1], false).await?;
     ensure!(
-        status["proof"].to_string().contains("free some space"),
+        status["proof"].to_string().contains("more memory"),
         "{status}"
     );
-    put(&cluster.members[0], "key", "1", 0).await?;
-    cluster.members[0].kill()
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_verification_agrees_with_the_store_around_compactions() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let to = format!("--backup-to=file://{}", folder.path().display());
+    let cluster = Cluster::start(1, &[&to, "--backup-interval=200ms"]).await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    let steps = "put a 1,put b 1,put a 2,compaction 4,put b 2,del a,compaction 6,backup now,del b,\
+                 compaction 7,put a 3";
+    for step in steps.split(',') {
+        kvctl(member, &Vec::from_iter(step.split(' ')))?;
+        kvctl(member, &["backup", "verify"])?;
+    }
+    Ok(())
 }

@@ -3,7 +3,7 @@
 //! A compaction comes long after the records that it removes, so the plan is read twice. The first pass
 //! numbers the records. It needs a byte of memory for each, and some more for those that the store had.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 
 use kvd_mvcc::RevKey;
@@ -12,8 +12,9 @@ use kvd_mvcc::RevKey;
 #[derive(Default)]
 pub(super) struct CompactedRecords {
     is_removed: Vec<bool>,
-    /// The number of the last record of each existing key, by a hash of 128 bits.
-    latest: HashMap<[u64; 2], usize>,
+    /// The number of the last record of each existing key, by a hash of 128 bits. A tree, because a hash
+    /// table would grow by more at once than the memory limit allows.
+    latest: BTreeMap<[u64; 2], usize>,
     hashers: [RandomState; 2],
     /// The numbers of replaced puts, each after the revision that has replaced it.
     replaced: VecDeque<(i64, usize)>,
@@ -49,6 +50,11 @@ impl CompactedRecords {
                 self.is_removed[number] = true;
             }
         }
+    }
+
+    /// Also removes all records that later ones have replaced.
+    pub(super) fn keep_latest(&mut self) {
+        self.compact(i64::MAX);
     }
 
     /// Returns a flag for each record, in order, which is true if the record is removed.

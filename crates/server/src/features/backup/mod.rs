@@ -14,7 +14,7 @@
 //! | `upload` | writes full backups and deltas |
 //! | `monitor` | audits the destination, and removes expired objects |
 //! | `ends` | tells how far the destination goes after a quorum loss |
-//! | `verification` | rebuilds the current state beside the data and compares it |
+//! | `verification` | replays the backup up to the current state and compares it |
 //! | `requests` | uploads or verifies at once, for an operator or a stop |
 //! | `throttle` | limits the rate of uploads |
 //! | `threads` | runs all of this at a low priority |

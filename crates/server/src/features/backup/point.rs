@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::AlarmMember;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
-use kvd_mvcc::{Builder, RevKey, Table};
+use kvd_mvcc::{Builder, HashKv, RevKey, Table};
 use prost::Message;
 use tokio::runtime::Handle;
 
@@ -75,8 +75,8 @@ pub(super) struct Point {
     /// The plan's pages for the first pass, which writes nothing, and for the second.
     preview: Pages,
     pages: Pages,
-    /// Fails if so many bytes must not be written.
-    pub(super) check_room: Box<dyn Fn(u64) -> Result<()>>,
+    /// Runs before each page, and fails if there is no memory for it.
+    pub(super) check_memory: Box<dyn Fn() -> Result<()>>,
     runtime: Handle,
     revision: i64,
     pub(super) replay: Replay,
@@ -96,7 +96,7 @@ impl Point {
             history: history.to_owned(),
             choice: String::new(),
             preview: Pages::new(repository, history, plan.segments.clone()),
-            check_room: Box::new(|_| Ok(())),
+            check_memory: Box::new(|| Ok(())),
             pages: Pages::new(repository, history, plan.segments.clone()),
             runtime,
             revision: plan.revision,
@@ -105,12 +105,13 @@ impl Point {
         }
     }
 
-    /// Reads the plan once. Returns a flag for each record of the point, which is true if it is compacted.
-    fn find_compacted(&mut self) -> Result<Vec<bool>> {
+    /// Reads the plan once. Returns the records of the point that are compacted.
+    fn find_compacted(&mut self) -> Result<CompactedRecords> {
         let mut replay = self.replay.clone();
         let mut records = CompactedRecords::default();
         let scheduled = (Table::Meta as u8, Bytes::from(SCHEDULED));
         while let Some(page) = self.runtime.block_on(self.preview.next())? {
+            (self.check_memory)()?;
             for (key, value) in page.into_iter().filter_map(|entry| replay.apply(entry)) {
                 let key = RevKey::decode(&key)?;
                 records.add(key, &decode_pair(key, &value)?.key);
@@ -119,7 +120,47 @@ impl Point {
                 records.compact(RevKey::decode(revision)?.revision().main);
             }
         }
-        Ok(records.finish())
+        Ok(records)
+    }
+
+    /// Reads the point as a restore does, but writes nothing. Returns the `HashKV` that its store would have, or
+    /// `None` if it is compacted at another revision than `own`, the member's hash.
+    ///
+    /// Of the compacted records the hash counts the last put of each key. Without keys it counts those that the
+    /// compaction has left. In both cases it omits a key that the deciding revision has deleted and put again.
+    pub(super) fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
+        let compacted = own.compact_revision;
+        let mut records = self.find_compacted()?;
+        let deciding = if own.has_keys {
+            records.keep_latest();
+            self.revision
+        } else {
+            records.compact(compacted);
+            compacted
+        };
+        let mut removed = records.finish().into_iter();
+        let mut deleted = BTreeSet::new();
+        let mut hash = crc32c::crc32c(b"key");
+        while let Some(page) = self.runtime.block_on(self.pages.next())? {
+            (self.check_memory)()?;
+            for (key, value) in page.into_iter().filter_map(|it| self.replay.apply(it)) {
+                let key = RevKey::decode(&key)?;
+                let revision = key.revision().main;
+                let mut is_visible = removed.next() == Some(false) && !key.is_tombstone();
+                if revision == deciding && revision <= compacted {
+                    let name = decode_pair(key, &value)?.key.to_vec();
+                    is_visible &= !deleted.contains(&name);
+                    deleted.extend(key.is_tombstone().then_some(name));
+                }
+                if is_visible || revision > compacted {
+                    hash = crc32c::crc32c_append(hash, key.as_bytes());
+                    hash = crc32c::crc32c_append(hash, &value);
+                }
+            }
+        }
+        let mut copied = Copied::default();
+        self.add_tables(&mut copied, &mut Entries::new())?;
+        Ok((copied.scheduled.max(copied.finished).unwrap_or(-1) == compacted).then_some(hash))
     }
 
     fn warnings(&self) -> Vec<String> {
@@ -206,14 +247,13 @@ impl Source for &mut Point {
     fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
         let mut copied = Copied::default();
         let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
-        let mut is_compacted = self.find_compacted()?.into_iter();
+        let mut is_compacted = self.find_compacted()?.finish().into_iter();
         while let Some(page) = self.runtime.block_on(self.pages.next())? {
             let records: Vec<_> = page
                 .into_iter()
                 .filter_map(|entry| self.replay.apply(entry))
                 .filter(|_| is_compacted.next() != Some(true))
                 .collect();
-            (self.check_room)(records.iter().map(|(_, value)| value.len() as u64).sum())?;
             for (key, value) in records {
                 let key = RevKey::decode(&key)?;
                 // The record of a deletion has no lease.

@@ -1,31 +1,33 @@
 //! Verifies the continuous backup.
 //!
-//! A verification rebuilds this member's current state from the backup, in a folder beside the data, and
+//! A verification replays the backup up to this member's current state, without writing it, and
 //! compares its `HashKV` and its leases, users, roles and alarms. Then it reads the other segments for their
 //! checksums: all that are new since the last verification, and a share of the older ones.
 
 use std::collections::HashSet;
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
-use kvd_mvcc::{EngineKind, HashKv, Position, Store, Table};
+use kvd_mvcc::{HashKv, Store, Table};
 
 use super::point::Point;
 use super::upload;
 use super::uploader::{LISTED_LATE, Uploader, head};
 use crate::datadir::directories::remove;
-use crate::datadir::snapshot::Import;
-use crate::datadir::space::{Room, Space};
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
+use crate::replica::context::MemberContext;
 use crate::replica::off_thread::blocking;
 
 /// Number of tries to find a state that can be compared.
 const ATTEMPTS: usize = 3;
-/// The folder in the member's directory. It exists only during a verification.
+/// Time for which a verification waits for memory, and between two looks.
+const MEMORY_WAIT: Duration = Duration::from_secs(3);
+const MEMORY_PAUSE: Duration = Duration::from_millis(100);
+/// The folder in the member's directory that a killed verification of 0.2.0 has left.
 const FOLDER: &str = "proof";
 /// The tables that are compared.
 const TABLES: [Table; 7] = [
@@ -120,7 +122,7 @@ pub(super) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     }
 }
 
-/// Tells all members that this one's disk has stopped a verification. A new full backup would not help.
+/// Tells all members that this one's disk or memory has stopped a verification. A full backup would not help.
 async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
     let noted = uploader.change(|current| {
         Some(BackupState {
@@ -132,28 +134,23 @@ async fn note_own_failure(uploader: &Uploader, error: &Error) -> Result<()> {
     noted.await.map(drop)
 }
 
-fn no_room(
-    Room {
-        path,
-        free,
-        reserve,
-    }: Room,
-    needed: u64,
-) -> Error {
-    let text = format!(
-        "a verification needs {needed} free bytes beside the data and twice the reserve of {reserve}, and the \
-         disk has {free}: free some space, or enlarge it"
-    );
-    let source = io::Error::new(io::ErrorKind::StorageFull, text);
-    Error::Io { path, source }
-}
-
-/// Stops a verification half a reserve before puts would fail. Other writers may have taken its room.
-fn check_room(space: &Space, bytes: u64) -> Result<()> {
-    match space.lacks_for_copy(bytes) {
-        Some(room) if room.free < bytes + room.reserve * 3 / 2 => Err(no_room(room, bytes)),
-        _ => Ok(()),
+/// Stops a verification while the process stays above its memory limit. Blocks.
+fn check_memory(member: &MemberContext) -> Result<()> {
+    let started = Instant::now();
+    while member.budget.is_exceeded() {
+        if started.elapsed() > MEMORY_WAIT {
+            let text = format!(
+                "a verification does not fit into --memory-limit={}: give the member more memory",
+                member.config.memory_limit
+            );
+            return Err(Error::Io {
+                path: member.config.member_dir(),
+                source: io::Error::new(io::ErrorKind::OutOfMemory, text),
+            });
+        }
+        std::thread::sleep(MEMORY_PAUSE);
     }
+    Ok(())
 }
 
 /// Returns true for an error that says nothing about the backup, such as an outage.
@@ -235,14 +232,8 @@ async fn rebuild(
     checkpoint: &Checkpoint,
 ) -> Result<Option<Plan>> {
     let member = Arc::clone(&uploader.member);
-    let folder = member.config.member_dir().join(FOLDER);
-    // A process that was killed has left it.
-    let leftover = folder.clone();
+    let leftover = member.config.member_dir().join(FOLDER);
     blocking(move || remove(&leftover)).await?;
-    let needed = member.store.size_in_use();
-    if let Some(room) = member.space.lacks_for_copy(needed) {
-        return Err(no_room(room, needed));
-    }
     let catalog = Catalog::read(&uploader.repository, &state.history).await?;
     let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
     let index = state.index.min(checkpoint.index);
@@ -263,14 +254,11 @@ async fn rebuild(
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
-    let _room = member.space.copying(needed);
     let (sink, checkpoint) = (uploader.sink(&state.history), checkpoint.clone());
     blocking(move || {
         let mut point = Point::new(&sink.repository, &sink.history, &plan, sink.runtime);
-        point.check_room = Box::new(move |bytes| check_room(&member.space, bytes));
-        let compared = compare(point, &checkpoint, &folder);
-        remove(&folder)?;
-        Ok(compared?.then_some(plan))
+        point.check_memory = Box::new(move || check_memory(&member));
+        Ok(compare(point, &checkpoint)?.then_some(plan))
     })
     .await
 }
@@ -278,28 +266,21 @@ async fn rebuild(
 /// Returns true if `point` has the state of `checkpoint`, and false if it has another moment.
 ///
 /// Errors: [`Error::Backup`] if they differ.
-fn compare(mut point: Point, checkpoint: &Checkpoint, folder: &Path) -> Result<bool> {
+fn compare(mut point: Point, checkpoint: &Checkpoint) -> Result<bool> {
     point.replay.stop_at(checkpoint.index);
-    let import = Import {
-        bump_revision: 0,
-        engine: EngineKind::default(),
-    };
-    import.run(&mut &mut point, folder, Vec::new(), Position::default())?;
-    let hash = kvd_mvcc::hash_files(folder, checkpoint.revision)?;
-    if point.replay.tables_of.is_some() || hash.compact_revision != checkpoint.hash.compact_revision
-    {
+    let (Some(hash), None) = (point.hash(checkpoint.hash)?, point.replay.tables_of) else {
         return Ok(false);
-    }
+    };
     let differs = |what: String| {
         Error::Backup(format!(
             "the backup differs from this member at revision {}: {what}",
             checkpoint.revision
         ))
     };
-    if hash.hash != checkpoint.hash.hash {
+    if hash != checkpoint.hash.hash {
         return Err(differs(format!(
-            "HashKV is {:08x} instead of {:08x}",
-            hash.hash, checkpoint.hash.hash
+            "HashKV is {hash:08x} instead of {:08x}",
+            checkpoint.hash.hash
         )));
     }
     for table in TABLES {
