@@ -1,5 +1,6 @@
 //! A destination with backups: its URL, its objects and the key.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use crate::objects::Objects;
 
 /// Number of objects in one request that removes them. It is the limit of S3.
 const DELETE_BATCH: usize = 1000;
+/// The folder beside the histories with an empty object `OWNER/HISTORY` for each that has an owner.
+const OWNERS: &str = "owners";
 
 /// A checked URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,6 +133,27 @@ impl Repository {
         names.retain(|name| is_history(name));
         names.sort();
         Ok(names)
+    }
+
+    /// Notes that a history belongs to the installation `owner`.
+    ///
+    /// Errors: [`Error::Store`].
+    pub async fn set_owner(&self, history: &str, owner: &str) -> Result<()> {
+        let name = format!("{OWNERS}/{owner}/{history}");
+        self.objects.put(&name, Bytes::new()).await
+    }
+
+    /// Returns the last owner of each history that has one.
+    ///
+    /// Errors: [`Error::Store`].
+    pub async fn owners(&self) -> Result<HashMap<String, String>> {
+        let mut objects = self.objects.list(OWNERS).await?;
+        objects.sort_by_key(|object| object.written);
+        let owners = objects.iter().filter_map(|object| {
+            let mut parts = object.name.rsplit('/').map(str::to_owned);
+            parts.next().zip(parts.next())
+        });
+        Ok(owners.collect())
     }
 
     /// Notes in a history that a segment is lost or damaged.

@@ -44,6 +44,14 @@ pub async fn restore_alone(
     restore(recovery, config).await
 }
 
+/// Runs `--restore-dry-run`. Blocks.
+///
+/// Errors: those that the restore would have.
+pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
+    let recovery = recovery.context("--restore-dry-run needs --restore-from")?;
+    recovery.rehearse().context("--restore-from")
+}
+
 /// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
 async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
     let (sender, mut calls) = mpsc::channel(1);

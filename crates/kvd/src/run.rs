@@ -65,6 +65,9 @@ pub enum Exit {
 ///
 /// Errors: the member cannot start, or cannot continue.
 pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
+    if settings.restore_dry_run {
+        return crate::recovery::rehearse(settings.recovery.as_ref()).map(|()| Exit::Stop);
+    }
     if settings.memory_mlock {
         memory::lock()?;
     }

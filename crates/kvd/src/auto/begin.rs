@@ -32,6 +32,8 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 const JOIN_LIMIT: Duration = Duration::from_secs(10);
 /// Time between two rounds.
 const PAUSE: Duration = Duration::from_millis(300);
+/// Time between two tries to read the backup.
+const BACKUP_PAUSE: Duration = Duration::from_secs(3);
 /// Time between two reads of the wanted number of members.
 const DESIRED_PAUSE: Duration = Duration::from_secs(2);
 
@@ -158,29 +160,10 @@ impl<'a> Bootstrapper<'a> {
                         .set_answer(|answer| answer.promise = Some(promise));
                     continue;
                 }
-                Step::Start(promise) if self.restores(&round) => match promise.founders.first() {
-                    Some(first) if *first != this_disk.founder => {
-                        let why = format!("waiting for {} to restore the backup", first.name);
-                        self.board.set_phase(Phase::Waiting, &why);
-                    }
-                    _ => {
-                        self.board.set_phase(
-                            Phase::Waiting,
-                            "all founders are empty: restoring the backup",
-                        );
-                        return Ok(Bootstrapped::Restorer(promise));
-                    }
-                },
                 Step::Start(promise) => {
-                    if self.disk.promise().as_ref() != Some(&promise) {
-                        self.disk.set_promise(&promise)?;
+                    if let Some(began) = self.found(promise, &round).await? {
+                        return Ok(began);
                     }
-                    tracing::info!(
-                        epoch = promise.epoch,
-                        founders = ?names(&promise),
-                        "all founders have promised: starting the cluster"
-                    );
-                    return Ok(Bootstrapped::Founders(promise));
                 }
                 Step::Join { cluster_id, leader } => {
                     let peers = peers(&round, &cluster_id);
@@ -193,13 +176,52 @@ impl<'a> Bootstrapper<'a> {
         }
     }
 
-    /// Returns true if the founders begin from a backup. They do not if one of them has started without it.
-    fn restores(&self, round: &Round) -> bool {
+    /// Begins the cluster that all founders have promised. Returns `None` if this member must wait.
+    ///
+    /// The first founder alone looks at the backup. The others join it, or start when it has started empty.
+    async fn found(&self, promise: Promise, round: &Round) -> anyhow::Result<Option<Bootstrapped>> {
+        if let Some(recovery) = &self.settings.recovery
+            && !self.has_any_started(round)
+        {
+            if let Some(first) = promise.founders.first()
+                && *first != self.this_member().founder
+            {
+                let why = format!("waiting for {} to restore the backup", first.name);
+                self.board.set_phase(Phase::Waiting, &why);
+                return Ok(None);
+            }
+            match recovery.is_needed().await {
+                Ok(true) => {
+                    let why = "all founders are empty: restoring the backup";
+                    self.board.set_phase(Phase::Waiting, why);
+                    return Ok(Some(Bootstrapped::Restorer(promise)));
+                }
+                Ok(false) => tracing::info!("the backup has no history of this --backup-owner"),
+                Err(error) => {
+                    let why = format!("the backup may have this cluster's data: {error}");
+                    self.board.set_phase(Phase::Refused, &why);
+                    tokio::time::sleep(BACKUP_PAUSE).await;
+                    return Ok(None);
+                }
+            }
+        }
+        if self.disk.promise().as_ref() != Some(&promise) {
+            self.disk.set_promise(&promise)?;
+        }
+        tracing::info!(
+            epoch = promise.epoch,
+            founders = ?names(&promise),
+            "all founders have promised: starting the cluster"
+        );
+        Ok(Some(Bootstrapped::Founders(promise)))
+    }
+
+    fn has_any_started(&self, round: &Round) -> bool {
         let token = &self.settings.member.initial_cluster_token;
         let has_started = |(_, answer): &(String, PeerIdentity)| {
             answer.token == *token && answer.started.is_some()
         };
-        self.settings.recovery.is_some() && !round.answers.iter().any(has_started)
+        round.answers.iter().any(has_started)
     }
 
     /// Waits while the data seems to belong to another cluster: members of the same set answer, all

@@ -335,6 +335,13 @@ pub(super) const FLAGS: &[Flag] = &[
         "Maximum number of bytes uploaded a second (0 means no limit)."),
     row(Own, "backup-key-file", Text, "", Works,
         "File with keys of the backup, each a line of 64 hexadecimal digits. The first one encrypts."),
+    row(Own, "backup-owner", Text, "", Works,
+        "Name of this installation, which marks its histories in --backup-to."),
+    row(Own, "restore-own-backup", Bool, "false", Works,
+        "With autopilot: a new cluster restores the history of --backup-owner from --backup-to, and starts \
+         empty only if there is none. --restore-from takes precedence."),
+    row(Own, "restore-dry-run", Bool, "false", Works,
+        "Read all that --restore-from would restore, and exit. Writes nothing."),
     row(Own, "restore-from", Text, "", Works,
         "Continuous backup that a new cluster restores at its first start. Ignored afterwards. The same \
          for all members."),

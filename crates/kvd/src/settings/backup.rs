@@ -24,6 +24,7 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     Ok(Some(Settings {
         to,
         repository,
+        owner: owner(read)?,
         interval: read.duration_above_zero("backup-interval")?,
         keep: read.positive_duration("backup-keep")?,
         verify_interval: read.positive_duration("backup-verify-interval")?,
@@ -31,7 +32,32 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     }))
 }
 
-/// Reads the flags of a restore at the first start. Returns `None` without `--restore-from`.
+/// Reads `--backup-owner`, which becomes the name of a folder.
+fn owner(read: &Reader<'_>) -> Result<Option<String>> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    match read.non_empty("backup-owner") {
+        Some(name) if name.len() > 200 || name.starts_with('.') || !name.chars().all(is_plain) => {
+            Err(unusable(format!(
+                "--backup-owner {name:?}: use up to 200 letters, digits, '.', '_' and '-', and no '.' at the start"
+            )))
+        }
+        name => Ok(name),
+    }
+}
+
+/// Returns the destination and the owner of `--restore-own-backup`, or `None` if it does not act.
+fn own_backup(read: &Reader<'_>) -> Result<Option<(String, String)>> {
+    if !read.bool("restore-own-backup") || read.non_empty("restore-from").is_some() {
+        return Ok(None);
+    }
+    let own = read.non_empty("backup-to").zip(owner(read)?);
+    if own.is_none() || read.text("initial-cluster-state") != "auto" {
+        return Err(unusable("--restore-own-backup needs --backup-to, --backup-owner and --initial-cluster-state=auto".to_owned()));
+    }
+    Ok(own)
+}
+
+/// Reads the flags of a restore at the first start. Returns `None` if they ask for none.
 ///
 /// Errors: the URL or the point cannot be used, or a member without data has a choice and no URL.
 pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Recovery>> {
@@ -42,7 +68,9 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         ("at", read.non_empty("restore-at")),
         ("revision", revision.map(|revision| revision.to_string())),
     ];
-    let Some(url) = read.non_empty("restore-from") else {
+    let has_choice = choices.iter().any(|(_, value)| value.is_some());
+    let (own_url, owner) = own_backup(read)?.filter(|_| !has_choice).unzip();
+    let Some(url) = read.non_empty("restore-from").or(own_url) else {
         return match choices.iter().find(|(_, value)| value.is_some()) {
             Some((name, _)) if !member.member_dir().join("identity").exists() => {
                 Err(unusable(format!(
@@ -70,6 +98,7 @@ pub(super) fn recovery(read: &Reader<'_>, member: &Config) -> Result<Option<Reco
         .into_iter()
         .filter_map(|(name, value)| Some(format!("{name}={}", value?)));
     Ok(Some(Recovery {
+        owner,
         choice: Vec::from_iter(given).join(" "),
         // `read` above reports a wrong URL.
         backup_to: read

@@ -39,6 +39,7 @@ pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
     let (keepalive_interval, keepalive_timeout) = keepalive(&read)?;
     let mut settings = Settings {
         recovery: super::backup::recovery(&read, &member)?,
+        restore_dry_run: read.bool("restore-dry-run"),
         member,
         quota_is_auto: read.text("quota-backend-bytes") == crate::flags::value::AUTO,
         root_password: None,

@@ -27,6 +27,8 @@ pub struct Settings {
     pub root_password: Option<Secret>,
     /// The backup that a new cluster restores.
     pub recovery: Option<kvd_server::features::backup::Recovery>,
+    /// `--restore-dry-run`.
+    pub restore_dry_run: bool,
     /// The settings of the features. Those of autopilot are filled in when the member starts.
     pub features: kvd_server::features::Settings,
     /// `--memory-mlock`.

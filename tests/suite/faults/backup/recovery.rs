@@ -59,6 +59,8 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
         Ok(())
     })
     .await?;
+    put(&cluster.members[0], "a", "passed over", 0).await?;
+    wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].kill()?;
     fs::remove_dir_all(cluster.members[0].data_dir())?;
     cluster.members[0].add_arguments(&[&flags[0], &flags[1]]);
@@ -84,6 +86,28 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     cluster.members[0].add_arguments(&["--restore-history="]);
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "newer\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_reads_the_backup_even_without_system_cas_and_writes_nothing() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    lose_cluster(&bucket).await?;
+    let folder = tempfile::tempdir()?;
+    let dry_run = |flags: &str| {
+        let line = format!("SSL_CERT_FILE=/dev/null SSL_CERT_DIR=. kvd --restore-dry-run {flags}");
+        printed::succeed(
+            printed::shell(&line)?
+                .envs(bucket.variables())
+                .current_dir(&folder),
+        )
+    };
+    let from = format!("--restore-from={URL}");
+    dry_run(&from)?;
+    ensure!(dry_run("").is_err() && dry_run(&format!("{from}-misspelt")).is_err());
+    ensure!(dry_run(&format!("{from} --restore-revision=99")).is_err());
+    bucket.change(|objects| objects.values_mut().for_each(|body| body.truncate(9)));
+    ensure!(dry_run(&from).is_err() && fs::read_dir(&folder)?.count() == 0);
     Ok(())
 }
 

@@ -18,6 +18,8 @@ pub struct Settings {
     pub to: Location,
     /// The objects at that URL, with the keys.
     pub repository: Repository,
+    /// The name of the installation, which marks its histories.
+    pub owner: Option<String>,
     /// Longest time until a change is in the backup.
     pub interval: Duration,
     /// Time for which every moment can be restored. `None` keeps everything.

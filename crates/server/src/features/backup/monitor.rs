@@ -50,6 +50,8 @@ struct Monitor<'a> {
     newest: Option<(i64, Instant)>,
     ancestors: Ancestors,
     warned: Option<Instant>,
+    /// True once this process has marked the history, which may be older than `--backup-owner`.
+    has_set_owner: bool,
 }
 
 impl Uploader {
@@ -92,6 +94,7 @@ impl<'a> Monitor<'a> {
                 answer_time.as_secs().cast_signed(),
             ),
             warned: None,
+            has_set_owner: false,
         }
     }
 
@@ -126,6 +129,7 @@ impl<'a> Monitor<'a> {
             .as_ref()
             .map_or(0, |catalog| catalog.segments().len());
         self.publish(epoch, head, audit, segments);
+        self.set_owner().await;
         if let Ok(catalog) = &catalog
             && let Err(error) = self
                 .uploader
@@ -154,6 +158,15 @@ impl<'a> Monitor<'a> {
             // This is no failure of the backup: a bucket may keep objects for a time.
             tracing::warn!(%error, "expired objects of the backup cannot be removed; trying again");
             self.warned = Some(Instant::now());
+        }
+    }
+
+    async fn set_owner(&mut self) {
+        if !self.has_set_owner {
+            match self.uploader.set_owner(self.auditor.history()).await {
+                Ok(()) => self.has_set_owner = true,
+                Err(error) => tracing::warn!(%error, "cannot note --backup-owner; trying again"),
+            }
         }
     }
 

@@ -61,6 +61,24 @@ pub(super) fn restore_chosen(
     Ok(restored)
 }
 
+/// Reads all objects that the restore of a point needs. Blocks. The output is as in [`restore`].
+pub(super) fn rehearse(
+    history: &History,
+    target: Target,
+    runtime: &Handle,
+) -> Result<Restored<Tables>> {
+    history.restore(target, runtime, cause, |plan| {
+        let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
+        while let Some(page) = runtime.block_on(point.pages.next())? {
+            for (key, value) in page.into_iter().filter_map(|it| point.replay.apply(it)) {
+                decode_pair(RevKey::decode(&key)?, &value)?;
+            }
+        }
+        point.add_tables(&mut Copied::default(), &mut Entries::new())?;
+        Ok(point.replay.tables)
+    })
+}
+
 fn cause(error: &Error) -> Option<&kvd_backup::Error> {
     match error {
         Error::Repository(error) => Some(error),

@@ -51,8 +51,13 @@ impl Uploader {
         // A name is a time and a random number.
         let is_earlier =
             |name: &String| name != own && name.split('Z').next() <= own.split('Z').next();
+        let mut names = Vec::from_iter(names.into_iter().filter(is_earlier));
+        if let Some(owner) = self.settings.owner.as_ref().filter(|_| !names.is_empty()) {
+            let owners = self.repository.owners().await?;
+            names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
+        }
         let mut earlier = Vec::new();
-        for name in names.into_iter().filter(is_earlier) {
+        for name in names {
             earlier.push(Summary::read(&self.settings.to, &self.repository, name).await?);
         }
         earlier.retain(|history| history.has_full);

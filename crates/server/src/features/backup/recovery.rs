@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_backup::{Choice, History, Keyring, Location, Repository, Tables, Target};
 use kvd_mvcc::Table;
@@ -28,6 +29,8 @@ const WAL_STAGING: &str = "restoring-log";
 pub struct Recovery {
     /// The destination of the backup.
     pub from: Location,
+    /// With `--restore-own-backup`, the only owner whose histories count.
+    pub owner: Option<String>,
     /// The file with its keys.
     pub key_file: Option<PathBuf>,
     /// Accepts unencrypted objects although there is a key.
@@ -98,19 +101,58 @@ impl Recovery {
         kvd_api::directory::sync(&config.data_dir).map_err(io_at(&config.data_dir))
     }
 
+    /// Chooses and reads as the restore of a whole cluster does, but writes nothing. Blocks.
+    ///
+    /// Errors: those that the restore would have.
+    pub fn rehearse(&self) -> Result<()> {
+        let runtime = runtime()?;
+        let (history, _) = runtime.block_on(self.open())?;
+        let point =
+            point::rehearse(&history, self.target, runtime.handle()).map_err(with_own_flags)?;
+        refuse_without_root(&point.output)?;
+        for note in &point.warnings {
+            tracing::warn!(note, "a note about the state");
+        }
+        tracing::info!(
+            history = history.name,
+            revision = point.revision,
+            "the backup can be restored"
+        );
+        Ok(())
+    }
+
+    /// Returns false if only the histories of an owner count, and it has none.
+    ///
+    /// Errors: the destination cannot be read, or the owner has several histories.
+    pub fn is_needed(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async {
+            if self.owner.is_none() {
+                return Ok(true);
+            }
+            let mut histories = succession::summaries(&self.from, &self.repository()?).await?;
+            histories.retain(|history| history.owner == self.owner);
+            Ok(succession::choose_own(&histories)?.is_some())
+        })
+    }
+
+    fn repository(&self) -> Result<Repository> {
+        let keys = Keyring::read(&self.key_file)?.allow_unencrypted(self.allows_unencrypted);
+        Ok(Repository::new(self.from.open()?, keys))
+    }
+
     fn restore(&self, config: &Config, restore: &Restore) -> Result<()> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build();
-        let runtime =
-            runtime.map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))?;
+        let runtime = runtime()?;
         let (history, highest) = runtime.block_on(self.open())?;
+        let mut restore = restore.clone();
+        if self.owner.is_some() && highest <= 1 {
+            // The cluster stays new, so that a root password acts if the backup has ended before it did.
+            restore.bump_revision = 0;
+        }
         tracing::info!(from = %self.from, history = history.name, "restoring the backup");
         let restored = point::restore_chosen(
             &history,
             self.target,
-            restore,
+            &restore,
             runtime.handle(),
             &self.choice,
             highest,
@@ -125,7 +167,7 @@ impl Recovery {
         }
         tracing::info!(
             revision = restored.revision,
-            bump = self.bump_revision,
+            bump = restore.bump_revision,
             "restored the backup"
         );
         Ok(())
@@ -134,10 +176,16 @@ impl Recovery {
     /// Opens the chosen history, or for the newest state the one that has replaced the others. Also returns
     /// the highest revision of all histories, which clients may have seen.
     async fn open(&self) -> Result<(History, i64)> {
-        let keys = Keyring::read(&self.key_file)?.allow_unencrypted(self.allows_unencrypted);
-        let repository = Repository::new(self.from.open()?, keys.clone());
+        let repository = self.repository()?;
+        let keys = repository.keys().clone();
         let mut histories = succession::summaries(&self.from, &repository).await?;
-        let newest = succession::newest(&histories).filter(|_| self.target == Target::Newest);
+        let newest = if self.owner.is_some() {
+            histories.retain(|history| history.owner == self.owner);
+            let gone = || Error::Config("the history of this --backup-owner is gone".to_owned());
+            Some(succession::choose_own(&histories)?.ok_or_else(gone)?)
+        } else {
+            succession::newest(&histories).filter(|_| self.target == Target::Newest)
+        };
         let choice = Choice {
             history: self.history.as_deref().or(newest),
             branch: self.branch.as_deref(),
@@ -170,6 +218,14 @@ impl Recovery {
         let highest = histories.iter().map(|history| history.revision).max();
         Ok((history, highest.unwrap_or(0)))
     }
+}
+
+fn runtime() -> Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))
 }
 
 /// Adds the reasons why histories cannot be read to the question for one. The key may be wrong.

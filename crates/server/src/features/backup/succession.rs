@@ -2,6 +2,9 @@
 //!
 //! A restored store names its *ancestors*: the histories that it came from, each with the flags that chose
 //! the point. So each backup tells which histories it continues.
+//!
+//! A restore has *passed over* the other histories that had ended by then. They stay, but are no candidates of
+//! later restores. That does not hold for the histories of another *owner*, which only share the destination.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -12,13 +15,15 @@ use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, 
 use kvd_mvcc::Table;
 
 use crate::error::{Error, Result};
-use crate::state::apply::RESTORED_FROM;
+use crate::state::apply::{FORCED, RESTORED_FROM};
 
 /// The facts about a history that decide the choice.
 #[derive(Debug)]
 pub(super) struct Summary {
     destination: Location,
     pub(super) name: String,
+    /// The `--backup-owner` of its cluster.
+    pub(super) owner: Option<String>,
     /// The times of its oldest and its newest segment, by the clock of the destination.
     first_written: i64,
     last_written: i64,
@@ -38,7 +43,14 @@ impl Summary {
         self.revision > 1 && (is_successor || self.first_written > since)
     }
 
-    /// Reads the summary of a history.
+    fn has_passed_over(&self, other: &Summary) -> bool {
+        self.ancestors.values().any(|flags| flags != FORCED)
+            && self.name != other.name
+            && !other.ancestors.contains_key(&self.name)
+            && (other.owner.is_none() || other.owner == self.owner)
+    }
+
+    /// Reads the summary of a history, without its owner.
     ///
     /// Errors: the destination does not answer.
     pub(super) async fn read(
@@ -65,6 +77,7 @@ impl Summary {
         Ok(Summary {
             destination: destination.clone(),
             name,
+            owner: None,
             first_written: segments().map(|stored| stored.written).min().unwrap_or(0),
             last_written: catalog.last_written().unwrap_or(0),
             revision: segments()
@@ -109,18 +122,24 @@ pub(super) async fn summaries(
     repository: &Repository,
 ) -> Result<Vec<Summary>> {
     let mut summaries = Vec::new();
-    for name in repository.histories().await? {
-        summaries.push(Summary::read(destination, repository, name).await?);
+    let names = repository.histories().await?;
+    let mut owners = repository.owners().await?;
+    for name in names {
+        summaries.push(Summary {
+            owner: owners.remove(&name),
+            ..Summary::read(destination, repository, name).await?
+        });
     }
     Ok(summaries)
 }
 
-/// Returns the histories that have keys and that no other one has replaced. A history that went on after the
-/// restore was copied, not replaced.
+/// Returns the histories that have keys and that no other one has replaced or passed over. A history that went
+/// on after the restore is neither.
 pub(super) fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     let is_replaced = |old: &Summary| {
         let replaces = |new: &Summary| {
-            new.ancestors.contains_key(&old.name) && new.first_written >= old.last_written
+            (new.ancestors.contains_key(&old.name) || new.has_passed_over(old))
+                && new.first_written >= old.last_written
         };
         histories.iter().any(replaces)
     };
@@ -134,6 +153,23 @@ pub(super) fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
     let only = current.next().filter(|_| current.next().is_none())?;
     Some(&only.name)
+}
+
+/// Returns the history that an installation continues, of its `own`. Returns `None` if none has any data.
+///
+/// Errors: [`Error::Config`] if several have keys, and none has replaced the others.
+pub(super) fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
+    if own.iter().all(|history| history.revision <= 1) {
+        // A history without keys may have users.
+        return Ok(own.iter().rfind(|it| it.has_full).map(|it| &*it.name));
+    }
+    newest(own).map(Some).ok_or_else(|| {
+        Error::Config(format!(
+            "this --backup-owner has several histories. Choose one with --restore-from and --restore-history, \
+             or with deploy/k8s/restore-cluster.sh: {}",
+            Vec::from_iter(own.iter().map(Summary::to_string)).join("; ")
+        ))
+    })
 }
 
 /// Checks that no unreadable history has begun after the chosen one, because the flags in `choice` may have

@@ -115,6 +115,14 @@ impl Uploader {
             .map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
     }
 
+    /// Marks a history with the name of the installation, if it has one.
+    pub(super) async fn set_owner(&self, history: &str) -> Result<()> {
+        if let Some(owner) = &self.settings.owner {
+            self.repository.set_owner(history, owner).await?;
+        }
+        Ok(())
+    }
+
     pub(super) fn sink(&self, history: &str) -> Sink {
         Sink {
             repository: self.repository.clone(),
@@ -269,6 +277,7 @@ impl Uploader {
             true => (Repository::new_history(), 0),
             false => (before.history.clone(), before.link),
         };
+        self.set_owner(&history).await?;
         let full = self.begin_full(before, parent).await?;
         let (segment, own_id) = (full.segment, self.member.member_id);
         let begun = history.clone();
