@@ -30,9 +30,8 @@ size=$((10#$size))
 [ "$size" -le 7 ] || refuse "$size members are too many: each write waits for a majority, 7 at most"
 [ $((size % 2)) -eq 1 ] ||
   refuse "$size is even: it survives no more losses than $((size - 1)) members do, and costs more"
-namespace=${NAMESPACE:-kvd}
-[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] ||
-  refuse "'$namespace' is no name of a namespace"
+STATEFULSET=etcd
+. "$here/pods.sh"
 for component in "$@"; do
   [[ $component =~ ^[a-z0-9-]+$ ]] && [ -f "$here/components/$component/kustomization.yaml" ] ||
     refuse "there is no component '$component': $(cd "$here/components" && echo *)"
@@ -58,6 +57,11 @@ replicas:
   - name: etcd
     count: $size
 YAML
+  if [[ " $* " == *" cert-manager "* && $namespace != kvd ]]; then
+    printf 'patches:\n  - target: {kind: Certificate, name: etcd-server}\n    patch: |\n'
+    printf '      - {op: add, path: /spec/dnsNames/-, value: "%s"}\n' \
+      "etcd-client.$namespace"{,.svc,.svc.cluster.local} "*.etcd.$namespace.svc"{,.cluster.local}
+  fi
   if [ -n "${IMAGE:-}" ]; then
     # The last colon after the last slash parts the tag from the name.
     name=$IMAGE
@@ -94,7 +98,11 @@ elif [ "$disks" -gt 0 ]; then
   echo "using the $disks disks that exist, with their data"
 fi
 
+# A member that was removed exits once and joins again. Pods that fail already may be what this run repairs.
+fatal='CrashLoopBackOff|InvalidImageName'
+excused=$(failed_pods)
+
 # SIZE counts, also after a kubectl scale.
 kubectl apply --server-side --force-conflicts --kustomize "$folder"
-kubectl rollout status statefulset/etcd --namespace "$namespace" --timeout "${TIMEOUT:-10m}"
+watch_pods rollout status statefulset/etcd --timeout "${TIMEOUT:-10m}"
 echo "$size members are ready in $namespace: kubectl -n $namespace exec etcd-0 -- kvctl member list"

@@ -5,23 +5,17 @@
 #
 # It starts POD once with --force-new-cluster, and the other pods join it. It deletes no claim, and refuses while
 # another claim may have data: two members with their old data would be a second cluster. It works on the manifests
-# and on the chart, and can run again. NAMESPACE (kvd) and TIMEOUT (30m) set others.
+# and on the chart, and can run again. NAMESPACE (kvd), STATEFULSET (etcd) and TIMEOUT (30m) set others.
 # Without --force, it also refuses unless kvctl doctor finds that POD has all writes of the backup.
 set -euo pipefail
 
-fail() {
-  echo "recover-quorum.sh: $1" >&2
-  exit "${2:-1}"
-}
+. "$(dirname "$0")/pods.sh"
 
 force=
 if [ "${1:-}" = --force ]; then force=yes && shift; fi
-[[ $# = 1 && $1 =~ ^etcd-(0|[1-9][0-9]*)$ ]] || fail "usage: recover-quorum.sh [--force] POD, such as etcd-0" 2
+[[ $# = 1 && $1 =~ ^$set-(0|[1-9][0-9]*)$ ]] || fail "usage: recover-quorum.sh [--force] POD, such as etcd-0" 2
 survivor=$1
-namespace=${NAMESPACE:-kvd}
-[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is no name of a namespace" 2
 command -v kubectl >/dev/null || fail "kubectl is missing"
-kube() { kubectl --namespace "$namespace" "$@"; }
 
 # Prints what the disk of a pod has: empty or unknown, or for data forced (the flag has acted), armed or identity.
 disk() {
@@ -31,12 +25,13 @@ disk() {
   ' /var/run/etcd/default.etcd/member 2>/dev/null || echo unknown
 }
 
-# Runs a command until it succeeds. The first argument is the failure after ten minutes.
+# Runs a command until it succeeds. The first argument is the failure after ten minutes, or if a pod fails.
 await() {
   local failure=$1 deadline=$((SECONDS + 600))
   shift
   until "$@" >/dev/null 2>&1; do
-    [ "$SECONDS" -lt "$deadline" ] || fail "$failure: see kubectl -n $namespace describe pods --selector app=etcd"
+    [ "$SECONDS" -lt "$deadline" ] && ! has_failed ||
+      fail "$failure: see kubectl -n $namespace describe pods --selector app=$set"
     sleep 1
   done
 }
@@ -45,14 +40,15 @@ has_disk() { [ "$(disk "$1")" = "$2" ]; }
 
 # Sets the variables of render.sh for the pods that start from now on.
 name_survivor() {
-  kube create configmap etcd-restore --from-literal="SURVIVOR=$1" --from-literal="REPLICAS=$size" \
+  kube create configmap "$set-restore" --from-literal="SURVIVOR=$1" --from-literal="REPLICAS=$size" \
     --dry-run=client --output yaml | kube apply --filename -
 }
 
-facts=$(kube get statefulset etcd --output 'jsonpath={.spec.replicas} {..volumes[?(@.name=="config")].configMap.name}')
+facts=$(kube get statefulset "$set" --output 'jsonpath={.spec.replicas} {..volumes[?(@.name=="config")].configMap.name}')
 size=${facts%% *}
-[ "${survivor#etcd-}" -lt "$size" ] || fail "the StatefulSet has $size replicas, so $survivor does not run: scale it up first"
-[[ $(kube get configmap "${facts#* }" --output yaml) == *SURVIVOR* ]] ||
+[ "${survivor##*-}" -lt "$size" ] || fail "the StatefulSet has $size replicas, so $survivor does not run: scale it up first"
+# The pods of the chart have their files in the template.
+[[ -z ${facts#* } || $(kube get configmap "${facts#* }" --output yaml) == *SURVIVOR* ]] ||
   fail "the StatefulSet is too old for this script: apply the current manifests or chart"
 
 state=$(disk "$survivor")
@@ -60,7 +56,7 @@ state=$(disk "$survivor")
 claims=$(kube get pvc --output 'jsonpath={range .items[*]}{.metadata.name}={.status.phase} {end}')
 [[ " $claims" == *" data-$survivor=Bound"* ]] || fail "$survivor has no volume. Nothing was changed"
 for claim in $claims; do
-  [[ $claim =~ ^data-(etcd-[0-9]+)=Bound$ ]] || continue
+  [[ $claim =~ ^data-($set-[0-9]+)=Bound$ ]] || continue
   pod=${BASH_REMATCH[1]}
   [ "$pod" = "$survivor" ] || has_disk "$pod" empty ||
     fail "$pod has data, or does not run. If it can run with its data, the quorum may return without a loss. Only if its \
@@ -79,9 +75,9 @@ is_newest() {
 $survivor is not known to be the newest copy. To use the backup, save a snapshot of $survivor, and run \
 restore-cluster.sh --force URL. To use $survivor and lose the writes that it lacks, add --force. Nothing was changed"
 
-trap 'kube delete configmap etcd-restore --ignore-not-found' EXIT
+trap 'kube delete configmap "$set-restore" --ignore-not-found' EXIT
 name_survivor none
-pods=$(seq -f 'pod/etcd-%g' 0 $((size - 1)))
+pods=$(seq -f "pod/$set-%g" 0 $((size - 1)))
 for pod in $pods; do
   [ "$pod" = "pod/$survivor" ] || kube delete --ignore-not-found "$pod"
 done
@@ -96,7 +92,7 @@ await "$survivor does not start" has_disk "$survivor" forced
 
 ready() {
   await "$1 is not created" kube get "$1"
-  kube wait --for condition=Ready --timeout "${TIMEOUT:-30m}" "$1" || fail "$2"
+  watch_pods wait --for condition=Ready --timeout "${TIMEOUT:-30m}" "$1" || fail "$2"
 }
 ready "pod/$survivor" "$survivor is not ready: see kubectl -n $namespace logs $survivor --container etcd"
 echo "$survivor takes writes again"

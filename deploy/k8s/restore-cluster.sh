@@ -3,20 +3,19 @@
 #
 #   restore-cluster.sh [--force] URL [--history=NAME] [--at=TIME] [--revision=N] [--branch=ID] [--allow-unencrypted]
 #
-# It deletes the members' claims and pods, and the new pods restore the backup. The choices are those of kvutl
-# restore. It works on the manifests and on the chart, and leaves no setting behind. Without --force, it deletes
-# only a cluster that has started empty beside a backup. NAMESPACE (kvd) and TIMEOUT (30m) set others.
+# It reads the backup with the pods' credentials and key. Only if that works, it deletes the members' claims and pods,
+# and the new pods restore. The choices are those of kvutl restore. It works on the manifests and on the chart, and
+# leaves no setting behind. Without --force, it deletes only a cluster that has started empty beside a backup.
+# NAMESPACE (kvd), STATEFULSET (etcd) and TIMEOUT (30m) set others.
 set -euo pipefail
 
-fail() {
-  echo "restore-cluster.sh: $1" >&2
-  exit "${2:-1}"
-}
+. "$(dirname "$0")/pods.sh"
 
 usage="usage: restore-cluster.sh [--force] URL [--history=NAME] [--at=TIME] [--revision=N] [--branch=ID] [--allow-unencrypted]"
 force=
 url=
 choices=
+flags=()
 for word in "$@"; do
   [[ $word != *[\'$'\n']* ]] || fail "an argument has a quote or a line break; $usage" 2
   case $word in
@@ -36,48 +35,79 @@ for word in "$@"; do
     ;;
   *) fail "'$word' is no backup URL and no option; $usage" 2 ;;
   esac
+  [[ $word == --force || $word != --* ]] || flags+=("--restore-${word#--}")
 done
 [ -n "$url" ] || fail "the URL of the backup is missing; $usage" 2
-namespace=${NAMESPACE:-kvd}
-[[ $namespace =~ ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$ ]] || fail "'$namespace' is no name of a namespace" 2
 command -v kubectl >/dev/null || fail "kubectl is missing"
-kube() { kubectl --namespace "$namespace" "$@"; }
 
-facts=$(kube get statefulset etcd --output 'jsonpath={.spec.replicas} {..initContainers[*].envFrom[*].configMapRef.name}') ||
+facts=$(kube get statefulset "$set" --output 'jsonpath={.spec.replicas} {..initContainers[*].envFrom[*].configMapRef.name}') ||
   fail "install the manifests or the chart first, with the backup's settings and Secrets"
-[[ $facts == *etcd-restore* ]] || fail "the StatefulSet is too old for this script: apply the current manifests or chart"
+[[ $facts == *"$set-restore"* ]] || fail "the StatefulSet is too old for this script: apply the current manifests or chart"
 size=${facts%% *}
 [ "$size" -gt 0 ] || fail "the StatefulSet has no replicas: scale it up first"
 
-claims=$(kube get pvc --output name | grep -E '^persistentvolumeclaim/data-etcd-[0-9]+$' || true)
+claims=$(kube get pvc --output name | grep -E "^persistentvolumeclaim/data-$set-[0-9]+$" || true)
 if [ -z "$force" ] && [ -n "$claims" ]; then
   # kvctl doctor fails when it has a finding.
-  findings=$(kube exec etcd-0 --container etcd -- kvctl doctor 2>&1 || true)
+  findings=$(kube exec "$set-0" --container etcd -- kvctl doctor 2>&1 || true)
   [[ $findings == *"has started empty"* ]] ||
-    fail "kvctl doctor in etcd-0 does not report an empty start beside a backup, so the volumes may have data. Add --force to delete them"
+    fail "kvctl doctor in $set-0 does not report an empty start beside a backup, so the volumes may have data. Add --force to delete them"
 fi
 
-kube create configmap etcd-restore --from-literal="RESTORE=restore-from: '$url'$choices" --dry-run=client --output yaml |
+# Starts a pod like the members', but without their claim, their label and their probes.
+start_planner() {
+  local spec metadata patch path
+  spec=$(kube get statefulset "$set" --output 'jsonpath={.spec.template.spec}')
+  metadata=$(kube get statefulset "$set" --output 'jsonpath={.spec.template.metadata}')
+  add() { patch+=",{\"op\":\"add\",\"path\":\"$1\",\"value\":$2}"; }
+  add /metadata "$metadata"
+  add /metadata/name "\"$planner\""
+  add /metadata/labels/app "\"$planner\""
+  add /spec "$spec"
+  add /spec/volumes/- '{"name":"data","emptyDir":{}}'
+  add /spec/containers/0/command '["sleep","86400"]'
+  add /spec/containers/0/resources/requests '{"cpu":"10m","memory":"64Mi"}'
+  for path in affinity containers/0/{startupProbe,readinessProbe,livenessProbe,lifecycle}; do add "/spec/$path" null; done
+  trap 'kube delete pod "$planner" --ignore-not-found --now >/dev/null' EXIT
+  kube run "$planner" --image unused --override-type json --overrides "[${patch#,}]" -- true
+  kube wait --for condition=Ready --timeout 3m "pod/$planner" ||
+    fail "no pod starts that could read the backup: see kubectl -n $namespace events. Nothing was deleted"
+}
+
+# A member's pod will do unless it is down, or older than the template, whose key may be another.
+planner=$set-0
+current=$(kube get statefulset "$set" --output 'jsonpath={.status.updateRevision}')
+revision=$(kube get "pod/$planner" --ignore-not-found --output 'jsonpath={.metadata.labels.controller-revision-hash}')
+if [ "${revision:-$current}" != "$current" ] || ! kube exec "$planner" --container etcd -- true 2>/dev/null; then
+  planner=$set-restore-plan
+  start_planner
+fi
+# shellcheck disable=SC2016 # for the pod's shell
+kube exec "$planner" --container etcd -- sh -c '
+  setting() { grep -s "^$1:" /run/kvd/kvd.yaml | sed "s/^[^:]*://; s/ #.*//" | xargs; }
+  exec kvd --restore-dry-run --backup-key-file="$(setting backup-key-file)" --backup-to="$(setting backup-to)" "$@"
+' sh --restore-from="$url" ${flags[@]+"${flags[@]}"} || fail "$url cannot be restored as asked. Nothing was deleted"
+
+kube create configmap "$set-restore" --from-literal="RESTORE=restore-from: '$url'$choices" --dry-run=client --output yaml |
   kube apply --filename -
 # shellcheck disable=SC2086 # one word for each claim
 [ -z "$claims" ] || kube delete --wait=false $claims
-pods=$(seq -f 'pod/etcd-%g' 0 $((size - 1)))
+pods=$(seq -f "pod/$set-%g" 0 $((size - 1)))
 # shellcheck disable=SC2086
 kube delete --ignore-not-found $pods
 
 for pod in $pods; do
   until kube get "$pod" >/dev/null 2>&1; do
-    [ $((tries = ${tries:-0} + 1)) -le 120 ] || fail "$pod is not created: see kubectl -n $namespace describe statefulset etcd"
+    [ $((tries = ${tries:-0} + 1)) -le 120 ] || fail "$pod is not created: see kubectl -n $namespace describe statefulset $set"
     sleep 1
   done
 done
-echo "waiting for the restore: kubectl -n $namespace logs etcd-0 --container etcd --follow"
+echo "waiting for the restore: kubectl -n $namespace logs $set-0 --container etcd --follow"
 # shellcheck disable=SC2086
-if ! kube wait --for condition=Ready --timeout "${TIMEOUT:-30m}" $pods; then
-  kube logs etcd-0 --container etcd --tail 10 >&2 || true
+if ! watch_pods wait --for condition=Ready --timeout "${TIMEOUT:-30m}" $pods; then
   fail "the members are not ready. They keep trying; to choose another state, run this again with --force"
 fi
-kube delete configmap etcd-restore
-kube logs etcd-0 --container etcd | grep 'restored the backup\|about the restored state' ||
-  fail "the members are ready, but the log of etcd-0 shows no restore: check the data"
+kube delete configmap "$set-restore"
+kube logs "$set-0" --container etcd | grep 'restored the backup\|about the restored state' ||
+  fail "the members are ready, but the log of $set-0 shows no restore: check the data"
 echo "$size members are ready in $namespace, with the data of $url"

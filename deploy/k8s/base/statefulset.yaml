@@ -56,6 +56,11 @@ spec:
         - name: config
           image: kvd:local
           command: [/bin/sh, /etc/kvd/render.sh]
+          env:
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
           # Exists while restore-cluster.sh or recover-quorum.sh runs.
           envFrom:
             - configMapRef:

@@ -1,9 +1,10 @@
 #!/bin/sh
-# Makes this pod's config file of the templates in the ConfigMap: fills in its name and the scheme.
+# Makes this pod's config file of the templates: fills in its name, its namespace and the scheme.
 set -eu
 
 cat /etc/kvd/*.yaml | sed \
   -e "s|@NAME@|$HOSTNAME|g" \
+  -e "s|@NAMESPACE@|${NAMESPACE:-kvd}|g" \
   -e "s|@SCHEME@|${SCHEME:-http}|g" \
   >/run/kvd/kvd.yaml
 

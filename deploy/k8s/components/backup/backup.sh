@@ -22,7 +22,7 @@ until output=$(kvctl snapshot save "/backup/$name.part" 2>&1); do
   *) exit 1 ;;
   esac
   if [ "$(count)" -le 1 ]; then
-    echo "the volume has no room for another copy: increase the claim etcd-backup" >&2
+    echo "the volume has no room for another copy: increase its claim" >&2
     exit 1
   fi
   echo "the volume is full: deleting the oldest of $(count) copies" >&2

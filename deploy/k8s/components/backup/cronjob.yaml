@@ -35,6 +35,11 @@ spec:
                   value: http://etcd-client:2379
                 - name: KEEP
                   value: "24"
+              # KVCTL_USER=root:PASSWORD, once authentication is on. With TLS the certificate logs in.
+              envFrom:
+                - secretRef:
+                    name: etcd-login
+                    optional: true
               resources:
                 requests:
                   cpu: 50m

@@ -35,6 +35,9 @@ spec:
                 # A drill that finds fewer keys than this fails.
                 - name: MIN_KEYS
                   value: "0"
+                # So does one whose newest snapshot is older than this.
+                - name: MAX_AGE_MINUTES
+                  value: "180"
               resources:
                 requests:
                   cpu: 50m

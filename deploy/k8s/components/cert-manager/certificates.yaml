@@ -58,6 +58,7 @@ spec:
     - etcd
     - etcd.kvd.svc
     - etcd-client
+    - etcd-client.kvd
     - etcd-client.kvd.svc
     - etcd-client.kvd.svc.cluster.local
     - localhost

@@ -14,3 +14,11 @@ patches:
       kind: StatefulSet
       name: etcd
     path: statefulset.yaml
+  # The SRV record has the name of the port, which tells clients to use TLS.
+  - target:
+      kind: Service
+      name: etcd-client
+    patch: |
+      - op: replace
+        path: /spec/ports/0/name
+        value: etcd-client-ssl

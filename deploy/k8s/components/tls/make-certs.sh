@@ -6,6 +6,7 @@
 #
 # Run again on the same directory, it keeps the CA and renews the certificates. Keep ca.key
 # somewhere safe: it is not in the Secrets. DAYS (365) sets how long certificates are valid.
+# STATEFULSET (etcd) is the chart's fullnameOverride.
 set -euo pipefail
 
 usage() {
@@ -19,6 +20,9 @@ kvctl=$(command -v "${KVCTL:-kvctl}") ||
 directory=$1
 namespace=${2:-kvd}
 days=${DAYS:-365}
+set=${STATEFULSET:-etcd}
+[[ $set =~ ^[a-z]([-a-z0-9]*[a-z0-9])?$ ]] ||
+  { echo "make-certs.sh: '$set' is no name of a StatefulSet" >&2; exit 2; }
 [[ $namespace =~ ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$ ]] ||
   { echo "make-certs.sh: '$namespace' is no name of a namespace" >&2; exit 2; }
 [[ $days =~ ^[1-9][0-9]*$ ]] ||
@@ -30,10 +34,10 @@ certs() { "$kvctl" certs "$@" --dir="$directory" --days="$days" >/dev/null; }
 
 # kvd takes a wildcard only with two labels after it: the short names that members have for one
 # another stand there one by one, for seven members.
-members="etcd,*.etcd.$namespace.svc,*.etcd.$namespace.svc.cluster.local"
-for number in 0 1 2 3 4 5 6; do members=$members,etcd-$number.etcd; done
-client=etcd-client,etcd-client.$namespace.svc,etcd-client.$namespace.svc.cluster.local
-certs member etcd-server "$members,etcd.$namespace.svc,$client" --common-name=etcd-server
+members="$set,*.$set.$namespace.svc,*.$set.$namespace.svc.cluster.local"
+for number in 0 1 2 3 4 5 6; do members=$members,$set-$number.$set; done
+client=$set-client,$set-client.$namespace,$set-client.$namespace.svc,$set-client.$namespace.svc.cluster.local
+certs member etcd-server "$members,$set.$namespace.svc,$client" --common-name=etcd-server
 certs member etcd-peer "$members" --common-name=etcd-peer
 certs user root
 
@@ -48,7 +52,7 @@ apiVersion: v1
 kind: Secret
 type: kubernetes.io/tls
 metadata:
-  name: $name-tls
+  name: $set-${name#etcd-}-tls
   namespace: $namespace
 data:
   ca.crt: $(one_line ca.crt)
