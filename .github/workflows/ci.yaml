@@ -1,4 +1,4 @@
-# Runs .ci/run for pushes and pull requests, and for packages.yaml before it publishes.
+# Runs .ci/run and tries the image, for pushes and pull requests, and before a tag is published.
 name: ci
 
 on:
@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.ref }}
+  group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -25,3 +25,15 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: .ci/run --all
+
+  musl:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: .ci/release build-image try-image

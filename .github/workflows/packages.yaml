@@ -19,33 +19,25 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    # Its glibc is 2.31, so the programs run on that and on all later ones.
-    container: rust:1.90-bullseye
     timeout-minutes: 90
     permissions:
-      contents: write
+      contents: read
       id-token: write
       attestations: write
     steps:
       - uses: actions/checkout@v4
-      - name: Tools
-        run: apt-get update && apt-get install -y --no-install-recommends debootstrap gh make python3 rpm
-      - name: Build
-        run: make dist
-      - name: Install, use, upgrade and remove
-        run: .ci/dist target/dist
+      - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring debootstrap rpm
+      - run: .ci/release check-tag build-programs package
+      - run: sudo .ci/release try-packages
       - uses: actions/attest-build-provenance@v3
         with:
           subject-path: dist/*
-      - name: Publish
-        env:
-          GH_TOKEN: ${{ github.token }}
-        run: |
-          mv dist/SHA256SUMS "dist/SHA256SUMS-$(uname -m)"
-          gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes || true
-          gh release upload "$GITHUB_REF_NAME" dist/*
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.runner }}
+          path: dist
 
-  chart:
+  publish:
     needs: build
     runs-on: ubuntu-24.04
     permissions:
@@ -53,11 +45,14 @@ jobs:
       packages: write
     steps:
       - uses: actions/checkout@v4
-      - run: make chart
+      - uses: actions/download-artifact@v4
+        with:
+          path: dist
+          merge-multiple: true
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}
+          REGISTRY: ghcr.io
         run: |
-          gh release upload "$GITHUB_REF_NAME" dist/*.tgz
-          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password "$GH_TOKEN"
-          helm push dist/*.tgz "oci://ghcr.io/$GITHUB_REPOSITORY_OWNER/charts"
+          helm registry login "$REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          .ci/release push-chart publish
