@@ -35,16 +35,17 @@ fn kubeadm_keeps_its_objects_in_kvd() -> Result<()> {
 #[test]
 #[ignore = "wants the machine for itself: make kubernetes"]
 fn a_released_cluster_is_updated() -> Result<()> {
-    let folder = kvd_tests::programs::released()?;
+    kvd_tests::programs::released()?;
     in_cluster("a_released_cluster_is_updated", &[], || {
-        let release = Release::build()?;
-        release.install_released(&folder)?;
-        let mut release = release.with_clients()?;
-        // Pods of the first charts stop before they have left the Service.
-        release.step_with_failures("update", |it| it.set("image=kvd:local", 3))?;
-        release.step("lose a disk", |it| steps::lose_disk(it, 0))?;
-        release.step("shrink", |it| it.scale(1))?;
-        release.step("grow", |it| it.scale(3))
+        session::run("upgrade")
+    })
+}
+
+#[test]
+#[ignore = "wants the machine for itself: make kubernetes"]
+fn a_new_installation_returns_by_itself() -> Result<()> {
+    in_cluster("a_new_installation_returns_by_itself", &[], || {
+        session::run("chart")
     })
 }
 

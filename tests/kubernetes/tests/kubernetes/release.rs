@@ -1,6 +1,5 @@
 //! The installed chart, and its clients.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -37,17 +36,11 @@ impl Release {
 
     /// Installs the chart with one member.
     pub fn install(&self) -> Result<()> {
-        install(&self.chart, "replicas=1,image=kvd:local")
-    }
-
-    /// Installs three members with the chart and the programs of the earlier version in `folder`.
-    pub fn install_released(&self, folder: &Path) -> Result<()> {
-        let chart = folder.join("chart.tgz").display().to_string();
-        install(
-            &chart,
-            "replicas=3,image=kvd:released,resources.requests.cpu=200m",
-        )?;
-        self.members.converge(3, DEADLINE)
+        let chart = &self.chart;
+        run(&format!(
+            "helm install kvd {chart} --namespace kvd --create-namespace --set {SMALL},replicas=1"
+        ))
+        .map(drop)
     }
 
     /// Starts clients that read and write all the time.
@@ -106,11 +99,4 @@ impl Release {
         clients.check().with_context(|| name.to_owned())?;
         Ok(report)
     }
-}
-
-fn install(chart: &str, values: &str) -> Result<()> {
-    run(&format!(
-        "helm install kvd {chart} --namespace kvd --create-namespace --set {SMALL},{values}"
-    ))
-    .map(drop)
 }

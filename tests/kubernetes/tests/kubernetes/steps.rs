@@ -76,7 +76,7 @@ pub fn update(release: &Release) -> Result<()> {
     release.set("image=kvd:next,storage.size=9Gi", 3)?;
     let status = call(&members.service()?, "/v3/maintenance/status", &json!({}))?;
     let quota: u64 = status["dbSizeQuota"].as_str().unwrap_or("0").parse()?;
-    let settings = members.kubectl("get configmaps --output yaml")?;
+    let settings = members.kubectl("get statefulset etcd --output yaml")?;
     ensure!(
         quota > 0 && settings.contains("quota-backend-bytes: auto"),
         "{status}"
