@@ -117,6 +117,16 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
 #[ignore = "needs KVD_RELEASED"]
 async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     let (mut source, mut copy) = with_users(None).await?;
+    // Only a cluster that the last release has founded can return to it.
+    copy.members[0].kill()?;
+    std::fs::remove_dir_all(copy.members[0].data_dir())?;
+    copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
+    copy.restart(0).await?;
+    wait_for_alice(&copy, true).await?;
+    copy.members[0].terminate(SOON).await?;
+    copy.members[0].set_program(None);
+    copy.restart(0).await?;
+    wait_for_alice(&copy, true).await?;
     run(
         &source,
         "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
