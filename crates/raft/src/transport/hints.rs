@@ -7,8 +7,8 @@
 //! 3. the address from which the peer has called while it was unreachable. It may be that of a proxy, so only
 //!    the connection of the probes tries it.
 //!
-//! Another process may have taken any of them. So the probes try an address last if it has accepted their last
-//! connection and no probe. URLs with an IP address get no hints.
+//! Another process may have taken any of them. So the probes try an address last if it has accepted their
+//! last connection and no probe. URLs with an IP address get no hints.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

@@ -115,8 +115,8 @@ async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {
     (address, stream.unwrap_or_else(|late| Err(late.into())))
 }
 
-/// Tries the hints and the addresses of `name`, one after the other but without waiting long for any. The address
-/// of a pod that is gone does not answer at all.
+/// Tries the hints and the addresses of `name`, one after the other but without waiting long for any. The
+/// address of a pod that is gone does not answer at all.
 ///
 /// Errors: those of the name alone, because a refusal tells the caller that the member's process has ended.
 async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, TcpStream)> {

@@ -1,8 +1,9 @@
-//! Raises the cluster's protocol level, if all members support it: at its founding, when a command needs it, and
-//! to finalize an upgrade.
+//! Raises the cluster's protocol level, if all members support it: at its founding, when a command needs it,
+//! and to finalize an upgrade.
 //!
-//! An upgrade is *finalized* when the cluster has the newest level, which the release before refuses. Each member
-//! counts the wait from its own start. So the wait needs no stored time, and begins again after a rollback.
+//! An upgrade is *finalized* when the cluster has the newest level, which the release before refuses. Each
+//! member counts the wait from its own start. So the wait needs no stored time, and begins again after a
+//! rollback.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,7 +85,8 @@ async fn finalize_when_due(member: &MemberContext) {
     }
 }
 
-/// Returns the seconds until all members agree to finalize. `None` if one is silent, is older or never agrees.
+/// Returns the seconds until all members agree to finalize. `None` if one is silent, is older or never
+/// agrees.
 fn longest_wait(standings: &[Standing]) -> Option<u64> {
     supporters(standings, PROTOCOL_LEVEL).ok()?;
     let mut answers = standings.iter().flat_map(|it| &it.answer);

@@ -1,8 +1,8 @@
 //! The version gate: a command is proposed only when all members can apply it.
 //!
 //! The cluster's protocol level is in the replicated state. Up to [`ROLLBACK_LEVEL`] it rises when a member
-//! first needs a higher one. Above that it rises only when the upgrade is finalized, so that the release before
-//! can return until then. `cluster/protocol.rs` asks the members and proposes the new level.
+//! first needs a higher one. Above that it rises only when the upgrade is finalized, so that the release
+//! before can return until then. `cluster/protocol.rs` asks the members and proposes the new level.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ impl LevelRequests {
 }
 
 impl MemberContext {
-    /// Returns the time until this member agrees to finalize an upgrade, or `None` if it waits for an operator.
+    /// Returns the time until this member agrees to finalize an upgrade, or `None` if it waits for an
+    /// operator.
     pub(crate) fn finalizes_in(&self) -> Option<Duration> {
         let uptime = self.level_requests.started.elapsed();
         Some(self.config.auto_finalize_after?.saturating_sub(uptime))

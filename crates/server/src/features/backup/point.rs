@@ -141,11 +141,12 @@ impl Point {
         Ok(records)
     }
 
-    /// Reads the point as a restore does, but writes nothing. Returns the `HashKV` that its store would have, or
-    /// `None` if it is compacted at another revision than `own`, the member's hash.
+    /// Reads the point as a restore does, but writes nothing. Returns the `HashKV` that its store would have,
+    /// or `None` if it is compacted at another revision than `own`, the member's hash.
     ///
-    /// Of the compacted records the hash counts the last put of each key. Without keys it counts those that the
-    /// compaction has left. In both cases it omits a key that the deciding revision has deleted and put again.
+    /// Of the compacted records the hash counts the last put of each key. Without keys it counts those that
+    /// the compaction has left. In both cases it omits a key that the deciding revision has deleted and put
+    /// again.
     pub(super) fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
         let mut records = self.find_compacted()?;

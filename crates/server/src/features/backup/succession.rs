@@ -3,8 +3,9 @@
 //! A restored store names its *ancestors*: the histories that it came from, each with the flags that chose
 //! the point. So each backup tells which histories it continues.
 //!
-//! A restore has *passed over* the other histories that had ended by then. They stay, but are no candidates of
-//! later restores. That does not hold for the histories of another *owner*, which only share the destination.
+//! A restore has *passed over* the other histories that had ended by then. They stay, but are no candidates
+//! of later restores. That does not hold for the histories of another *owner*, which only share the
+//! destination.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -133,8 +134,8 @@ pub(super) async fn summaries(
     Ok(summaries)
 }
 
-/// Returns the histories that have keys and that no other one has replaced or passed over. A history that went
-/// on after the restore is neither.
+/// Returns the histories that have keys and that no other one has replaced or passed over. A history that
+/// went on after the restore is neither.
 pub(super) fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     let is_replaced = |old: &Summary| {
         let replaces = |new: &Summary| {
