@@ -12,7 +12,7 @@ use hyper_util::service::TowerToHyperService;
 use kvd_client::Client;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Connection, Dialer, Dialing, Role, wal};
-use kvd_server::cluster::damage::repair::repair;
+use kvd_server::cluster::damage::repair;
 use kvd_server::config::{AutoCompaction, Config};
 use kvd_server::datadir::log_location::VOTE_COPY;
 use kvd_server::features::migration::SourceCluster;
@@ -365,14 +365,20 @@ pub struct World {
 }
 
 /// Runs a process until it ends, and returns the reason.
-fn run(start: Start) -> Result<String> {
+fn run(mut start: Start) -> Result<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_time()
         .build()?;
     runtime.block_on(async move {
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
-        repair(&start.config).await?;
+        if repair::is_needed(&start.config) {
+            let port = start.net.listen(start.number, Arc::clone(&start.card));
+            let serving = tokio::spawn(serve(port, repair::peer_routes(&start.config)?, None));
+            repair::repair(&mut start.config, &metrics, &repair::Progress::default()).await?;
+            serving.abort();
+            start.net.gone(start.number, false);
+        }
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));

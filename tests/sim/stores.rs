@@ -1,5 +1,5 @@
-//! Random damage to the files of stores: of a minority, which must repair itself, and then of all members,
-//! which must refuse.
+//! Damage to the files of stores: at random on a minority, in another record on each member, under a repair
+//! that hangs, and in the same record on all. They must refuse that one, until the fault passes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
+use crate::checks;
 use crate::clients::Clients;
 use crate::damage::Run;
 use crate::member::SCRUB_INTERVAL;
@@ -38,22 +39,73 @@ pub async fn play(random: StdRng) -> Result<String> {
         findings += supervise(&mut run, 2 * SCRUB_INTERVAL).await?;
         run.all_agree().await?;
     }
+    findings += flip_a_bit_each(&mut run).await?;
+    findings += hang_a_repair(&mut run).await?;
     let of_clients = clients.check(&run.ways).await?;
     // All stores have the keys by then.
     findings += supervise(&mut run, Duration::from_secs(3)).await?;
     for machine in &mut run.cluster.machines {
         machine.kill(&run.cluster.world)?;
-        damage::flip(&machine.store_dir(), b"damage/0")?;
+        damage::flip(&machine.store_dir(), &stored_key(0))?;
     }
     run.cluster.heal(&mut run.random)?;
-    let refusals = supervise(&mut run, SCRUB_INTERVAL).await?;
+    let refusals = supervise(&mut run, 3 * SCRUB_INTERVAL).await?;
     ensure!(
         refusals == run.ways.len(),
         "{refusals} members have noticed"
     );
     ensure!(run.count_readers().await? == 0, "a damaged store is served");
+    let mut flipped = stored_key(0);
+    flipped[0] ^= 0x10;
+    for machine in &run.cluster.machines {
+        damage::flip(&machine.store_dir(), &flipped)?;
+    }
+    findings += supervise(&mut run, SCRUB_INTERVAL).await?;
+    run.all_agree().await?;
     let logs = run.cluster.check_logs()?;
     Ok(format!("{findings} findings, {logs}, {of_clients}"))
+}
+
+/// Returns a key as its record has it, with the tag of the next field. No footer has these bytes.
+fn stored_key(number: usize) -> Vec<u8> {
+    format!("\n\x08damage/{number}\x10").into_bytes()
+}
+
+/// Damages a record on each member, of which others have good copies. Cuts the power of one member during
+/// the repairs.
+async fn flip_a_bit_each(run: &mut Run) -> Result<usize> {
+    let mut findings = supervise(run, Duration::from_secs(3)).await?;
+    for (number, machine) in run.cluster.machines.iter_mut().enumerate() {
+        if run.random.random() {
+            machine.kill(&run.cluster.world)?;
+        }
+        damage::flip(&machine.store_dir(), &stored_key(number % ROUNDS))?;
+    }
+    run.cluster.heal(&mut run.random)?;
+    let time = run.random.random_range(Duration::ZERO..SCRUB_INTERVAL);
+    findings += supervise(run, time).await?;
+    run.cluster.machines[0].cut_power(&run.cluster.world, run.random.random())?;
+    run.cluster.heal(&mut run.random)?;
+    findings += supervise(run, 2 * SCRUB_INTERVAL).await?;
+    run.all_agree().await.map(|()| findings)
+}
+
+/// Pauses a member as it fetches the store.
+async fn hang_a_repair(run: &mut Run) -> Result<usize> {
+    const HANG: Duration = Duration::from_secs(15);
+    let places = run.cluster.places();
+    let machine = &mut run.cluster.machines[0];
+    machine.kill(&run.cluster.world)?;
+    std::fs::write(machine.store_dir().join("CURRENT"), "damage")?;
+    machine.start(&run.cluster.world, &places)?;
+    sleep(Duration::from_secs(1)).await;
+    machine.kill(&run.cluster.world)?;
+    machine.start(&run.cluster.world, &places)?;
+    sleep(Duration::from_micros(run.random.random_range(0..20_000))).await;
+    machine.pause(HANG)?;
+    checks::writes_succeed(&run.ways[1..], "while a repair hangs").await?;
+    let findings = supervise(run, HANG + SCRUB_INTERVAL / 2).await?;
+    run.all_agree().await.map(|()| findings)
 }
 
 /// Plants a fault: a store has lost a key, and passes its checks.

@@ -1,8 +1,75 @@
-//! Syncs directories.
+//! Syncs directories, and replaces files so that a power cut leaves the old content or the new.
 
 use std::fs::{self, File};
-use std::io;
-use std::path::Path;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// The end of the name of a file that is being written.
+pub const PART: &str = ".part";
+
+/// The need to sync the directory of a new file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameSync {
+    /// A member relies on the file.
+    Required,
+    /// A user has chosen the folder, which may be write-only or on a file system without that sync.
+    IfPossible,
+}
+
+/// Durably replaces the file `path` by one with `bytes`. The umask applies to `mode`.
+///
+/// Errors: those of the file system.
+pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, PART, mode, NameSync::Required, |file| {
+        file.write_all(bytes)
+    })
+}
+
+/// The same as [`replace`], with the content that `fill` writes. The incomplete file has `suffix`, and a
+/// failure removes it.
+///
+/// Errors: those of `fill` and of the file system.
+pub fn replace_with(
+    path: &Path,
+    suffix: &str,
+    mode: u32,
+    name_sync: NameSync,
+    fill: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut part = PathBuf::from(path);
+    part.as_mut_os_string().push(suffix);
+    // The file of an interrupted run would keep its mode.
+    if part.is_file() {
+        fs::remove_file(&part)?;
+    }
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(&part)?;
+    let written = fill(&mut file)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| rename(&part, path, name_sync));
+    if written.is_err() {
+        // The first error is the one to report.
+        let _ = fs::remove_file(&part);
+    }
+    written
+}
+
+/// Gives the synced file `part` the durable name `path`.
+///
+/// Errors: those of the file system.
+pub fn rename(part: &Path, path: &Path, name_sync: NameSync) -> io::Result<()> {
+    use ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    fs::rename(part, path)?;
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    sync(dir.unwrap_or(Path::new("."))).or_else(|error| match (name_sync, error.kind()) {
+        (NameSync::IfPossible, InvalidInput | PermissionDenied | Unsupported) => Ok(()),
+        _ => Err(error),
+    })
+}
 
 /// Makes the names in `dir` durable.
 ///

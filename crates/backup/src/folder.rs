@@ -8,13 +8,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use kvd_api::directory::{NameSync, replace_with};
 
 use crate::error::{Error, Result};
 use crate::objects::{ListedObject, Objects, UNFINISHED};
@@ -62,16 +63,9 @@ impl Objects for Folder {
             let path = root.join(relative);
             let folder = path.parent().unwrap_or(root);
             create(root, folder)?;
-            let mut unfinished = path.clone().into_os_string();
-            unfinished.push(UNFINISHED);
-            let written = write(Path::new(&unfinished), &body)
-                .and_then(|()| fs::rename(&unfinished, &path))
-                .and_then(|()| File::open(folder)?.sync_all());
-            if written.is_err() {
-                // The first error is the one to report.
-                let _ = fs::remove_file(&unfinished);
-            }
-            written
+            replace_with(&path, UNFINISHED, 0o600, NameSync::Required, |file| {
+                file.write_all(&body)
+            })
         })
     }
 
@@ -138,14 +132,6 @@ fn has_files(folder: &Path) -> bool {
             !entry.file_type().is_ok_and(|kind| kind.is_dir()) || has_files(&entry.path())
         })
     })
-}
-
-fn write(path: &Path, body: &[u8]) -> io::Result<()> {
-    let mut options = File::options();
-    options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(path)?;
-    file.write_all(body)?;
-    file.sync_all()
 }
 
 /// Creates a folder and those above it, below `root`. Their names are durable on return.

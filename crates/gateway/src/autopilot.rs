@@ -42,6 +42,11 @@ pub trait Waiting: Send + Sync + 'static {
     /// The reason why it waits, in one line.
     fn reason(&self) -> String;
 
+    /// The text of `/metrics`, if it has any.
+    fn metrics(&self) -> Option<String> {
+        None
+    }
+
     /// The answer to gRPC calls. Its code must let clients try another endpoint.
     fn refusal(&self) -> tonic::Status {
         WireError::NoLeader.into()
@@ -64,6 +69,9 @@ pub fn waiting_router(process: Arc<dyn Waiting>) -> Router {
     Router::new()
         .route("/v1/autopilot", any(waiting_status))
         .route("/livez", any(alive))
+        .route("/livez/serializable_read", any(alive))
+        .route("/health", any(waiting_health))
+        .route("/metrics", any(waiting_metrics))
         .fallback(not_yet)
         .with_state(process)
 }
@@ -145,6 +153,22 @@ async fn alive(method: Method) -> Response {
     match method {
         Method::GET => error::page_text(StatusCode::OK, "ok"),
         _ => error::only_get(),
+    }
+}
+
+/// The manifests of etcd 3.5 probe liveness with `serializable=true`.
+async fn waiting_health(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
+    let mut parameters = head.uri.query().unwrap_or_default().split('&');
+    if head.method == Method::GET && parameters.any(|it| it == "serializable=true") {
+        return crate::probes::healthy();
+    }
+    not_yet(process, head.headers).await
+}
+
+async fn waiting_metrics(process: State<Arc<dyn Waiting>>, headers: HeaderMap) -> Response {
+    match process.metrics() {
+        Some(text) => crate::metrics::page(text),
+        None => not_yet(process, headers).await,
     }
 }
 

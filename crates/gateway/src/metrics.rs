@@ -11,7 +11,11 @@ use crate::member::Member;
 
 /// Answers `/metrics`.
 pub(crate) async fn metrics(State(member): State<Arc<dyn Member>>) -> Response {
-    let mut response = Response::new(Body::from(member.metrics_text()));
+    page(member.metrics_text())
+}
+
+pub(crate) fn page(text: String) -> Response {
+    let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(
         header::CONTENT_TYPE,
         HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"),

@@ -81,6 +81,13 @@ fn probe_route(
     any(serve)
 }
 
+/// Returns the good answer of `/health`.
+pub(crate) fn healthy() -> Response {
+    let mut response = Response::new(Body::from(r#"{"health":"true","reason":""}"#));
+    response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
+    response
+}
+
 /// Answers `/health`: `{"health":"true","reason":""}`, or 503 with the first problem.
 async fn health(
     State(member): State<Arc<dyn Member>>,
@@ -96,9 +103,7 @@ async fn health(
     match find_trouble(&*member, &excluded, serializable).await {
         None => {
             member.count_health(true);
-            let mut response = Response::new(Body::from(r#"{"health":"true","reason":""}"#));
-            response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
-            response
+            healthy()
         }
         Some(reason) => {
             member.count_health(false);

@@ -21,5 +21,5 @@ pub use figures::{Figures, VALUES_MIN, WATCH_LAG, fence};
 pub use findings::{Finding, Judgement, judge};
 pub use flood::operator_caveat;
 pub use load::{Load, LoadRow};
-pub use quorum::{LET_IT_REPAIR, initial_cluster};
+pub use quorum::{initial_cluster, repair_remedy};
 pub use view::{ClusterView, MemberView, Presence};

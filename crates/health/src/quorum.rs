@@ -5,13 +5,13 @@
 //! others for a majority.
 
 use kvd_api::escape::shell_word;
-use kvd_api::health::{NOT_JOINED, REPAIRING, START_MISSING, replacement};
+use kvd_api::health::{LACKS_ROOM, NOT_JOINED, REPAIRING, START_MISSING, replacement};
 use kvd_api::pb::etcdserverpb::Member;
 
 use crate::{ClusterView, Finding, MemberView, Presence};
 
 /// The remedy for a member that repairs its store.
-pub const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
+const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
     members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
     again.";
 
@@ -115,6 +115,20 @@ pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
     entries.collect::<Vec<_>>().join(",")
 }
 
+/// Returns the remedy for a member that answers with this `reason` during its repair.
+pub fn repair_remedy(reason: &str) -> &'static str {
+    if reason.contains(LACKS_ROOM) {
+        "Free some space on its disk, or enlarge it. The repair then goes on by itself."
+    } else {
+        LET_IT_REPAIR
+    }
+}
+
+/// Returns the progress and the last failure in such a `reason`.
+fn repair_progress(reason: &str) -> &str {
+    reason.split_once(REPAIRING).unwrap_or_default().1
+}
+
 fn is_repairing(viewed: &MemberView) -> bool {
     match &viewed.presence {
         Presence::Down(reason) | Presence::Unknown(reason) => reason.contains(REPAIRING),
@@ -139,9 +153,9 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
                 member.id
             ),
         ),
-        _ if is_repairing(viewed) => (
-            format!("member {name} at {urls} repairs its damaged store"),
-            LET_IT_REPAIR.to_owned(),
+        Presence::Down(reason) | Presence::Unknown(reason) if is_repairing(viewed) => (
+            format!("member {name} at {urls} repairs its damaged store{}", repair_progress(reason)),
+            repair_remedy(reason).to_owned(),
             String::new(),
         ),
         Presence::Down(reason) if reason == NOT_JOINED => (

@@ -182,6 +182,9 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
             return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
         }
+        Error::Etcd { message, .. } if message.contains(kvd_api::health::LACKS_ROOM) => {
+            return "Until it has room, name another member with --endpoints.\n".to_owned();
+        }
         Error::Etcd { message, .. } if message.contains(kvd_api::health::REPAIRING) => {
             return "It needs a healthy member for that: start the others, and name one with --endpoints.\n"
                 .to_owned();

@@ -4,11 +4,12 @@
 //! because it may have passwords.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io::{ErrorKind, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use kvd_api::directory::{NameSync, PART, replace_with};
 use kvd_api::escape::shell_word;
 use serde::{Deserialize, Serialize};
 
@@ -62,23 +63,14 @@ impl Profiles {
     fn write(&self, path: &Path) -> Result<(), Failure> {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
-        let new = path.with_extension("new");
-        let options = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .clone();
-        let mut file: File = options.open(&new)?;
-        // An interrupted run may have left the file with other permissions.
-        file.set_permissions(fs::Permissions::from_mode(0o600))?;
-        file.write_all(
-            serde_json::to_string_pretty(self)
-                .map_err(std::io::Error::from)?
-                .as_bytes(),
-        )?;
-        file.sync_all()?;
-        Ok(fs::rename(&new, path)?)
+        let text = serde_json::to_vec_pretty(self).map_err(std::io::Error::from)?;
+        Ok(replace_with(
+            path,
+            PART,
+            0o600,
+            NameSync::IfPossible,
+            |file| file.write_all(&text),
+        )?)
     }
 
     /// Returns the profile with this name, or without one the current profile.

@@ -6,51 +6,73 @@
 //! The new process gets the [files of the settings](settings_file) as its standard input. That is a file in
 //! memory, so keys reach neither a disk nor the environment.
 
+use std::ffi::{CString, OsStr};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
 use kvd_api::error::passed_on;
-use kvd_api::health::REPAIRING;
 use kvd_api::settings_file;
 use kvd_gateway::Waiting;
 use kvd_server::Config;
 use kvd_server::cluster::damage::repair;
+use kvd_server::telemetry::metrics::Metrics;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::auto::early::{BootstrapServer, Ports};
 
 /// The variable that tells a process that it has replaced another one.
 const RESTARTED: &str = "_KVD_RESTARTED";
+/// The variable with the name of that process. The system names the new one after the file that it runs.
+const NAME: &str = "_KVD_PROCESS_NAME";
 
-struct Repairing;
+struct Repairing {
+    progress: repair::Progress,
+    metrics: Arc<Metrics>,
+}
 
 impl Waiting for Repairing {
     fn status(&self) -> String {
-        serde_json::json!({"healthy": false, "reason": REPAIRING}).to_string()
+        serde_json::json!({"healthy": false, "reason": self.reason()}).to_string()
     }
 
     fn reason(&self) -> String {
-        REPAIRING.to_owned()
+        self.progress.to_string()
+    }
+
+    fn metrics(&self) -> Option<String> {
+        Some(self.metrics.render())
     }
 
     fn refusal(&self) -> tonic::Status {
-        passed_on(tonic::Code::Unavailable, REPAIRING)
+        passed_on(tonic::Code::Unavailable, self.reason())
     }
 }
 
-/// Replaces the store if it is marked as damaged. The process is alive and not ready until then.
+/// Repairs the store if it is marked as damaged. The process is alive and not ready until then.
 ///
 /// Errors: the member cannot be repaired.
-pub(crate) async fn run(config: &Config, ports: &Ports<'_>) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    config: &mut Config,
+    metrics: &Arc<Metrics>,
+    ports: &Ports<'_>,
+) -> anyhow::Result<()> {
     if !repair::is_needed(config) {
         return Ok(());
     }
-    let router = || kvd_gateway::waiting_router(Arc::new(Repairing));
-    let early = BootstrapServer::start(router(), router(), ports)?;
-    let repaired = repair::repair(config).await;
+    let process = Arc::new(Repairing {
+        progress: repair::Progress::default(),
+        metrics: Arc::clone(metrics),
+    });
+    let clients = kvd_gateway::waiting_router(process.clone());
+    let peers = repair::peer_routes(config)?
+        .into_axum_router()
+        .fallback_service(clients.clone());
+    let early = BootstrapServer::start(peers, clients, ports)?;
+    let repaired = repair::repair(config, metrics, &process.progress).await;
     early.stop().await;
     Ok(repaired?)
 }
@@ -63,6 +85,9 @@ pub fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
     if let Some(name) = arguments.next() {
         command.arg0(name);
+    }
+    if let Ok(name) = rustix::thread::name() {
+        command.env(NAME, OsStr::from_bytes(name.as_bytes()));
     }
     match export_settings() {
         Ok(settings) => command
@@ -81,12 +106,15 @@ fn export_settings() -> io::Result<File> {
     Ok(file)
 }
 
-/// Takes over the settings of the process before a [`restart`], if there was one.
+/// Takes over the name and the settings of the process before a [`restart`], if there was one.
 ///
 /// Errors: they cannot be read.
 pub fn import_settings() -> io::Result<()> {
     if std::env::var_os(RESTARTED).is_none() {
         return Ok(());
+    }
+    if let Some(name) = std::env::var_os(NAME) {
+        rustix::thread::set_name(&CString::new(name.into_vec())?)?;
     }
     let mut exported = Vec::new();
     io::stdin().read_to_end(&mut exported)?;

@@ -155,7 +155,7 @@ impl Run<'_> {
         };
         let ports = self.ports(&listeners);
         tokio::select! {
-            repaired = crate::repair::run(&config, &ports) => repaired?,
+            repaired = crate::repair::run(&mut config, &self.metrics, &ports) => repaired?,
             signal = signals.next() => return stopped_early(signal),
         }
         let metrics = Arc::clone(&self.metrics);

@@ -125,6 +125,9 @@ pub(crate) struct Save {
     /// Path to the WAL directory, if it is not in the data directory
     #[arg(long)]
     pub(crate) wal_dir: Option<PathBuf>,
+    /// Leave out damaged records with the earlier revisions of their keys, and list them
+    #[arg(long)]
+    pub(crate) skip_damaged: bool,
 }
 
 #[derive(Debug, Subcommand)]

@@ -47,7 +47,7 @@ pub fn run() -> ExitCode {
         .init();
     // Not locked, because sled prints from other threads when it meets a truncated file.
     let mut out = BufWriter::new(io::stdout());
-    let done = execute(&cli, &mut out);
+    let done = commands::owner::keep(&cli.command, || execute(&cli, &mut out));
     bar.finish_and_clear();
     let outcome = done.and(out.flush().map_err(Failure::from));
     match outcome {

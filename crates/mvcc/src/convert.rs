@@ -22,7 +22,7 @@ use crate::directory::{Condition, Directory, free_bytes};
 use crate::error::{Error, Result};
 use crate::generation::{Generation, open_engine};
 use crate::ledger::Entries;
-use crate::options::Options;
+use crate::options::{Access, Options};
 use crate::verify;
 
 /// Interval between two log lines.
@@ -42,6 +42,9 @@ pub(crate) fn open_current(
     options: &Options,
 ) -> Result<(Generation, Entries)> {
     if engine.get(schema::LAYOUT)?.is_none() {
+        if options.access != Access::Write {
+            return Err(verify::wrong_position());
+        }
         engine = convert(directory, condition, engine, options)?;
     }
     Generation::open(&directory.generation_dir(), engine, options)

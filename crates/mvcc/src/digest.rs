@@ -12,18 +12,19 @@ use crate::error::{Error, Result};
 use crate::revision::RevKey;
 
 /// The facts about a record that are known without reading it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Summary {
-    pub(crate) key: RevKey,
-    /// See [`schema::record_crc`].
-    pub(crate) crc: u32,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Summary {
+    /// The revision, and the mark of a tombstone.
+    pub key: RevKey,
+    /// The checksum of the revision and the encoded pair.
+    pub crc: u32,
     /// Length of the encoded pair.
-    pub(crate) length: u32,
+    pub length: u32,
 }
 
 impl Summary {
     /// Returns the summary of a record.
-    pub(crate) fn of(key: RevKey, pair: &[u8]) -> Summary {
+    pub fn of(key: RevKey, pair: &[u8]) -> Summary {
         Summary {
             key,
             crc: schema::record_crc(&key, pair),

@@ -19,7 +19,7 @@
 //! can have content that is only in the page cache.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use crate::disk_space::DiskSpace;
 use crate::error::{Error, Result};
-use crate::options::EngineKind;
+use crate::options::{Access, EngineKind, Options};
 
 /// The newest directory format that this release writes and reads.
 const FORMAT: u32 = 3;
@@ -49,7 +49,7 @@ pub(crate) struct Directory {
     root: PathBuf,
     generation: u64,
     /// Dropping this releases the lock.
-    _lock: File,
+    _lock: Option<File>,
 }
 
 /// The state of the directory when it was opened.
@@ -94,30 +94,65 @@ impl Directory {
             directory.remove_others()?;
             return Ok((directory, Condition::Fresh));
         }
-        let files = directory.generation_dir();
+        let condition = directory.condition()?;
+        directory.remove_others()?;
+        Ok((directory, condition))
+    }
+
+    /// The same as [`open`](Directory::open), but changes nothing unless `options` allow that.
+    pub(crate) fn open_with(root: &Path, options: &Options) -> Result<(Self, Condition)> {
+        if options.access == Access::Write {
+            return Directory::open(root, options.engine);
+        }
+        let path = root.join("LOCK");
+        let mut directory = Directory {
+            root: root.to_owned(),
+            generation: 0,
+            _lock: match File::open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                file => Some(lock(
+                    file.map_err(io_at(&path))?,
+                    &path,
+                    File::try_lock_shared,
+                )?),
+            },
+        };
+        if directory.path("CREATING").exists() {
+            return Err(directory.damaged("CREATING", "the store was never finished"));
+        }
+        let format = read(&directory.path("FORMAT"))?;
+        let format = format.ok_or_else(|| directory.damaged("FORMAT", "missing"))?;
+        directory.check_format(&format, options.engine)?;
+        directory.generation = directory.read_current()?;
+        let condition = directory.condition()?;
+        Ok((directory, condition))
+    }
+
+    fn condition(&self) -> Result<Condition> {
+        let files = self.generation_dir();
         if engine_files(&files)?.is_empty() {
             let place = files.display().to_string();
-            return Err(Error::corrupt(place, "the engine's files are missing"));
+            Err(Error::corrupt(place, "the engine's files are missing"))
+        } else if self.clean_marker(self.generation).exists() {
+            Ok(Condition::Clean)
+        } else {
+            Ok(Condition::Unclean)
         }
-        directory.remove_others()?;
-        let clean = directory.clean_marker(directory.generation).exists();
-        Ok((
-            directory,
-            if clean {
-                Condition::Clean
-            } else {
-                Condition::Unclean
-            },
-        ))
     }
 
     /// Locks `root` without reading it. Creates it with mode 0700 if it is missing.
     pub(crate) fn lock(root: &Path) -> Result<Self> {
         create_dir(root)?;
+        let path = root.join("LOCK");
+        let file = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&path);
         Ok(Directory {
             root: root.to_owned(),
             generation: 0,
-            _lock: lock(&root.join("LOCK"))?,
+            _lock: Some(lock(file.map_err(io_at(&path))?, &path, File::try_lock)?),
         })
     }
 
@@ -315,12 +350,8 @@ impl Directory {
 
     /// Replaces a small file by a new, synced one.
     fn replace(&self, name: &str, content: &str) -> Result<()> {
-        let (path, new) = (self.path(name), self.path(&format!("{name}.new")));
-        let mut file = File::create(&new).map_err(io_at(&new))?;
-        file.write_all(content.as_bytes()).map_err(io_at(&new))?;
-        file.sync_all().map_err(io_at(&new))?;
-        fs::rename(&new, &path).map_err(io_at(&path))?;
-        sync_dir(&self.root)
+        let path = self.path(name);
+        kvd_api::directory::replace(&path, 0o666, content.as_bytes()).map_err(io_at(&path))
     }
 
     fn damaged(&self, name: &str, problem: &str) -> Error {
@@ -398,16 +429,14 @@ pub(crate) fn free_bytes(path: &Path) -> Result<u64> {
     Ok(DiskSpace::of(path).map_err(io_at(path))?.free)
 }
 
-fn lock(path: &Path) -> Result<File> {
-    let options = File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(path);
-    let file = options.map_err(io_at(path))?;
+fn lock(
+    file: File,
+    path: &Path,
+    try_lock: fn(&File) -> std::result::Result<(), TryLockError>,
+) -> Result<File> {
     let deadline = Instant::now() + LOCK_PATIENCE;
     loop {
-        match file.try_lock() {
+        match try_lock(&file) {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
                 thread::sleep(LOCK_PAUSE);

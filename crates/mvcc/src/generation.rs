@@ -17,13 +17,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::backend::image::Image;
 use crate::backend::schema::{self, DurablePosition, Table};
 use crate::backend::{self, Backend, Batch};
 use crate::digest::Digest;
 use crate::directory::engine_files;
 use crate::error::Result;
 use crate::ledger::Entries;
-use crate::options::{Options, Position};
+use crate::options::{Access, Options, Position};
 use crate::page_cache::{Pause, reload};
 use crate::revision::Revision;
 use crate::segments::Segments;
@@ -48,11 +49,14 @@ pub(crate) struct Generation {
     /// True if the last chunk has ended a unit, and no commit has followed.
     can_commit: bool,
     /// True until the leftovers of the last process are removed.
-    needs_recovery: bool,
+    pub(crate) needs_recovery: bool,
 }
 
 /// Opens the engine in the directory of a generation.
 pub(crate) fn open_engine(dir: &Path, options: &Options) -> Result<Arc<dyn Backend>> {
+    if options.access != Access::Write {
+        return Image::read(dir)?.open(options).map(Arc::from);
+    }
     backend::open(options.engine, dir, options.engine_cache_bytes).map(Arc::from)
 }
 
@@ -74,7 +78,8 @@ impl Generation {
     }
 
     /// Opens the generation in `dir`, and returns it with its tables. Checks everything except the sealed
-    /// segments' records and keys. Changes nothing.
+    /// segments' records and keys. Changes nothing. Damaged records of the open segment become
+    /// [wanted](Segments::wanted), and their keys are unreliable.
     ///
     /// Errors: [`Error::Corrupt`](crate::Error::Corrupt) with the damaged part.
     pub(crate) fn open(
@@ -86,10 +91,15 @@ impl Generation {
         let segments = Segments::open(dir, &stored.manifest, options)?;
         let written = stored.durable.as_ref().map(|durable| durable.records);
         let place = || "the records".to_owned();
-        segments
-            .digest()
-            .expect(written.unwrap_or_default(), place)?;
-        let generation = Generation::new(engine, segments, stored.durable);
+        if let Err(error) = segments.digest().expect(written.unwrap_or_default(), place) {
+            // The header of a damaged record explains it.
+            match segments.expect_whole() {
+                Err(_) if options.access == Access::Salvage => {}
+                whole => return whole.and(Err(error)),
+            }
+        }
+        let mut generation = Generation::new(engine, segments, stored.durable);
+        generation.needs_recovery = options.access == Access::Write;
         Ok((generation, stored.tables))
     }
 

@@ -2,14 +2,17 @@
 
 use std::path::Path;
 
+use crate::backend::image::Image;
 use crate::backend::schema::DurablePosition;
 use crate::convert::open_current;
+use crate::digest::Summary;
 use crate::directory::{self, Condition, Directory};
 use crate::error::{Error, Result};
-use crate::generation::{Generation, open_engine};
+use crate::generation::{Generation, open_engine, reload_engine};
 use crate::ledger::Entries;
-use crate::options::{EngineKind, Options, Position};
+use crate::options::{Access, EngineKind, Options, Position};
 use crate::revision::Revision;
+use crate::verify;
 
 /// Maximum number of reported problems.
 const PROBLEMS_MAX: usize = 100;
@@ -33,26 +36,22 @@ pub struct Inspection {
     pub problems: Vec<String>,
 }
 
-/// Reads everything in the store in `dir` and verifies every checksum and digest. Opening a store converts
-/// and cleans it up, so pass a copy of a store that must not change.
+/// Reads everything in the store in `dir` and verifies every checksum and digest. Changes nothing, but
+/// converts an older format.
 ///
 /// Errors: [`Error::Locked`], and [`Error::Corrupt`] if the files cannot be read at all.
 pub fn inspect(dir: &Path) -> Result<Inspection> {
     let (mut directory, condition, options) = lock_store(dir)?;
     let (is_clean, mut problems) = (condition == Condition::Clean, Vec::new());
-    let mut note = |error: Error| {
-        let problem = error.to_string();
-        if problems.len() < PROBLEMS_MAX && !problems.contains(&problem) {
-            problems.push(problem);
-        }
-        Ok(())
-    };
     let opened = open_files(&mut directory, condition, &options);
-    let durable = opened.and_then(|(generation, _)| check(generation, &mut note));
-    let durable = match durable {
-        Err(error @ Error::Corrupt { .. }) => note(error).map(|()| None)?,
+    let durable = match opened.and_then(|(generation, _)| check(generation, &mut problems)) {
+        Err(error @ Error::Corrupt { .. }) => {
+            problems.push(error.to_string());
+            None
+        }
         other => other?,
     };
+    problems.truncate(PROBLEMS_MAX);
     let at = durable.clone().unwrap_or_default();
     Ok(Inspection {
         engine: options.engine,
@@ -66,19 +65,25 @@ pub fn inspect(dir: &Path) -> Result<Inspection> {
 }
 
 /// Locks the store in `dir`, and returns the options that open it.
-pub(crate) fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
+fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
     let engine = directory::engine_of(dir)?
         .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
-    let (directory, condition) = Directory::open(dir, engine)?;
+    let access = if directory::needs_conversion(dir)? {
+        Access::Write
+    } else {
+        Access::Read
+    };
     let options = Options {
         engine,
+        access,
         ..Options::default()
     };
+    let (directory, condition) = Directory::open_with(dir, &options)?;
     Ok((directory, condition, options))
 }
 
 /// Opens the files of a locked store, without an index. Converts an older format.
-pub(crate) fn open_files(
+fn open_files(
     directory: &mut Directory,
     condition: Condition,
     options: &Options,
@@ -91,12 +96,57 @@ pub(crate) fn open_files(
     }
 }
 
-/// Checks all segments, and returns the position. Passes damage to `note`.
-fn check(
-    generation: Generation,
-    note: &mut dyn FnMut(Error) -> Result<()>,
-) -> Result<Option<DurablePosition>> {
-    generation.segments.check(&mut || true, note)?;
+/// Checks all segments, and returns the position.
+fn check(generation: Generation, problems: &mut Vec<String>) -> Result<Option<DurablePosition>> {
+    let segments = &generation.segments;
+    segments.check(&mut || true)?;
+    problems.append(&mut segments.damage.lock().findings);
+    if !segments.wanted().is_empty() {
+        problems.extend(segments.name_wanted()?);
+    }
     generation.engine.close()?;
     Ok(generation.committed)
+}
+
+/// Checks the files of a failed store again, any number of times. Changes nothing.
+#[derive(Default)]
+pub struct Recheck {
+    /// An engine that has failed. It is not opened twice, because it may keep memory and threads for ever.
+    damaged_engine: Option<Image>,
+}
+
+impl Recheck {
+    /// Reads the store in `dir` from the disk. Returns the records that it needs as [`Options::patches`].
+    ///
+    /// Errors: [`Error::Corrupt`] if patches cannot help; faults of this machine.
+    pub fn run(&mut self, dir: &Path, engine: EngineKind) -> Result<Vec<Summary>> {
+        let options = Options {
+            engine,
+            access: Access::Read,
+            ..Options::default()
+        };
+        let (mut directory, condition) = Directory::open_with(dir, &options)?;
+        directory.check(engine)?;
+        let files = directory.generation_dir();
+        reload_engine(&files, &mut || true)?;
+        let image = Image::read(&files)?;
+        if self.damaged_engine.as_ref() == Some(&image) {
+            return Err(Error::corrupt(
+                "the engine's files",
+                "they have not changed",
+            ));
+        }
+        let opened = image
+            .open(&options)
+            .and_then(|it| verify::read_engine(&*it).map(|_| it));
+        self.damaged_engine = matches!(opened, Err(Error::Corrupt { .. })).then_some(image);
+        let (generation, _) = open_current(&mut directory, condition, opened?.into(), &options)?;
+        let segments = generation.segments;
+        segments.each_key(|_| {})?;
+        let checked = segments.check(&mut || !segments.damage.lock().is_too_large());
+        if segments.damage.lock().is_too_large() {
+            segments.expect_whole()?;
+        }
+        checked.map(|()| segments.wanted())
+    }
 }

@@ -32,8 +32,9 @@
 //! # Damage
 //!
 //! Every read checks the crc of each pair, and a start compares the digest of all with the stored one.
-//! Damage is [`Error::Corrupt`], never a shorter answer, and fails the store ([`Options::on_fault`]).
-//! [`Store::scrub`] looks for it, and a [`Replacement`] repairs it.
+//! Damage is [`Error::Corrupt`], never a shorter answer. [`Store::scrub`] looks for it. The owner can
+//! [mend](Store::mend) single records. Other damage fails the store ([`Options::on_fault`]), and a
+//! [`Replacement`] repairs it.
 //!
 //! # Layers
 //!
@@ -70,6 +71,7 @@ mod lease;
 mod ledger;
 mod listing;
 mod logical;
+mod mend;
 mod open;
 mod options;
 mod page_cache;
@@ -97,25 +99,30 @@ mod write;
 pub use backend::schema::Table;
 pub use build::Builder;
 pub use content::Content;
+pub use digest::Summary;
 pub use directory::{engine_of, needs_conversion};
 pub use disk_space::DiskSpace;
 pub use edits::{Changes, TableEdit};
 pub use error::{Error, Result};
 pub use hash::HashKv;
 pub use index::RevisionFilter;
-pub use inspect::{Inspection, inspect};
+pub use inspect::{Inspection, Recheck, inspect};
 pub use lease::{Expiry, Lease, LeaseChange, Lessor};
 pub use listing::{ListOptions, Listing, LongRange, RangeSize, Weight};
 pub use logical::LogicalDigest;
+pub use mend::{Findings, patiently};
 pub use open::open;
-pub use options::{CompactionStep, EngineKind, OnCompaction, OnFault, OnFlush, Options, Position};
+pub use options::{
+    Access, CompactionStep, EngineKind, OnCompaction, OnFault, OnFlush, OnWait, Options, Position,
+};
 pub use page_cache::Pause;
 pub use pin::{Hold, Pin};
 pub use read::{RangeOptions, RangeResult};
+pub use records::Prepared;
 pub use replace::Replacement;
 pub use revision::{RevKey, Revision};
 pub use rewrite::Defragmented;
-pub use segments::SEGMENT_BYTES_MAX;
+pub use segments::{SEGMENT_BYTES_MAX, search_records};
 pub use snapshot::SnapshotReader;
 pub use store::Store;
 pub use usage::Usage;

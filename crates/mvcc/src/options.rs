@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::error::Error;
+use crate::revision::RevKey;
 
 /// The storage engine of the small tables and the manifest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,6 +71,20 @@ pub enum CompactionStep {
 /// The compaction thread calls it after each step.
 pub type OnCompaction = Arc<dyn Fn(CompactionStep) + Send + Sync>;
 
+/// Runs a function that blocks, so that the owner can move other work off the thread.
+pub type OnWait = fn(&mut dyn FnMut());
+
+/// The way in which a store uses its files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Reads and writes them.
+    Write,
+    /// Changes none of them. The store must exist, and need no conversion.
+    Read,
+    /// The same, but leaves out damaged records, and lists them in its [`Findings`](crate::Findings).
+    Salvage,
+}
+
 /// The settings of a store.
 #[derive(Clone)]
 pub struct Options {
@@ -102,6 +117,12 @@ pub struct Options {
     pub on_compaction: Option<OnCompaction>,
     /// Called at the first fault of a background thread, and at the first damage that a read finds.
     pub on_fault: Option<OnFault>,
+    /// Set if the owner [mends](crate::Store::mend) damaged records. They then do not fail the store.
+    pub on_wait: Option<OnWait>,
+    /// Copies of the damaged records that a [`Recheck`](crate::Recheck) has found.
+    pub patches: Vec<(RevKey, Bytes)>,
+    /// The use of the files.
+    pub access: Access,
 }
 
 impl Default for Options {
@@ -121,6 +142,9 @@ impl Default for Options {
             on_flush: None,
             on_compaction: None,
             on_fault: None,
+            on_wait: None,
+            patches: Vec::new(),
+            access: Access::Write,
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::Waker;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use quick_cache::Weighter;
 use crate::directory::Directory;
 use crate::error::{Error, Result};
 use crate::generation::Generation;
-use crate::options::Options;
+use crate::options::{Access, Options};
 use crate::revision::Revision;
 use crate::segments::Segments;
 use crate::tail::Tail;
@@ -68,6 +69,9 @@ pub(crate) struct WriteBack {
     pub(crate) rebuilt: Condvar,
     /// Number of installations that wait to begin. A rewrite is cancelled for them.
     pub(crate) installs_waiting: AtomicUsize,
+    /// The task of the owner that [mends](crate::mend) records, and the number of patient reads that wait.
+    pub(crate) mender: Mutex<Option<Waker>>,
+    pub(crate) patient_readers: AtomicUsize,
     pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -170,6 +174,8 @@ impl WriteBack {
             rebuilding: Mutex::new(false),
             rebuilt: Condvar::new(),
             installs_waiting: AtomicUsize::new(0),
+            mender: Mutex::default(),
+            patient_readers: AtomicUsize::new(0),
             threads: Mutex::default(),
             options,
         };
@@ -308,7 +314,7 @@ impl WriteBack {
             return;
         };
         let closed = self.generation.lock().engine.close();
-        if self.failed.load(Ordering::Acquire) {
+        if self.failed.load(Ordering::Acquire) || self.options.access != Access::Write {
             return;
         }
         if let Err(error) = closed.and_then(|()| directory.mark_clean()) {

@@ -11,8 +11,9 @@
 //! thread.
 
 use std::convert::Infallible;
+use std::io::Read;
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -23,11 +24,11 @@ use parking_lot::MutexGuard;
 use crate::backend::{Backend, Page};
 use crate::convert::open_current;
 use crate::digest::Summary;
-use crate::directory::{Condition, Directory};
+use crate::directory::{Condition, Directory, remove_dir};
 use crate::error::{Error, Result};
 use crate::generation::{Generation, open_engine};
 use crate::ledger::Entries;
-use crate::options::{Options, Position};
+use crate::options::{Access, Options, Position};
 use crate::pipeline::{RebuildGuard, WriteBack};
 use crate::revision::{RevKey, Revision};
 use crate::segments::Segments;
@@ -55,11 +56,25 @@ pub(crate) struct Recovered {
     pub(crate) tables: Entries,
 }
 
-/// The content of a snapshot, on disk beside the current content.
-pub(crate) struct Prepared {
-    _rebuild: RebuildGuard,
+/// The content of a snapshot, on disk beside the current content. Dropping this removes it.
+pub struct Prepared {
     generation: Generation,
     tables: Entries,
+    files: NextFiles,
+}
+
+/// The directory of the next generation. Dropping this removes it, unless `dir` was taken.
+struct NextFiles {
+    dir: Option<PathBuf>,
+    _rebuild: RebuildGuard,
+}
+
+impl Drop for NextFiles {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.dir.as_deref().map(remove_dir) {
+            tracing::warn!(%error, "cannot remove an unused copy of the store");
+        }
+    }
 }
 
 /// Stops compaction from removing records until this is dropped.
@@ -136,7 +151,7 @@ impl Records {
         options: &Options,
         load: impl FnOnce(&Segments) -> Result<T>,
     ) -> Result<(Records, Recovered, T)> {
-        let (directory, condition) = Directory::open(dir, options.engine)?;
+        let (directory, condition) = Directory::open_with(dir, options)?;
         let engine = open_engine(&directory.generation_dir(), options)?;
         Self::start(directory, condition, engine, options, load)
     }
@@ -157,9 +172,15 @@ impl Records {
             }
             _ => open_current(&mut directory, condition, engine, options)?,
         };
+        if options.access == Access::Salvage {
+            generation.segments.leave_out_damaged()?;
+        }
+        generation.segments.expect_whole()?;
         let loaded = load(&generation.segments)?;
-        directory.clear_clean()?;
-        directory.raise_format(options.engine)?;
+        if options.access == Access::Write {
+            directory.clear_clean()?;
+            directory.raise_format(options.engine)?;
+        }
         let position = generation.committed.clone().map(|it| it.position);
         let write_back = Arc::new(WriteBack::new(directory, generation, options.clone())?);
         let records = Records {
@@ -167,7 +188,9 @@ impl Records {
             write_back,
         };
         records.spawn("mvcc-flush", |it| it.run_flush_thread())?;
-        records.spawn("mvcc-rewrite", WriteBack::run_rewrite_thread)?;
+        if options.access == Access::Write {
+            records.spawn("mvcc-rewrite", WriteBack::run_rewrite_thread)?;
+        }
         Ok((records, Recovered { position, tables }, loaded))
     }
 
@@ -207,7 +230,7 @@ impl Records {
 
     /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
     ///
-    /// Errors: [`Error::Corrupt`] if the record is damaged. The store has then failed.
+    /// Errors: [`Error::Corrupt`] if the record is damaged, and was not [mended](crate::mend) in time.
     pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
         let key = revision.key();
         if let Some(value) = self.write_back.tail.read().get(&key) {
@@ -289,12 +312,20 @@ impl Records {
     }
 
     /// Passes the encoded pairs that the segments have of the ascending `revisions` to `each`.
-    fn get_stored(&self, revisions: &[Revision], each: impl FnMut(usize, &[u8])) -> Result<()> {
+    fn get_stored(&self, revisions: &[Revision], mut each: impl FnMut(usize, &[u8])) -> Result<()> {
         if revisions.is_empty() {
             return Ok(());
         }
-        let read = self.write_back.segments().get_each(revisions, each);
-        self.write_back.report_damage(read)
+        let segments = self.write_back.segments();
+        // Another try passes on only the records that the last one lacked.
+        let mut is_passed = vec![false; revisions.len()];
+        self.write_back.read_mended(&segments, || {
+            segments.get_each(revisions, |position, pair| {
+                if !std::mem::replace(&mut is_passed[position], true) {
+                    each(position, pair);
+                }
+            })
+        })
     }
 
     /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many
@@ -310,9 +341,11 @@ impl Records {
             pairs: limit.min(Page::USUAL.pairs),
             ..Page::USUAL
         };
-        let stored = |segments: &Segments, from| segments.scan(from, to, page);
-        let records = self.page((from, to), page.pairs, stored, |record| record);
-        self.write_back.report_damage(records)
+        let stored = |segments: &Segments, from| {
+            self.write_back
+                .read_mended(segments, || segments.scan(from, to, page))
+        };
+        self.page((from, to), page.pairs, stored, |record| record)
     }
 
     /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty
@@ -442,26 +475,34 @@ impl Records {
         self.write_back.holds.load(Ordering::Acquire) > 0
     }
 
-    /// Reads a snapshot file into the next generation, as the content of `position`. The content is
+    /// Reads a snapshot into the next generation, as the content of `position`. The content is
     /// checked and on disk on return, but not in use. Cancels a rewrite in progress.
     ///
     /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot.
-    pub(crate) fn prepare_install(&self, file: &Path, position: Position) -> Result<Prepared> {
+    pub(crate) fn prepare_install(
+        &self,
+        snapshot: &mut dyn Read,
+        position: Position,
+    ) -> Result<Prepared> {
         let write_back = &self.write_back;
         write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
         let rebuild = self.write_back.rebuild_guard();
         write_back.installs_waiting.fetch_sub(1, Ordering::AcqRel);
-        let files = write_back
+        let dir = write_back
             .directory
             .lock()
             .as_ref()
             .ok_or(Error::Closed)?
             .next_generation()?;
         let options = &write_back.options;
-        let mut generation = Generation::create(&files, open_engine(&files, options)?, options)?;
-        let tables = snapshot_file::load_file(file, &mut generation, position)?;
-        Ok(Prepared {
+        let files = NextFiles {
+            dir: Some(dir.clone()),
             _rebuild: rebuild,
+        };
+        let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
+        let tables = snapshot_file::load(snapshot, &mut generation, Some(position))?;
+        Ok(Prepared {
+            files,
             generation,
             tables,
         })
@@ -471,13 +512,15 @@ impl Records {
     /// new. Records that were appended before and are not in the snapshot are lost.
     ///
     /// Errors: [`Error::Failed`] after a fault. The old content then stays.
-    pub(crate) fn finish_install(&self, prepared: Prepared) -> Result<Recovered> {
+    pub(crate) fn finish_install(&self, mut prepared: Prepared) -> Result<Recovered> {
         let write_back = &self.write_back;
         let mut guard = write_back.directory.lock();
         let directory = guard.as_mut().ok_or(Error::Closed)?;
         let position = prepared.generation.committed.clone().map(|it| it.position);
         let old = {
             let mut generation = write_back.lock_generation()?;
+            // A switch that fails may have taken effect.
+            prepared.files.dir = None;
             directory.switch()?;
             let old = std::mem::replace(&mut *generation, prepared.generation);
             write_back.replaced(&generation)?;

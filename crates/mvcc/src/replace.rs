@@ -22,8 +22,11 @@ impl Replacement {
     ///
     /// Errors: [`Locked`](crate::Error::Locked), and those of the file system.
     pub fn begin(dir: &Path, options: &Options) -> Result<Replacement> {
+        let directory = Directory::lock(dir)?;
+        // The copy of a killed process takes the room for this one.
+        directory.discard_replacement()?;
         Ok(Replacement {
-            directory: Directory::lock(dir)?,
+            directory,
             options: options.clone(),
         })
     }
@@ -37,7 +40,7 @@ impl Replacement {
         self.directory.begin_replacement()?;
         let (options, dir) = (&self.options, self.directory.replacement_dir());
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
-        snapshot_file::load(Path::new("of a peer"), snapshot, &mut generation, None)?;
+        snapshot_file::load(snapshot, &mut generation, None)?;
         generation.engine.close()?;
         Ok(generation.committed.unwrap_or_default().position)
     }
@@ -50,7 +53,7 @@ impl Replacement {
         let (options, dir) = (&self.options, self.directory.replacement_dir());
         reload_engine(&dir, &mut || true)?;
         let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
-        generation.segments.check(&mut || true, &mut Err)?;
+        generation.segments.check_strictly()?;
         generation.engine.close()?;
         match generation
             .committed

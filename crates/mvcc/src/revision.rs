@@ -32,7 +32,6 @@ pub struct Revision {
 
 impl Revision {
     /// The highest revision.
-    #[cfg(test)]
     pub(crate) const LAST: Revision = Revision::new(i64::MAX, i64::MAX);
 
     /// Creates the revision `main.sub`.

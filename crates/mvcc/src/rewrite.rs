@@ -1,4 +1,4 @@
-//! Returns the space of dead records to the file system.
+//! Returns the space of dead records to the file system, and replaces damaged segments.
 //!
 //! ```text
 //! 1  choose the emptiest segment, and small neighbours
@@ -79,10 +79,14 @@ impl WriteBack {
     /// Wakes the rewrite thread if it has work.
     pub(crate) fn request_rewrite(&self) -> Result<()> {
         if self.segment_due(&self.segments())?.is_some() || self.is_shrink_due()? {
-            self.control.lock().is_rewrite_wanted = true;
-            self.wake_rewriter.notify_all();
+            self.wake_rewrite_thread();
         }
         Ok(())
+    }
+
+    pub(crate) fn wake_rewrite_thread(&self) {
+        self.control.lock().is_rewrite_wanted = true;
+        self.wake_rewriter.notify_all();
     }
 
     /// Returns true if the store is half full, and the engine has lost many entries, such as leases. Commits
@@ -112,6 +116,18 @@ impl WriteBack {
     /// Returns the number of the segment that should be rewritten next.
     fn segment_due(&self, segments: &Segments) -> Result<Option<usize>> {
         let sizes = segments.sizes();
+        let damaged = {
+            let damage = segments.damage.lock();
+            let number = sizes
+                .iter()
+                .position(|size| damage.segments.contains(&size.id));
+            number.filter(|_| damage.wanted.is_empty())
+        };
+        if let Some(number) = damaged
+            && segments.free_bytes()? >= room(&sizes[number..=number])
+        {
+            return Ok(damaged);
+        }
         let dead: u64 = sizes.iter().map(|size| size.dead_bytes).sum();
         if dead == 0 {
             return Ok(None);
@@ -158,6 +174,10 @@ impl WriteBack {
     /// Rewrites one segment. The commit at its end requests the next.
     fn rewrite_next(self: &Arc<Self>) -> Result<()> {
         let _rebuild = self.try_rebuild_guard().ok_or(Error::Superseded)?;
+        if self.generation.lock().needs_recovery {
+            // The first write would take the copy for a leftover. Its commit requests the rewrite again.
+            return Ok(());
+        }
         let segments = self.segments();
         match self.segment_due(&segments)? {
             Some(number) => self.rewrite(&segments, number, Pace::Background),
@@ -169,8 +189,6 @@ impl WriteBack {
     /// Rewrites the segment `number` with its small neighbours. The caller must have the rebuild guard.
     fn rewrite(&self, segments: &Segments, number: usize, pace: Pace) -> Result<()> {
         let sizes = segments.sizes();
-        // Twice the records, because the footer needs room and the log must keep some.
-        let room = |sizes: &[SegmentSize]| 2 * sizes.iter().map(|it| it.live_bytes).sum::<u64>();
         let free = segments.free_bytes()?;
         let mut numbers = plan::with_neighbours(&sizes, number, segments.bytes_limit());
         if free < room(&sizes[numbers.clone()]) {
@@ -196,7 +214,9 @@ impl WriteBack {
         }
         let ids: Vec<u64> = originals.iter().map(|size| size.id).collect();
         segments.replace(&ids, copy);
-        self.commit_now()
+        self.commit_now()?;
+        self.wake_mender();
+        Ok(())
     }
 
     fn copy_live(
@@ -219,7 +239,7 @@ impl WriteBack {
                 return Err(Error::Closed);
             }
             let started = Instant::now();
-            let records = self.report_damage(segments.scan(from, last, STEP))?;
+            let records = self.read_mended(segments, || segments.scan(from, last, STEP))?;
             next = records.last().and_then(|(key, _)| key.revision().next());
             copy.append(&records)?;
             copy.sync()?;
@@ -229,6 +249,11 @@ impl WriteBack {
         }
         copy.seal()
     }
+}
+
+/// Returns twice the size of the live records, because the footer needs some and the log must keep some.
+fn room(sizes: &[SegmentSize]) -> u64 {
+    2 * sizes.iter().map(|it| it.live_bytes).sum::<u64>()
 }
 
 #[cfg(test)]

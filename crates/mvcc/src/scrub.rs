@@ -16,7 +16,7 @@ use crate::store::Store;
 
 impl Store {
     /// Reads all files back from the disk and checks them. Reads and writes continue. Call it from a thread
-    /// that may block.
+    /// that may block. Damage that a rewrite can remove becomes a [finding](Store::take_findings).
     ///
     /// Errors: [`Error::Corrupt`], after which the store has failed; [`Error::Closed`], also if `pause`
     /// returned false; other faults of this member.
@@ -38,7 +38,14 @@ impl Store {
             write_back.report_damage(generation.check_engine())?;
         }
         let segments = write_back.segments();
-        let checked = segments.check(pause, &mut Err);
+        let mut checked = segments.check(&mut || {
+            write_back.wake_mender();
+            pause()
+        });
+        write_back.wake_mender();
+        if write_back.options.on_wait.is_none() {
+            checked = checked.and_then(|()| segments.expect_whole());
+        }
         // An installation removes the files, after it has checked its own.
         match Arc::ptr_eq(&segments, &write_back.segments()) {
             true => write_back.report_damage(checked),

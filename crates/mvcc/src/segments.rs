@@ -20,9 +20,11 @@
 //! as the truth. Files and bytes that the manifest does not name are left from a crash, and removed.
 
 mod check;
+mod damage;
 mod file;
 mod keys;
 mod read;
+mod remains;
 mod segment;
 
 use std::path::Path;
@@ -35,8 +37,10 @@ use crate::digest::{Digest, Summary};
 use crate::error::{Error, Result};
 use crate::options::Options;
 use crate::revision::{RevKey, Revision};
+use damage::Damage;
 use file::Folder;
 use keys::KeyList;
+pub use remains::search_records;
 pub(crate) use segment::SegmentSize;
 use segment::{Segment, Slot};
 
@@ -62,6 +66,8 @@ pub(crate) struct Segments {
     /// Must not be locked while `list` is locked.
     appender: Mutex<Appender>,
     list: RwLock<List>,
+    /// No other lock may be taken while this one is held.
+    pub(crate) damage: Mutex<Damage>,
 }
 
 /// The state of the open segment that readers do not need.
@@ -97,18 +103,38 @@ impl Segments {
 
     /// Opens the segments that `manifest` names. Changes nothing.
     ///
-    /// Errors: [`Error::Corrupt`] if a file is missing, or its slots or the open segment are damaged.
+    /// Errors: [`Error::Corrupt`] if a file is missing, or its slots are damaged.
     pub(crate) fn open(dir: &Path, manifest: &[(u64, Bytes)], options: &Options) -> Result<Self> {
-        let folder = Folder::open(dir)?;
+        let folder = Folder::open(dir, options.access)?;
+        let mut damage = Damage::default();
+        damage.patch(&options.patches);
         let (mut segments, mut keys) = (Vec::new(), KeyList::default());
         for (id, entry) in manifest {
-            segments.push(Segment::load(folder.open_file(*id)?, entry, &mut keys)?);
+            segments.push(Segment::load(
+                folder.open_file(*id)?,
+                entry,
+                &mut keys,
+                &mut damage,
+                options.access,
+            )?);
         }
         segments.sort_by_key(|segment| segment.first);
         if !segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first) {
             return Err(Error::corrupt("the manifest", "its segments overlap"));
         }
         let opened = Segments::empty(Arc::new(folder), options.segment_bytes_min);
+        if !options.patches.is_empty() {
+            // The owner knows of this damage.
+            damage.findings.clear();
+            let patched = options
+                .patches
+                .iter()
+                .filter_map(|(key, _)| find(&segments, key));
+            damage
+                .segments
+                .extend(patched.map(|(number, _)| segments[number].file.id));
+        }
+        *opened.damage.lock() = damage;
         opened.appender.lock().keys = keys;
         opened.list.write().segments = segments;
         Ok(opened)
@@ -120,6 +146,7 @@ impl Segments {
             bytes_min,
             appender: Mutex::default(),
             list: RwLock::default(),
+            damage: Mutex::default(),
         }
     }
 
@@ -361,6 +388,7 @@ impl Segments {
         assert_eq!(digest(originals), digest(&copies), "a copy is whole");
         list.segments.splice(start..start + ids.len(), copies);
         list.replaced.extend(ids);
+        self.damage.lock().retain(&list.segments);
     }
 
     /// Removes the files of a copy that is not needed.

@@ -15,9 +15,7 @@
 //! The crc covers the frame's number, so a missing, repeated or moved frame is detected. The end
 //! frame shows that the stream is complete.
 
-use std::fs::File;
-use std::io::{BufReader, ErrorKind, Read};
-use std::path::Path;
+use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -32,6 +30,8 @@ use crate::revision::{RevKey, Revision};
 
 /// Interval between two log lines while a file is read.
 const PROGRESS: Duration = Duration::from_secs(5);
+/// The name of a snapshot in errors.
+const PLACE: &str = "the snapshot of a peer";
 pub(crate) const MAGIC: &[u8; 7] = b"KVDSNAP";
 pub(crate) const VERSION: u8 = 1;
 /// Maximum size of a frame that is read. No request can create an entry nearly as long.
@@ -69,29 +69,16 @@ pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes);
 }
 
-/// Writes the snapshot in `file` to an empty `generation`, and commits it as the content of `position`.
-/// Returns its tables.
+/// Writes a snapshot to an empty `generation`, and commits it as the content of `position`, or else of the
+/// position in the snapshot. Returns its tables.
 ///
-/// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] with the file. The generation is then useless.
-pub(crate) fn load_file(
-    path: &Path,
-    generation: &mut Generation,
-    position: Position,
-) -> Result<Entries> {
-    let file = File::open(path).map_err(|error| Error::io(path, error))?;
-    let mut stream = BufReader::with_capacity(1 << 18, file);
-    load(path, &mut stream, generation, Some(position))
-}
-
-/// The same as [`load_file`] for any stream, which errors call `name`. Without `position`, the content gets
-/// the position in the snapshot.
+/// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot. The generation is then useless.
 pub(crate) fn load(
-    name: &Path,
     stream: &mut dyn Read,
     generation: &mut Generation,
     position: Option<Position>,
 ) -> Result<Entries> {
-    let mut source = Source::open(name, stream)?;
+    let mut source = Source::open(stream)?;
     let (own_position, revision) = source.head()?;
     let (mut tables, mut last_logged) = (Entries::new(), Instant::now());
     loop {
@@ -116,18 +103,13 @@ pub(crate) fn load(
 
 /// A snapshot that is being read.
 struct Source<'a> {
-    path: &'a Path,
     file: &'a mut dyn Read,
     frames: u64,
 }
 
 impl<'a> Source<'a> {
-    fn open(path: &'a Path, file: &'a mut dyn Read) -> Result<Self> {
-        let mut source = Source {
-            path,
-            file,
-            frames: 0,
-        };
+    fn open(file: &'a mut dyn Read) -> Result<Self> {
+        let mut source = Source { file, frames: 0 };
         let mut start = [0; MAGIC.len() + 1];
         source.read(&mut start)?;
         if &start[..MAGIC.len()] != MAGIC {
@@ -135,7 +117,7 @@ impl<'a> Source<'a> {
         }
         let version = start[MAGIC.len()];
         if version != VERSION {
-            let place = path.display().to_string();
+            let place = PLACE.to_owned();
             let (found, supported) = (version.into(), VERSION.into());
             return Err(Error::NewerFormat {
                 place,
@@ -167,7 +149,7 @@ impl<'a> Source<'a> {
         let mut body = Vec::new();
         let body_bytes = length as u64 - 1;
         let read = (&mut self.file).take(body_bytes).read_to_end(&mut body);
-        if read.map_err(|error| Error::io(self.path, error))? as u64 != body_bytes {
+        if read.map_err(|error| Error::io(PLACE, error))? as u64 != body_bytes {
             return Err(self.corrupt("cut short"));
         }
         if checksum(self.frames, kind, &body) != crc {
@@ -220,7 +202,7 @@ impl<'a> Source<'a> {
         let more = self
             .file
             .read(&mut [0])
-            .map_err(|error| Error::io(self.path, error))?;
+            .map_err(|error| Error::io(PLACE, error))?;
         if more != 0 {
             Err(self.corrupt("the file continues after the end frame"))
         } else {
@@ -233,7 +215,7 @@ impl<'a> Source<'a> {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                 Err(self.corrupt("cut short"))
             }
-            other => other.map_err(|error| Error::io(self.path, error)),
+            other => other.map_err(|error| Error::io(PLACE, error)),
         }
     }
 
@@ -257,6 +239,6 @@ impl<'a> Source<'a> {
     }
 
     fn corrupt(&self, problem: impl Into<String>) -> Error {
-        Error::corrupt(format!("snapshot {}", self.path.display()), problem)
+        Error::corrupt(PLACE, problem)
     }
 }

@@ -1,5 +1,6 @@
 //! The read access to a store.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,6 +17,7 @@ use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, RangeOptions, RangeResult, View};
+use crate::records::Prepared;
 use crate::revision::Revision;
 use crate::rewrite::Defragmented;
 use crate::snapshot::SnapshotReader;
@@ -301,6 +303,15 @@ impl Store {
         Ok(SnapshotReader::new(self.content()?))
     }
 
+    /// Writes the chunks of another store's snapshot beside the current content, as that of `position`.
+    /// Rewrites wait until the result is installed or dropped.
+    ///
+    /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot; faults of the disk. The store
+    /// continues to work.
+    pub fn prepare(&self, snapshot: &mut dyn Read, position: Position) -> Result<Prepared> {
+        self.parts().records.prepare_install(snapshot, position)
+    }
+
     /// Returns the content at the last commit, under the same conditions as [`Store::snapshot`].
     ///
     /// Errors: only faults of this member.
@@ -459,7 +470,7 @@ impl Store {
     }
 
     /// The same as [`event_with_prev`](Store::event_with_prev), but returns `None` instead of reading a pair
-    /// of more than `bytes_max` bytes.
+    /// of more than `bytes_max` bytes, or if that pair is damaged.
     pub fn event_with_short_prev(&self, event: &Event, bytes_max: usize) -> Option<Bytes> {
         watch::encode_with_prev(self.parts(), event, bytes_max.max(1))
     }

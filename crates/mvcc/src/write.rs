@@ -1,5 +1,6 @@
 //! The writer and its transactions. There is only one writer.
 
+use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
+use crate::records::Prepared;
 use crate::records::TableChange;
 use crate::restore::{build_index, resume};
 use crate::revision::{RevKey, Revision};
@@ -54,7 +56,7 @@ impl Writer {
     }
 
     /// Returns the read side.
-    pub(crate) fn store(&self) -> Store {
+    pub fn store(&self) -> Store {
         Store::of(self.store.clone())
     }
 
@@ -166,8 +168,15 @@ impl Writer {
     /// Errors: [`Error::Corrupt`] or [`Error::NewerFormat`] for the file; nothing is changed then.
     /// [`Error::Io`], [`Error::Engine`].
     pub fn install(&mut self, snapshot: &Path, position: Position) -> Result<()> {
+        let mut file = File::open(snapshot).map_err(|error| Error::io(snapshot, error))?;
+        self.switch_to(self.store().prepare(&mut file, position)?)
+    }
+
+    /// The same as [`install`](Writer::install), for a snapshot that [`Store::prepare`] has written.
+    ///
+    /// Errors: faults of this member.
+    pub fn switch_to(&mut self, prepared: Prepared) -> Result<()> {
         let parts = &self.store.parts;
-        let prepared = parts.records.prepare_install(snapshot, position)?;
         self.jobs.clear();
         parts.queue.interrupt();
         // Readers wait from here on, until the whole new content is visible.

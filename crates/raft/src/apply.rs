@@ -344,7 +344,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> io::Result<()> {
-        let (SnapshotData::Received(file), Some(last)) = (snapshot, meta.last_log_id) else {
+        let (SnapshotData::Received(loaded), Some(last)) = (snapshot, meta.last_log_id) else {
             return Err(io::Error::other("a snapshot without content or position"));
         };
         if let Some(applied) = self.applied.filter(|applied| last.index < applied.index) {
@@ -364,8 +364,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         tracing::info!(index = last.index, "installing a snapshot");
         self.events.snapshot_installing(true);
         let installed =
-            tokio::task::spawn_blocking(move || machine.lock().install(file.path(), position))
-                .await;
+            tokio::task::spawn_blocking(move || machine.lock().install(loaded, position)).await;
         self.events.snapshot_installing(false);
         installed
             .map_err(io::Error::other)?

@@ -123,7 +123,9 @@ pub use peer_service::PeerService;
 pub use planted::Bug;
 pub use seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
 pub use sender_check::SenderCheck;
-pub use state_machine::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
+pub use state_machine::{
+    Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine,
+};
 pub use status::{Damage, Role, Status};
 pub use transport::identity::SENDER_HEADER;
 pub use transport::{

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::peer_server::PeerServer;
+use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -31,10 +32,11 @@ use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::peer_service::PeerService;
 use crate::read_index::{self, ReadIndex};
+use crate::repair::Supplies;
 use crate::rounds::Rounds;
 use crate::sender_check::SenderCheck;
 use crate::snapshot::Receiver;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{SnapshotSource, StateMachine};
 use crate::status::Status;
 use crate::transport::PeerHandle;
 use crate::transport::client::Peers;
@@ -58,6 +60,7 @@ struct NodeParts {
     proposer: Proposer,
     read_index: ReadIndex,
     snapshots: Arc<Receiver>,
+    supplies: Supplies,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -87,10 +90,7 @@ impl Node {
         bootstrap: Option<Vec<Member>>,
     ) -> Result<Node> {
         options.validate()?;
-        let snapshots = Arc::new(Receiver::open(
-            options.snapshot_dir.clone(),
-            options.free_bytes,
-        )?);
+        let snapshots = Arc::new(Receiver::open(&options, state_machine.loader())?);
         let stalled = Arc::new(watch::Sender::new(false));
         let position = state_machine.position();
         let mut log = open_log(&options, position, &stalled).await?;
@@ -259,6 +259,24 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
+    /// Offers a snapshot to the member `to`, which [repairs](crate::repair) itself. Does nothing for others.
+    pub fn offer_snapshot(&self, to: u64, transfer_id: u64, source: Box<dyn SnapshotSource>) {
+        if let Some(peer) = self.parts.context.peer(to) {
+            self.parts.supplies.begin(peer, transfer_id, source);
+        }
+    }
+
+    /// Returns the parts of an offered snapshot from `offset` on, or `None` if it is gone. They end without
+    /// the checksum if the transfer fails.
+    pub fn offered_parts(
+        &self,
+        to: u64,
+        transfer_id: u64,
+        offset: u64,
+    ) -> Option<mpsc::Receiver<Part>> {
+        self.parts.supplies.stream(to, transfer_id, offset)
+    }
+
     /// Ends the transfers that are reading a snapshot, so that the store can compact. They begin again.
     pub fn cancel_transfers(&self) {
         let transfers = self.parts.context.peers.transfers();
@@ -387,6 +405,7 @@ impl NodeParts {
             proposer,
             read_index: ReadIndex::default(),
             snapshots,
+            supplies: Supplies::default(),
             stop,
             tasks,
         }

@@ -31,7 +31,7 @@ pub struct Options {
     pub has_begun: bool,
     /// Members to ask for the membership if this one has lost it. The list may be outdated.
     pub known_peers: Vec<Member>,
-    /// Folder for received snapshots until they are installed. Leftovers are removed at the start.
+    /// A folder on the disk of the state machine. The start removes the snapshots of older versions from it.
     pub snapshot_dir: PathBuf,
     /// Returns the free bytes on the disk of a folder, or `None` if it cannot be measured.
     pub free_bytes: fn(&Path) -> Option<u64>,

@@ -85,7 +85,7 @@ fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
         // The sender may be the member of another state, which the answer would outvote.
         "Integrity/HashKv" | "Integrity/Digest" => !context.peers.any_refuses(),
         // A member without a store may not know the receiver's ID. Its message has its own ID and origin.
-        "Integrity/FetchStore" => true,
+        "Integrity/FetchStore" | "Records/Fetch" => true,
         _ => false,
     }
 }

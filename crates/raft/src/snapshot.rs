@@ -1,4 +1,4 @@
-//! Sends whole snapshots in chunks to a member that needs one, and receives them into a file.
+//! Sends whole snapshots in chunks to a member that needs one, which writes them straight into a new state.
 //!
 //! ```text
 //!  header (vote, position, ID) │ chunk │ chunk │ … ✗       the connection breaks
@@ -6,21 +6,28 @@
 //!  header (…, offset) │ chunk │ … │ CRC-32C of all chunks
 //! ```
 //! The application makes the content when it is needed. The sender keeps it, and its last chunks, for
-//! [`RESUME_WAIT`] after a break. The receiver keeps its file a little longer. A transfer starts again with a
+//! [`RESUME_WAIT`] after a break. The receiver keeps its part a little longer. A transfer starts again with a
 //! new snapshot if the leader changes, either process restarts, or the checksum is wrong.
 
+pub(crate) mod feed;
+pub(crate) mod intake;
 mod receive;
 mod send;
 
 use std::time::Duration;
 
-use crate::state_machine::SnapshotSource;
+use crate::state_machine::{Loaded, SnapshotSource};
 use crate::type_config::{CommittedLeaderId, PeerNode};
-pub(crate) use receive::{ReceivedFile, Receiver};
+pub(crate) use receive::Receiver;
 pub(crate) use send::send;
 
 /// Time for which the sender tries to reach the receiver after a break.
-const RESUME_WAIT: Duration = Duration::from_secs(60);
+pub const RESUME_WAIT: Duration = Duration::from_secs(60);
+
+/// Returns the number that all streams of a new transfer share.
+pub fn new_transfer_id() -> u64 {
+    rand::random_range(1..=u64::MAX)
+}
 
 /// openraft's snapshot with kvd's content.
 pub(crate) type Snapshot = openraft::Snapshot<CommittedLeaderId, u64, PeerNode, SnapshotData>;
@@ -33,5 +40,5 @@ pub(crate) enum SnapshotData {
     /// A view of this member's state, to be sent.
     Source(Box<dyn SnapshotSource>),
     /// A peer's state, to be installed.
-    Received(ReceivedFile),
+    Received(Loaded),
 }

@@ -1,7 +1,9 @@
 //! The interface that the replicated application implements.
 
+use std::any::Any;
 use std::fmt;
-use std::path::Path;
+use std::io::Read;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -47,12 +49,21 @@ pub trait StateMachine: Send + 'static {
     /// Returns a consistent view of the current state.
     fn snapshot(&mut self) -> std::result::Result<Box<dyn SnapshotSource>, Fault>;
 
-    /// Replaces the state by the content of `file`: the checked chunks of a peer's
-    /// [`snapshot`](StateMachine::snapshot), one after the other. State and `position` must be
-    /// durable on return, because the log before them is dropped. The node removes the file
-    /// afterwards.
-    fn install(&mut self, file: &Path, position: Position) -> std::result::Result<(), Fault>;
+    /// Returns the function that receives snapshots. The node calls this once, when it starts.
+    fn loader(&self) -> Loader;
+
+    /// Replaces the state by a result of its [`Loader`]. State and `position` must be durable on return,
+    /// because the log before them is dropped.
+    fn install(&mut self, loaded: Loaded, position: Position) -> std::result::Result<(), Fault>;
 }
+
+/// Builds a state beside the current one, from the chunks of a peer's [`StateMachine::snapshot`] as they
+/// arrive. Entries may be applied at the same time. A fault ends only the transfer.
+pub type Loader =
+    Arc<dyn Fn(&mut dyn Read, Position) -> std::result::Result<Loaded, Fault> + Send + Sync>;
+
+/// A state that is not installed. Dropping it must free its space.
+pub type Loaded = Box<dyn Any + Send>;
 
 /// A state machine's place in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]

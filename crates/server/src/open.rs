@@ -2,15 +2,17 @@
 
 use std::sync::{Arc, Weak};
 
-use kvd_raft::Node;
+use kvd_raft::{Node, wal};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::budget::Budget;
+use crate::cluster::damage::mend::{self, Fetcher};
 use crate::config::Config;
 use crate::datadir::damage::Damage;
 use crate::datadir::identity::{self, Identity};
 use crate::datadir::space::Space;
-use crate::datadir::{directories, forced, log_location, origin, spare};
+use crate::datadir::{copied, directories, forced, log_location, origin, spare};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
@@ -19,6 +21,7 @@ use crate::replica::context::{MemberContext, Requests};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
+use crate::replica::off_thread::off_thread;
 use crate::replica::protocol::LevelRequests;
 use crate::replica::standings::Standings;
 use crate::replica::upstream::UpstreamLink;
@@ -44,7 +47,80 @@ pub(crate) async fn open(
     directories::prepare(&config)?;
     let space = Space::new(&config.member_dir(), &config.wal_path());
     let (store, writer) = open_store(&config, &metrics, supervisor).await?;
+    match assemble(
+        config.clone(),
+        settings,
+        Arc::clone(&metrics),
+        writer,
+        space,
+    )
+    .await
+    {
+        Err(Error::Raft(kvd_raft::Error::Wal(wal::Error::EndsEarly { last_index, .. })))
+            if is_alone(&store) =>
+        {
+            if let Some(backup) = &settings.backup {
+                copied::check_backup(
+                    &config,
+                    &store,
+                    (&backup.to, &backup.repository),
+                    last_index,
+                )
+                .await?;
+            }
+            off_thread(&store, |store| {
+                store.scrub(&mut || true)?;
+                store.give_up()?;
+                store.clone().close();
+                Ok(())
+            })
+            .await?;
+            drop(store);
+            copied::accept(&config)?;
+            let space = Space::new(&config.member_dir(), &config.wal_path());
+            let (_, writer) = open_store(&config, &metrics, supervisor).await?;
+            assemble(config, settings, metrics, writer, space).await
+        }
+        opened => opened,
+    }
+}
+
+/// Returns true if the store knows no other member.
+fn is_alone(store: &kvd_mvcc::Store) -> bool {
+    apply::members(store).is_ok_and(|members| members.len() <= 1)
+}
+
+/// Mends the records that the start reads, until the result is awaited or dropped.
+fn mend_at_start(
+    config: &Config,
+    identity: &Identity,
+    store: &kvd_mvcc::Store,
+) -> impl Future<Output = ()> + use<> {
+    let fetcher = Fetcher {
+        config: config.clone(),
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+    };
+    let task = AbortOnDropHandle::new(tokio::spawn(mend::run_at_start(fetcher, store.clone())));
+    async move {
+        task.abort();
+        // The store wakes only one task, so this one must be gone before the next begins.
+        let _aborted = task.await;
+    }
+}
+
+/// Starts consensus on an open store.
+async fn assemble(
+    mut config: Config,
+    settings: &features::Settings,
+    metrics: Arc<Metrics>,
+    writer: kvd_mvcc::Writer,
+    space: Space,
+) -> Result<Arc<Migration>> {
+    let store = writer.store();
     let (identity, bootstrap) = identify(&config, &store)?;
+    let stop_mending = mend_at_start(&config, &identity, &store);
+    defragment_at_start(&config, &store).await?;
     forced::resolve_unrecorded(&mut config, &apply::members(&store)?).await?;
     let waiters = Arc::new(Waiters::default());
     let (applied_sender, applied) = watch::channel(0);
@@ -71,6 +147,7 @@ pub(crate) async fn open(
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
     let level_requests = LevelRequests::new(bootstrap.is_some());
     let node = Node::start(options, applier, bootstrap).await?;
+    stop_mending.await;
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext {
@@ -133,7 +210,7 @@ fn identify(
     Ok((resolved.identity, resolved.bootstrap))
 }
 
-/// Opens the store, and defragments it if the settings want that. It reports flushes to `metrics` and
+/// Opens the store. It reports flushes to `metrics` and
 /// faults to `supervisor`. Its lock keeps a second process out, so it is opened before any other file.
 ///
 /// Errors: those of the store; [`Error::Identity`] if the log of the store is missing.
@@ -152,6 +229,7 @@ async fn open_store(
             });
         }
     }));
+    options.on_wait = Some(|wait| kvd_raft::let_others_run(wait));
     let flushes = Arc::clone(metrics);
     options.on_flush = Some(Arc::new(move |_, took| {
         flushes.backend_commit.observe(took.as_secs_f64());
@@ -173,7 +251,6 @@ async fn open_store(
     let has_peers = apply::members(&store)?.len() > 1 || !spare::peers(config).is_empty();
     log_location::check(config, applied, has_peers)?;
     directories::create(&[&config.wal_path()], false)?;
-    defragment_at_start(config, &store).await?;
     Ok((store, writer))
 }
 
@@ -194,7 +271,8 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
         return Ok(());
     }
     let store = store.clone();
-    let done = tokio::task::spawn_blocking(move || store.defragment()).await;
+    let done =
+        tokio::task::spawn_blocking(move || kvd_mvcc::patiently(|| store.defragment())).await;
     let done = done.map_err(|error| {
         Error::Internal(format!("defragmenting the store did not finish: {error}"))
     })??;
@@ -242,6 +320,7 @@ fn raft_options(
     metrics: &Arc<Metrics>,
     space: &Space,
 ) -> kvd_raft::Options {
+    let is_forced = config.force_new_cluster || copied::is_pending(config) && is_alone(store);
     let failing = Arc::clone(waiters);
     let (members, levels) = (store.clone(), store.clone());
     kvd_raft::Options {
@@ -268,7 +347,7 @@ fn raft_options(
         on_failed: Arc::new(move |ids, failure| failing.fail(ids, failure)),
         purgeable_index: store.purgeable_index(),
         space_is_tight: space.is_tight(),
-        force_new_cluster: config.force_new_cluster.then(|| kvd_raft::Member {
+        force_new_cluster: is_forced.then(|| kvd_raft::Member {
             id: identity.member_id,
             name: config.name.clone(),
             peer_urls: config.peer_urls.clone(),

@@ -12,7 +12,7 @@ use crate::cluster::corruption;
 use crate::cluster::damage::Monitor;
 use crate::config::Config;
 use crate::datadir::damage::{self, Damage, DamageKind};
-use crate::datadir::identity;
+use crate::datadir::{copied, identity};
 use crate::error::{Error, Result};
 use crate::features::autopilot::Autopilot;
 use crate::features::backup::Backup;
@@ -58,7 +58,9 @@ impl Server {
                 opened.map_err(|error| record_if_damage(&config, &supervisor, error))?;
             damage::record_start(&config)?;
             let member = Arc::clone(&migration.member);
-            if member.node.has_repaired_log() {
+            if copied::is_pending(&config) {
+                copied::finish(&config)?;
+            } else if member.node.has_repaired_log() {
                 damage::count_finding(&config, DamageKind::Log);
             }
             let features = Arc::new(Features {
@@ -186,7 +188,9 @@ impl Server {
     pub async fn ended(&self) -> Ending {
         let ending = self.supervisor.ended().await;
         if let Ending::Damaged(damage) = &ending
-            && let Err(error) = damage::record(&self.member.config, damage)
+            && let Err(error) = damage::record(&self.member.config, damage, || {
+                self.member.status().purged_index == 0
+            })
         {
             return Ending::Failed(error.to_string());
         }
@@ -238,7 +242,7 @@ fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> E
         _ => Damage::of(&error),
     };
     let Some(damage) = damage else { return error };
-    match damage::record(config, &damage) {
+    match damage::record(config, &damage, || damage::has_whole_log(config)) {
         Ok(()) => Error::Damaged(damage.to_string()),
         Err(error) => error,
     }

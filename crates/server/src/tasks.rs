@@ -60,6 +60,7 @@ pub(crate) fn start(
             "comparison",
             until_damage(damage::compare::run(Arc::clone(monitor)).boxed()),
         ),
+        ("mending", damage::mend::run(Arc::clone(monitor)).boxed()),
         ("spare file", damage::keep_spare(member()).boxed()),
         ("protocol level", protocol::run(member()).boxed()),
         ("metrics history", record_metrics(member()).boxed()),

@@ -55,14 +55,12 @@ async fn has(member: &Member, number: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns the files that `member` is receiving.
+/// Returns the segments of the store that `member` is receiving.
 fn parts(member: &Member) -> Vec<PathBuf> {
-    let listed = std::fs::read_dir(member.data_dir().join("member/snap"));
-    let entries = listed.into_iter().flatten().flatten();
-    let paths = entries.map(|entry| entry.path());
-    paths
-        .filter(|path| path.extension().is_some_and(|part| part == "part"))
-        .collect()
+    let store = member.data_dir().join("member/store");
+    let current = std::fs::read_to_string(store.join("CURRENT")).unwrap_or_default();
+    let next = current.trim().parse().unwrap_or(0) + 1;
+    kvd_tests::damage::files(&store.join(format!("db/{next}/segments"))).unwrap_or_default()
 }
 
 /// Writes `count` values through the leader `at`, and makes it cut its log after them.

@@ -6,8 +6,8 @@
 //! WAL-DIR.removed                   the same of its log; of a mount point WAL-DIR/set-aside
 //! ```
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -142,16 +142,9 @@ impl Disk {
     fn write(&self, state: &DiskRecord) -> anyhow::Result<()> {
         let folder = self.data_dir.join("autopilot");
         let path = folder.join("disk.json");
-        let part = folder.join("disk.part");
         let text = json!({ "nonce": state.nonce, "promise": state.promise }).to_string();
-        let written = || -> io::Result<()> {
-            let mut file = File::create(&part)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&part, &path)?;
-            kvd_api::directory::sync(&folder)
-        };
-        written().with_context(|| path.display().to_string())
+        kvd_api::directory::replace(&path, 0o666, text.as_bytes())
+            .with_context(|| path.display().to_string())
     }
 }
 

@@ -7,11 +7,11 @@
 //! P-256, which every client supports (etcd's is P-521); the certificate cannot issue others, so a
 //! client can trust it safely; and an expired one is replaced at the start.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder};
+use std::io;
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use kvd_tls::Certificate;
@@ -131,30 +131,15 @@ fn generate(
         move |source| Error::Write { path, source }
     };
     create_dir(dir).map_err(writing(dir))?;
-    write(cert_path, certificate.pem().as_bytes(), 0o644).map_err(writing(cert_path))?;
+    kvd_api::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
+        .map_err(writing(cert_path))?;
     info!(path = %cert_path.display(), "created cert file");
-    write(key_path, key.serialize_pem().as_bytes(), 0o600).map_err(writing(key_path))?;
+    kvd_api::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
+        .map_err(writing(key_path))?;
     info!(path = %key_path.display(), "created key file");
     kvd_api::directory::sync(dir).map_err(writing(dir))
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
-}
-
-/// Writes a file under a temporary name and renames it. The mode applies to the new file.
-fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".new");
-    let fresh = PathBuf::from(name);
-    match fs::remove_file(&fresh) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(mode);
-    let mut file = options.open(&fresh)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&fresh, path)
 }

@@ -3,7 +3,7 @@
 //!
 //! It checks in this order: the identity; the vote files; each frame and record of the log; the checksums
 //! and the digests of the store; whether log and store belong together; the hash of the history.
-//! It works on a copy of the store, because opening a store repairs it.
+//! It changes nothing.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -170,9 +170,14 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
         return report.wrong("store", &"its directory is missing");
     }
     let scratch = Scratch::of(data_dir)?;
-    let (copy, original) = (scratch.store().to_string_lossy(), store_dir(data_dir));
-    let located = |problem: &str| problem.replace(&*copy, &original.to_string_lossy());
-    let inspection = match quietly(|| kvd_mvcc::inspect(scratch.store()))? {
+    let original = store_dir(data_dir);
+    let dir = scratch.as_ref().map_or(&*original, Scratch::store);
+    let located =
+        |problem: &str| problem.replace(&*dir.to_string_lossy(), &original.to_string_lossy());
+    let inspection = match quietly(|| kvd_mvcc::inspect(dir))? {
+        Err(error @ kvd_mvcc::Error::Locked { .. }) => {
+            return Err(Failure::new(format!("{error}: stop the member first")));
+        }
         Ok(inspection) => inspection,
         Err(error) => return report.wrong("store", &located(&error.to_string())),
     };
@@ -198,9 +203,10 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
     check_position(inspection.position.as_ref(), log, report)?;
     let options = kvd_mvcc::Options {
         engine: inspection.engine,
+        access: kvd_mvcc::Access::Read,
         ..kvd_mvcc::Options::default()
     };
-    let opened = kvd_mvcc::open(scratch.store(), options);
+    let opened = kvd_mvcc::open(dir, options);
     let hashed = opened.and_then(|(store, _writer)| {
         let hash = store.hash_kv(0);
         store.close();

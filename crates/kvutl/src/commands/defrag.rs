@@ -8,7 +8,11 @@ use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(data_dir: &Path, timeout: Duration) -> Outcome {
     let defragment = || -> Outcome {
-        let store = store::open(&store::store_dir(data_dir), timeout)?;
+        let store = store::open(
+            &store::store_dir(data_dir),
+            kvd_mvcc::Access::Write,
+            timeout,
+        )?;
         let done = store.defragment();
         store.close();
         let done = done?;

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_mvcc::{Options, RevKey};
+use kvd_mvcc::{Access, RevKey};
 use kvd_raft::Payload;
 use kvd_raft::wal::{self, Record};
 use kvd_server::datadir::identity;
 use prost::Message;
 
-use super::scratch::Scratch;
+use super::store::{NO_WAIT, ReadStore};
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn wal(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Write) -> Outcome {
@@ -94,13 +94,7 @@ fn show(file: &str, at: u64, record: &Record, out: &mut dyn Write) -> Outcome {
 
 /// Prints each record of the store, then the small tables.
 pub(crate) fn store(data_dir: &Path, out: &mut dyn Write) -> Outcome {
-    let scratch = Scratch::of(data_dir)?;
-    let engine = kvd_mvcc::engine_of(scratch.store())?.unwrap_or_default();
-    let options = Options {
-        engine,
-        ..Options::default()
-    };
-    let (store, _writer) = kvd_mvcc::open(scratch.store(), options)?;
+    let store = ReadStore::open(data_dir, Access::Read, NO_WAIT)?;
     let mut content = store.content()?;
     if let Ok(place) = kvd_raft::read_position(content.position().bytes.clone()) {
         writeln!(out, "applied term {} index {}", place.term, place.index)?;

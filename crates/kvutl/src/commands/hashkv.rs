@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kvd_bbolt::SnapshotFile;
-use kvd_mvcc::{EngineKind, Error, Position, Store};
+use kvd_mvcc::{Access, EngineKind, Error, Position, Store};
 use kvd_server::datadir::snapshot::Import;
 use serde::Serialize;
 
@@ -26,7 +26,10 @@ pub(crate) struct HashKv {
 
 pub(crate) fn hash(path: &Path, revision: i64, timeout: Duration) -> Outcome<HashKv> {
     if path.is_dir() {
-        return hash_of(&*store::ReadStore::open(path, timeout)?, revision);
+        return hash_of(
+            &*store::ReadStore::open(path, Access::Read, timeout)?,
+            revision,
+        );
     }
     let file = SnapshotFile::open(path)?;
     let scratch = tempfile::tempdir()?;
@@ -36,7 +39,7 @@ pub(crate) fn hash(path: &Path, revision: i64, timeout: Duration) -> Outcome<Has
         engine: EngineKind::default(),
     };
     import.run(&mut file.database()?, &dir, Vec::new(), Position::default())?;
-    hash_of(&store::open(&dir, timeout)?, revision)
+    hash_of(&store::open(&dir, Access::Read, timeout)?, revision)
 }
 
 fn hash_of(store: &Store, revision: i64) -> Outcome<HashKv> {

@@ -7,6 +7,7 @@ pub(crate) mod from_backup;
 pub(crate) mod hashkv;
 pub(crate) mod histories;
 pub(crate) mod migrate;
+pub(crate) mod owner;
 pub(crate) mod restore;
 pub(crate) mod save;
 mod scratch;

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use kvd_api::directory::{NameSync, PART, replace_with};
+use kvd_mvcc::Access;
 use kvd_raft::wal;
 use kvd_server::datadir::identity;
 use kvd_server::datadir::snapshot;
@@ -16,7 +18,17 @@ use crate::args::Save;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcome {
-    let store = store::open_healthy(&args.data_dir, timeout)?;
+    let access = if args.skip_damaged {
+        Access::Salvage
+    } else {
+        Access::Read
+    };
+    let store = store::open_healthy(&args.data_dir, access, timeout)?;
+    let left_out = if args.skip_damaged {
+        store.take_findings().problems
+    } else {
+        Vec::new()
+    };
     let revision = store.current_revision();
     let applied = store.applied().map_or(0, |position| position.index);
     let path = &args.filename;
@@ -30,8 +42,14 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
     warn_of_log(args, applied);
     if in_place {
         // Standard output may be the snapshot.
+        for record in left_out {
+            tracing::warn!("left out {record}");
+        }
         tracing::info!(path = %path.display(), revision, "snapshot saved");
         return Ok(());
+    }
+    for record in left_out {
+        writeln!(out, "Left out {record}")?;
     }
     writeln!(out, "Snapshot saved at {}", path.display())?;
     writeln!(out, "Revision {revision}")?;
@@ -40,7 +58,7 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
 
 /// Saves a snapshot of the store in a data directory.
 pub(super) fn from_directory(data_dir: &Path, path: &Path) -> Outcome {
-    let store = store::open_healthy(data_dir, Duration::ZERO)?;
+    let store = store::open_healthy(data_dir, Access::Read, Duration::ZERO)?;
     let saved = match is_written_in_place(path) {
         true => save_into(&store, path),
         false => save(&store, path),
@@ -62,11 +80,8 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
     if target.metadata().with_context(named)?.is_file() {
         target.set_len(0).with_context(named)?;
     }
-    let mut made = write(
-        store,
-        tempfile::tempfile()?,
-        Path::new("the temporary file"),
-    )?;
+    let mut made = tempfile::tempfile()?;
+    write(store, &mut made).context("the temporary file")?;
     made.rewind()?;
     // A reader that left has no snapshot, so that a broken pipe is a failure here.
     let copied = io::copy(&mut made, &mut target);
@@ -77,39 +92,20 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
 /// Writes the database and its hash under a temporary name, so that an incomplete file never has
 /// the final name.
 fn save(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".part");
-    let part = Path::new(&name);
-    let written = create(part)
-        .and_then(|file| write(store, file, part))
-        .and_then(|_| {
-            fs::rename(part, path).with_context(|| path.display().to_string())?;
-            Ok(())
-        });
-    if written.is_err() && part.exists() {
-        fs::remove_file(part).with_context(|| part.display().to_string())?;
-    }
-    written
+    let saved = replace_with(path, PART, 0o600, NameSync::IfPossible, |file| {
+        write(store, file)
+    });
+    Ok(saved.with_context(|| format!("cannot save {}", path.display()))?)
 }
 
-fn create(part: &Path) -> Outcome<File> {
-    // A file that an interrupted run has left would keep its mode.
-    if part.is_file() {
-        fs::remove_file(part).with_context(|| part.display().to_string())?;
+/// Writes the database and its hash to `file`.
+fn write(store: &kvd_mvcc::Store, file: &mut File) -> io::Result<()> {
+    let content = store.content().map_err(io::Error::other)?;
+    let mut export = snapshot::Export::plan(content, || true).map_err(io::Error::other)?;
+    while let Some(chunk) = export.next_chunk().map_err(io::Error::other)? {
+        file.write_all(&chunk)?;
     }
-    let file = File::create_new(part);
-    Ok(file.with_context(|| part.display().to_string())?)
-}
-
-/// Writes the database and its hash to `file`. Errors name it `part`.
-fn write(store: &kvd_mvcc::Store, mut file: File, part: &Path) -> Outcome<File> {
-    let named = || part.display().to_string();
-    let mut export = snapshot::Export::plan(store.content()?, || true)?;
-    while let Some(chunk) = export.next_chunk()? {
-        file.write_all(&chunk).with_context(named)?;
-    }
-    file.sync_all().with_context(named)?;
-    Ok(file)
+    Ok(())
 }
 
 /// Warns if the log has entries that the store lacks, as after the member was killed.

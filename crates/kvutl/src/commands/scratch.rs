@@ -1,5 +1,4 @@
-//! Copies a stopped member's store, because opening a store repairs it and the original must stay
-//! as it was found.
+//! Copies a store of an older format, because opening converts it, and its release must still read it.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,11 +16,14 @@ pub(super) struct Scratch {
 }
 
 impl Scratch {
-    /// Copies the store of `data_dir` into the system's temporary directory.
+    /// Copies the store of `data_dir` into the system's temporary directory, if it needs a conversion.
     ///
     /// Errors: there is no store, or a member uses it.
-    pub(super) fn of(data_dir: &Path) -> Outcome<Scratch> {
+    pub(super) fn of(data_dir: &Path) -> Outcome<Option<Scratch>> {
         let source = store_dir(data_dir);
+        if !kvd_mvcc::needs_conversion(&source)? {
+            return Ok(None);
+        }
         let path = source.join("LOCK");
         let lock = File::open(&path)
             .with_context(|| format!("{}: no store of kvd is there", path.display()))?;
@@ -34,10 +36,10 @@ impl Scratch {
         let folder = tempfile::tempdir()?;
         let store = folder.path().join("store");
         copy(&source, &store)?;
-        Ok(Scratch {
+        Ok(Some(Scratch {
             _folder: folder,
             store,
-        })
+        }))
     }
 
     pub(super) fn store(&self) -> &Path {

@@ -5,13 +5,17 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvd_mvcc::{Error, Options, Store};
+use kvd_mvcc::{Access, Error, Options, Store};
+use kvd_server::datadir::damage::{self, DamageKind};
 
 use super::scratch::Scratch;
 use crate::failure::{Failure, Outcome};
 
 /// Time between two attempts to lock the store.
 const LOCK_POLL: Duration = Duration::from_millis(100);
+
+/// The timeout of a command that does not wait for a member to stop.
+pub(super) const NO_WAIT: Duration = Duration::from_nanos(1);
 
 /// Returns the directory of the store.
 pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
@@ -34,14 +38,14 @@ impl Deref for ReadStore {
 }
 
 impl ReadStore {
-    /// Opens the store of a member as [`open`] does. Of an older format it opens a copy, so that the member's
-    /// release can still use the original.
-    pub(super) fn open(data_dir: &Path, timeout: Duration) -> Outcome<ReadStore> {
-        let dir = store_dir(data_dir);
-        let is_older = kvd_mvcc::needs_conversion(&dir)?;
-        let scratch = is_older.then(|| Scratch::of(data_dir)).transpose()?;
+    /// Opens the store of a member as [`open`] does, and changes none of its files.
+    pub(super) fn open(data_dir: &Path, access: Access, timeout: Duration) -> Outcome<ReadStore> {
+        let scratch = Scratch::of(data_dir)?;
         Ok(ReadStore {
-            store: open(scratch.as_ref().map_or(&dir, Scratch::store), timeout)?,
+            store: match &scratch {
+                Some(copy) => open(copy.store(), Access::Write, timeout)?,
+                None => open(&store_dir(data_dir), access, timeout)?,
+            },
             _scratch: scratch,
         })
     }
@@ -53,24 +57,32 @@ impl ReadStore {
 }
 
 /// Opens the store of a member as [`ReadStore::open`] does, unless the member has found that it is damaged.
-pub(super) fn open_healthy(data_dir: &Path, timeout: Duration) -> Outcome<ReadStore> {
-    match kvd_server::datadir::damage::unrepaired(&data_dir.join("member")) {
-        Some(damage) => Err(Failure::new(format!(
-            "this member has found that {damage}; use another member"
-        ))),
-        None => ReadStore::open(data_dir, timeout),
+/// A salvage is refused only if the store may be wrong and yet pass its checks.
+pub(super) fn open_healthy(
+    data_dir: &Path,
+    access: Access,
+    timeout: Duration,
+) -> Outcome<ReadStore> {
+    match damage::unrepaired(&data_dir.join("member")) {
+        Some(damage) if access != Access::Salvage || damage.kind != DamageKind::Store => {
+            Err(Failure::new(format!(
+                "this member has found that {damage}; use another member"
+            )))
+        }
+        _ => ReadStore::open(data_dir, access, timeout),
     }
 }
 
 /// Opens the store in `dir` with its own engine. Waits up to `timeout` for the lock; 0 waits
 /// without a limit.
-pub(super) fn open(dir: &Path, timeout: Duration) -> Outcome<Store> {
+pub(super) fn open(dir: &Path, access: Access, timeout: Duration) -> Outcome<Store> {
     let engine = kvd_mvcc::engine_of(dir)?
         .ok_or_else(|| Failure::new(format!("stat {}: no store of kvd is there", dir.display())))?;
     let started = Instant::now();
     loop {
         let options = Options {
             engine,
+            access,
             ..Options::default()
         };
         match kvd_mvcc::open(dir, options) {
@@ -78,6 +90,9 @@ pub(super) fn open(dir: &Path, timeout: Duration) -> Outcome<Store> {
             Ok((store, _)) => return Ok(store),
             Err(Error::Locked { .. }) if timeout.is_zero() || started.elapsed() < timeout => {
                 thread::sleep(LOCK_POLL);
+            }
+            Err(error @ Error::Locked { .. }) => {
+                return Err(Failure::new(format!("{error}: stop the member first")));
             }
             Err(error) => return Err(error.into()),
         }

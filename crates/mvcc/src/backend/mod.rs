@@ -10,6 +10,7 @@
 //! keeps nothing.
 
 mod guarded;
+pub(crate) mod image;
 pub mod memory;
 pub mod redb;
 pub mod schema;

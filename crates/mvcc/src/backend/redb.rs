@@ -23,7 +23,7 @@ use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
 use crate::error::{Error, Result};
 use pieces::{REST, join_pieces};
 
-const FILE: &str = "data.redb";
+pub(super) const FILE: &str = "data.redb";
 /// Size of a nearly empty file after some commits: page tables, the saved state of the allocator,
 /// and the pages of the previous commit, twice. Measured sizes were 53 to 114 KB.
 const OVERHEAD: u64 = 128 << 10;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,15 +15,19 @@ use crate::directory::{
     SEGMENTS, create_dir, free_bytes, io_at, remove_dir, remove_file, sync_dir,
 };
 use crate::error::{Error, Result};
-use crate::options::EngineKind;
+use crate::options::{Access, EngineKind};
+use crate::page_cache::evict;
 
 const EXTENSION: &str = ".seg";
+/// The unit in which a disk fails to read.
+const PAGE_BYTES: usize = 4096;
 
 /// The folder of the segments.
 pub(super) struct Folder {
     /// `None` beside the engine in memory. The files are then in memory, too.
     path: Option<PathBuf>,
     next_id: AtomicU64,
+    access: Access,
 }
 
 /// The open file of a segment. It stays readable after it was removed.
@@ -43,14 +47,19 @@ impl Folder {
             sync_dir(dir)?;
         }
         let next_id = AtomicU64::new(1);
-        Ok(Folder { path, next_id })
+        Ok(Folder {
+            path,
+            next_id,
+            access: Access::Write,
+        })
     }
 
     /// Opens the folder in `dir`.
-    pub(super) fn open(dir: &Path) -> Result<Folder> {
+    pub(super) fn open(dir: &Path, access: Access) -> Result<Folder> {
         let folder = Folder {
             path: Some(dir.join(SEGMENTS)),
             next_id: AtomicU64::new(1),
+            access,
         };
         let last = folder.ids()?.pop_last().unwrap_or(0);
         folder.next_id.fetch_add(last, Ordering::Relaxed);
@@ -84,6 +93,14 @@ impl Folder {
                 .map_err(io::Error::from),
         };
         let file = created.map_err(io_at(&path))?;
+        // At once, so that an interrupted `sudo kvutl defrag` does not lock the service out.
+        if rustix::process::geteuid().is_root()
+            && let Some(Ok(folder)) = self.path.as_ref().map(fs::metadata)
+            && folder.uid() != 0
+            && let Err(error) = fchown(&file, Some(folder.uid()), Some(folder.gid()))
+        {
+            tracing::debug!(%error, "a segment does not get the owner of its folder");
+        }
         Ok(Arc::new(SegmentFile { id, path, file }))
     }
 
@@ -92,7 +109,10 @@ impl Folder {
     /// Errors: [`Error::Corrupt`] if it is missing.
     pub(super) fn open_file(&self, id: u64) -> Result<Arc<SegmentFile>> {
         let path = self.path_of(id);
-        let opened = File::options().read(true).write(true).open(&path);
+        let opened = File::options()
+            .read(true)
+            .write(self.access == Access::Write)
+            .open(&path);
         let file = opened.map_err(|error| read_error(&path, error))?;
         Ok(Arc::new(SegmentFile { id, path, file }))
     }
@@ -126,11 +146,12 @@ impl Folder {
 }
 
 impl SegmentFile {
-    /// Fills `buffer` from `offset` on.
+    /// Fills `buffer` from `offset` on. Repeats a failed read once.
     ///
     /// Errors: [`Error::Corrupt`] if the file is too short or the disk cannot read it.
     pub(super) fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
         let read = self.file.read_exact_at(buffer, offset);
+        let read = read.or_else(|_| self.file.read_exact_at(buffer, offset));
         read.map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => self.damaged("the file is cut short"),
             _ => read_error(&self.path, error),
@@ -142,6 +163,30 @@ impl SegmentFile {
         let mut buffer = vec![0; length];
         self.read(offset, &mut buffer)?;
         Ok(buffer)
+    }
+
+    /// Makes the next read of these bytes go to the disk.
+    pub(super) fn evict(&self, offset: u64, length: u64) -> Result<()> {
+        evict(&self.file, offset, length).map_err(io_at(&self.path))
+    }
+
+    pub(super) fn length(&self) -> Result<u64> {
+        Ok(self.file.metadata().map_err(io_at(&self.path))?.len())
+    }
+
+    /// Returns the first `length` bytes on the disk, with zeros for those that it cannot read.
+    pub(super) fn read_remains(&self, length: u64) -> Result<Vec<u8>> {
+        self.evict(0, length)?;
+        let mut bytes = vec![0; length as usize];
+        let existing = &mut bytes[..length.min(self.length()?) as usize];
+        if self.read(0, existing).is_err() {
+            for (number, page) in existing.chunks_mut(PAGE_BYTES).enumerate() {
+                if self.read((number * PAGE_BYTES) as u64, page).is_err() {
+                    page.fill(0);
+                }
+            }
+        }
+        Ok(bytes)
     }
 
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {

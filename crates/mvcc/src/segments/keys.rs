@@ -188,9 +188,12 @@ impl Segments {
                 place: 0,
                 numbers: [0; 3],
                 frame: Bytes::new(),
-                frames: match segment.is_open() {
-                    true => Box::new(appender.keys.frames().into_iter().map(Ok)),
-                    false => Box::new(segment.key_frames()),
+                frames: match &segment.salvaged_keys {
+                    Some(frames) => Box::new(frames.iter().cloned().map(Ok)),
+                    None if segment.is_open() => {
+                        Box::new(appender.keys.frames().into_iter().map(Ok))
+                    }
+                    None => Box::new(segment.key_frames()),
                 },
             });
             missing += segment.live.count;

@@ -13,7 +13,7 @@ use super::segment::{HEADER, Segment, check_record};
 use super::{Segments, find, seek};
 use crate::backend::Page;
 use crate::digest::Summary;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::revision::{RevKey, Revision};
 
 /// Number of unwanted bytes that cost less to read than another system call.
@@ -59,36 +59,90 @@ impl Plan {
         }
     }
 
-    /// Reads the records, and passes each number and key to `each`, with the pair or its damage.
+    /// Reads the records, and passes each number, key and pair to `each`. Omits damaged ones that are dead.
+    ///
+    /// Errors: [`Error::Corrupt`] if live ones are damaged, which are then wanted. `each` has got the others.
     pub(super) fn read(
         self,
-        mut each: impl FnMut(usize, RevKey, Result<&[u8]>) -> Result<()>,
+        segments: &Segments,
+        mut each: impl FnMut(usize, RevKey, &[u8]),
     ) -> Result<()> {
         let (mut buffer, mut records) = (Vec::new(), self.records.into_iter());
-        for extent in self.extents {
-            let length = (extent.bytes.end - extent.bytes.start) as usize;
+        let mut outcome = Ok(());
+        for Extent {
+            file,
+            bytes,
+            records: count,
+        } in self.extents
+        {
+            let length = (bytes.end - bytes.start) as usize;
             if buffer.len() < length {
                 buffer = vec![0; length];
             }
-            extent
-                .file
-                .read(extent.bytes.start, &mut buffer[..length])?;
-            for (number, offset, summary) in records.by_ref().take(extent.records) {
-                let start = (offset - extent.bytes.start) as usize;
+            let is_read = file.read(bytes.start, &mut buffer[..length]).is_ok();
+            for (number, offset, summary) in records.by_ref().take(count) {
+                let start = (offset - bytes.start) as usize;
                 let record = &buffer[start..start + HEADER + summary.length as usize];
-                let pair = check_record(&extent.file, summary, record);
-                each(number, summary.key, pair)?;
+                if is_read && let Ok(pair) = check_record(&file, summary, record) {
+                    each(number, summary.key, pair);
+                    continue;
+                }
+                match segments.read_suspect(&file, offset, summary) {
+                    Ok(Some(pair)) => each(number, summary.key, &pair),
+                    Ok(None) => {}
+                    Err(error @ Error::Corrupt { .. }) => outcome = outcome.and(Err(error)),
+                    Err(error) => return Err(error),
+                }
             }
         }
-        Ok(())
+        outcome
     }
 }
 
+/// Reads and checks one record, past the page cache.
+pub(super) fn reread(file: &SegmentFile, offset: u64, summary: Summary) -> Result<Bytes> {
+    let length = HEADER + summary.length as usize;
+    file.evict(offset, length as u64)?;
+    let record = file.read_vec(offset, length)?;
+    check_record(file, summary, &record).map(Bytes::copy_from_slice)
+}
+
 impl Segments {
+    /// Returns the pair of a record that has failed a read, or `None` if it is damaged and dead.
+    #[cold]
+    fn read_suspect(
+        &self,
+        file: &SegmentFile,
+        offset: u64,
+        summary: Summary,
+    ) -> Result<Option<Bytes>> {
+        let error = match reread(file, offset, summary) {
+            Err(error @ Error::Corrupt { .. }) => error,
+            read => return read.map(Some),
+        };
+        let list = self.list.read();
+        let Some((number, place)) = find(&list.segments, &summary.key) else {
+            if list.segments.iter().any(|it| it.file.id == file.id) {
+                self.damage.lock().note_garbage(file.id, &error);
+            }
+            return Ok(None);
+        };
+        let segment = &list.segments[number];
+        if segment.file.id == file.id {
+            let patch = self.damage.lock().note(file.id, summary, &error);
+            return patch.map(Some).ok_or(error);
+        }
+        // A rewrite has moved it since the plan.
+        let file = segment.file.clone();
+        let offset = segment.slots[place].offset();
+        drop(list);
+        self.read_suspect(&file, offset, summary)
+    }
+
     /// Passes the pairs that were put at the ascending `revisions` to `each`, with their positions there.
     /// Omits dead and missing ones.
     ///
-    /// Errors: [`Error::Corrupt`](crate::Error::Corrupt) with the first damaged record.
+    /// Errors: those of [`Plan::read`].
     pub(crate) fn get_each(
         &self,
         revisions: &[Revision],
@@ -110,7 +164,7 @@ impl Segments {
             }
         }
         drop(list);
-        plan.read(|position, _, pair| pair.map(|pair| each(position, pair)))
+        plan.read(self, |position, _, pair| each(position, pair))
     }
 
     /// Returns a page of the live records with `from <= revision <= to`. Only an empty one means that there
@@ -131,8 +185,15 @@ impl Segments {
                 break;
             }
         }
-        let mut records = Vec::with_capacity(plan.records.len());
-        plan.read(|_, key, pair| pair.map(|it| records.push((key, Bytes::copy_from_slice(it)))))?;
+        let planned = plan.records.len();
+        let mut records = Vec::with_capacity(planned);
+        plan.read(self, |_, key, pair| {
+            records.push((key, Bytes::copy_from_slice(pair)))
+        })?;
+        if records.is_empty() && planned > 0 {
+            // All were damaged, and have been compacted since the plan.
+            return self.scan(from, to, page);
+        }
         Ok(records)
     }
 

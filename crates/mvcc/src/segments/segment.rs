@@ -15,11 +15,13 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 
+use super::damage::Damage;
 use super::file::SegmentFile;
 use super::keys::KeyList;
 use crate::backend::schema;
 use crate::digest::{Digest, Summary};
 use crate::error::{Error, Result};
+use crate::options::Access;
 use crate::revision::{RevKey, Revision};
 
 /// Length of a record without its pair.
@@ -80,6 +82,8 @@ pub(super) struct Segment {
     /// The bytes of the live records that are tombstones.
     tombstone_bytes: u64,
     footer: Footer,
+    /// The frames of keys that a salvage has made in place of a damaged footer.
+    pub(super) salvaged_keys: Option<Vec<Bytes>>,
     /// True if the manifest lacks a change.
     is_changed: bool,
 }
@@ -110,12 +114,18 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     header
 }
 
+/// Returns true if the bits of an entry mark the record `place` as dead.
+pub(super) fn has_bit(dead: &[u8], place: usize) -> bool {
+    dead.get(place / 8)
+        .is_some_and(|bits| bits >> (place % 8) & 1 == 1)
+}
+
 /// Returns the length of a record if it is a tombstone, or else 0.
 fn tombstone_bytes(summary: Summary) -> u64 {
     u64::from(summary.key.is_tombstone()) * (HEADER as u64 + u64::from(summary.length))
 }
 
-fn decode_header(mut fields: &[u8]) -> Summary {
+pub(super) fn decode_header(mut fields: &[u8]) -> Summary {
     let (crc, length) = (fields.get_u32(), fields.get_u32());
     let revision = Revision::new(fields.get_i64(), fields.get_u32().into());
     let key = RevKey::new(revision, fields.get_u8() != 0);
@@ -154,6 +164,7 @@ impl Segment {
             dead_bytes: 0,
             tombstone_bytes: 0,
             footer: Footer::default(),
+            salvaged_keys: None,
             is_changed: true,
         }
     }
@@ -304,7 +315,14 @@ impl Segment {
     pub(super) fn key_frames(&self) -> impl Iterator<Item = Result<Bytes>> {
         let mut offset = self.end + (self.slots.len() * SLOT) as u64;
         std::iter::from_fn(move || {
-            (offset < self.file_bytes()).then(|| self.read_frame(&mut offset))
+            (offset < self.file_bytes()).then(|| {
+                let start = offset;
+                self.read_frame(&mut offset).or_else(|_| {
+                    offset = start;
+                    self.file.evict(self.end, self.footer.bytes)?;
+                    self.read_frame(&mut offset)
+                })
+            })
         })
     }
 
@@ -342,10 +360,16 @@ impl Segment {
     }
 
     /// Reads the slots of the segment with this entry in the manifest. If it is open, it reads and checks the
-    /// records, and adds their keys to `keys`.
+    /// records, adds their keys to `keys`, and notes the damaged ones in `damage`.
     ///
     /// Errors: [`Error::Corrupt`] with the file.
-    pub(super) fn load(file: Arc<SegmentFile>, entry: &[u8], keys: &mut KeyList) -> Result<Self> {
+    pub(super) fn load(
+        file: Arc<SegmentFile>,
+        entry: &[u8],
+        keys: &mut KeyList,
+        damage: &mut Damage,
+        access: Access,
+    ) -> Result<Self> {
         let Some((mut fields, dead)) = entry.split_at_checked(ENTRY) else {
             return Err(file.damaged("its entry in the manifest is cut short"));
         };
@@ -355,17 +379,26 @@ impl Segment {
             bytes: fields.get_u64(),
             slots_crc: fields.get_u32(),
         };
-        if segment.is_open() {
-            segment.scan_records(end, keys)?;
+        let empty = segment.clone();
+        let read = if segment.is_open() {
+            segment.scan_records(end, keys)
         } else {
-            segment.end = end;
-            segment.slots = segment.read_slots(count)?;
-            for place in 0..count {
-                segment.count_live(segment.summary(place));
+            segment.load_footer(count, end, access)
+        };
+        match read {
+            Err(Error::Corrupt { .. }) if segment.is_open() => {
+                segment = empty;
+                *keys = segment.scan_remains(count, end, dead, damage)?;
             }
+            Err(Error::Corrupt { .. }) if access == Access::Salvage => {
+                segment = empty;
+                segment.salvaged_keys =
+                    Some(segment.scan_remains(count, end, dead, damage)?.frames());
+            }
+            read => read?,
         }
         for place in 0..segment.slots.len().min(dead.len() * 8) {
-            if dead[place / 8] >> (place % 8) & 1 == 1 {
+            if has_bit(dead, place) {
                 segment.kill(place);
             }
         }
@@ -373,8 +406,31 @@ impl Segment {
         Ok(segment)
     }
 
+    fn load_footer(&mut self, count: usize, end: u64, access: Access) -> Result<()> {
+        self.end = end;
+        self.slots = self.read_slots(count).or_else(|_| {
+            self.file.evict(end, self.footer.bytes)?;
+            self.read_slots(count)
+        })?;
+        for place in 0..count {
+            self.count_live(self.summary(place));
+        }
+        if access == Access::Salvage {
+            self.check_footer()?;
+        }
+        Ok(())
+    }
+
+    /// Reads and checks the footer, if there is one.
+    pub(super) fn check_footer(&self) -> Result<()> {
+        if !self.is_open() {
+            self.read_slots(self.slots.len())?;
+        }
+        self.key_frames().try_for_each(|frame| frame.map(drop))
+    }
+
     /// Reads and checks the `count` slots in the footer.
-    pub(super) fn read_slots(&self, count: usize) -> Result<Vec<Slot>> {
+    fn read_slots(&self, count: usize) -> Result<Vec<Slot>> {
         let encoded = self.file.read_vec(self.end, count * SLOT)?;
         if crc32c::crc32c(&encoded) != self.footer.slots_crc {
             return Err(self.file.damaged("the slots in its footer are damaged"));

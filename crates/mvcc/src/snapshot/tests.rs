@@ -99,7 +99,8 @@ fn install(
     file: &Path,
     position: Position,
 ) -> Result<crate::records::Recovered> {
-    let prepared = records.prepare_install(file, position)?;
+    let prepared =
+        records.prepare_install(&mut std::fs::File::open(file).expect("open"), position)?;
     records.finish_install(prepared)
 }
 

@@ -11,7 +11,6 @@ use super::event::Event;
 use super::hub::StreamState;
 use super::outbox::{Delivery, Outbox, QueuedDelivery};
 use super::watcher::{End, Keys, SyncState, Watcher};
-use crate::error::Error;
 use crate::index::KeyRange;
 use crate::parts::StoreParts;
 use crate::read::{self, RangeOptions, View};
@@ -203,7 +202,7 @@ impl WatchStream {
 }
 
 /// Returns `event` as `mvccpb.Event` with the previous pair, if that exists. Returns `None` instead of
-/// reading more than `bytes_max` bytes, unless that is 0.
+/// reading more than `bytes_max` bytes, unless that is 0, and if the read fails.
 pub(crate) fn encode_with_prev(
     parts: &StoreParts,
     event: &Event,
@@ -220,11 +219,8 @@ pub(crate) fn encode_with_prev(
     let (range, view) = (KeyRange::new(&key, &[]), View::At(event.mod_revision() - 1));
     let previous = match read::range(&parts.index, view, range, &options, &parts.records) {
         Ok(mut result) => result.kvs.pop(),
-        Err(Error::TooLong) => return None,
-        Err(error) => {
-            tracing::debug!(%error, "cannot read the pair before an event");
-            None
-        }
+        Err(error) if error.is_answer() => None,
+        Err(_) => return None,
     };
     Some(event.encoded_with_prev(|| previous))
 }

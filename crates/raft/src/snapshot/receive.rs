@@ -1,33 +1,35 @@
-//! Receives a snapshot into a file, from one stream or several, and has it installed.
+//! Receives a snapshot into a new state, from one stream or several, and has it installed.
 //!
 //! The stream before a break may still be open when the next one begins. Both carry the same chunks, so each
 //! chunk is written by the stream that brings it first.
 
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use kvd_api::error::{internal, peer_malformed};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tonic::{Status, Streaming};
 
+use super::intake::{Intake, room_for};
 use super::{RESUME_WAIT, Snapshot, SnapshotData};
 use crate::context::NodeContext;
 use crate::error::Error;
+use crate::options::Options;
 use crate::pace::Pace;
-use crate::transport::codec;
+use crate::state_machine::{Fault, Loaded, Loader, Position};
+use crate::transport::codec::{self, PositionEncoder};
 use crate::type_config::{SnapshotMeta, Vote};
 
-/// File name extension of snapshots that are being received.
+/// File name extension of the snapshots that older versions receive.
 const PART: &str = "part";
 /// Time for which a transfer without a stream is kept. The sender may notice a break later.
 const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
@@ -35,35 +37,12 @@ const KEPT: Duration = RESUME_WAIT.saturating_mul(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Time for which a refusal for lack of room is reported. The leader tries again much sooner.
 const REFUSAL_KEPT: Duration = Duration::from_secs(30);
-/// Bytes between two syncs of the file. One sync at the end would keep the disk from all logs for seconds.
-const SYNC_BYTES: u64 = 2 << 20;
 
-/// The file of a snapshot. Dropping this deletes it.
-#[derive(Debug)]
-pub(crate) struct ReceivedFile {
-    path: PathBuf,
-}
-
-impl ReceivedFile {
-    pub(crate) fn path(&self) -> &Path {
-        &self.path
-    }
-}
-
-impl Drop for ReceivedFile {
-    fn drop(&mut self) {
-        if let Err(error) = fs::remove_file(&self.path)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove a snapshot file");
-        }
-    }
-}
-
-/// Receives snapshots into a folder, one at a time.
+/// Receives snapshots, one at a time.
 pub(crate) struct Receiver {
     dir: PathBuf,
     free_bytes: fn(&Path) -> Option<u64>,
+    loader: Loader,
     latest: Mutex<Weak<Download>>,
     /// The time and the wanted bytes of the last snapshot, if the disk had no room for it.
     refusal: Mutex<Option<(Instant, u64)>>,
@@ -71,10 +50,8 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     /// Creates the folder and removes files of interrupted transfers.
-    pub(crate) fn open(
-        dir: PathBuf,
-        free_bytes: fn(&Path) -> Option<u64>,
-    ) -> Result<Receiver, Error> {
+    pub(crate) fn open(options: &Options, loader: Loader) -> Result<Receiver, Error> {
+        let dir = options.snapshot_dir.clone();
         let failed = |what: &str| {
             let what = format!("{what} {}", dir.display());
             move |error| Error::io(what, error)
@@ -88,20 +65,19 @@ impl Receiver {
         }
         Ok(Receiver {
             dir,
-            free_bytes,
+            free_bytes: options.free_bytes,
+            loader,
             latest: Mutex::default(),
             refusal: Mutex::default(),
         })
     }
 
-    /// Refuses a snapshot that would fill the disk. The disk must have room for the received file
-    /// and for the store that is made of it, while the old store is still there. On a full disk the
-    /// old store could not be written either.
+    /// Refuses a snapshot that would fill the disk. The old state stays until the new one is complete.
     fn check_room(&self, bytes: u64) -> Result<(), String> {
         let Some(free) = (self.free_bytes)(&self.dir) else {
             return Ok(());
         };
-        let wanted = bytes.saturating_mul(2);
+        let wanted = room_for(bytes);
         *self.refusal.lock() = (free < wanted).then(|| (Instant::now(), wanted));
         if free >= wanted {
             return Ok(());
@@ -150,7 +126,9 @@ impl Receiver {
         let download = match header.resumes_at {
             Some(_) => self.find(header.transfer_id).ok_or_else(discarded)?,
             None => {
-                let download = self.begin(header.transfer_id, header.size_hint).await?;
+                let download = self
+                    .begin(header.transfer_id, header.size_hint, &meta)
+                    .await?;
                 if download.id != 0 {
                     let (context, term) = (Arc::downgrade(context), vote.leader_id.term);
                     tokio::spawn(keep(download.clone(), context, term));
@@ -168,8 +146,8 @@ impl Receiver {
                 Some(Part::Header(_)) => return Err(peer_malformed("a snapshot has one header")),
                 None => return Err(peer_malformed("the snapshot's checksum is missing")),
             };
-            let (writer, bytes) = (download.clone(), chunk.len());
-            let written = blocking(move || writer.append(offset, &chunk)).await;
+            let bytes = chunk.len();
+            let written = download.append(offset, chunk).await;
             written.inspect_err(|_| self.forget(&download))?;
             offset = offset.saturating_add(bytes as u64);
             pace.advance(bytes);
@@ -187,16 +165,26 @@ impl Receiver {
         installed.inspect_err(|_| self.forget(&download))
     }
 
-    /// Discards the transfer before, and creates the file for a new one.
-    async fn begin(&self, id: u64, size_hint: u64) -> Result<Arc<Download>, Status> {
+    /// Discards the transfer before, and begins a new one.
+    async fn begin(
+        &self,
+        id: u64,
+        size_hint: u64,
+        meta: &SnapshotMeta,
+    ) -> Result<Arc<Download>, Status> {
+        let last = meta
+            .last_log_id
+            .ok_or_else(|| peer_malformed("a snapshot has a position"))?;
+        let position = Position {
+            index: last.index,
+            bytes: PositionEncoder::new(&meta.last_membership).encode(&last),
+        };
         let before = std::mem::take(&mut *self.latest.lock()).upgrade();
         if let Some(before) = before {
             before.discard().await;
         }
         self.check_room(size_hint).map_err(internal)?;
-        let name = format!("{:016x}.{PART}", rand::random::<u64>());
-        let path = self.dir.join(name);
-        let download = Arc::new(blocking(move || Download::create(id, path)).await?);
+        let download = Arc::new(Download::start(id, self.loader.clone(), position));
         *self.latest.lock() = Arc::downgrade(&download);
         Ok(download)
     }
@@ -214,69 +202,78 @@ impl Receiver {
 struct Download {
     id: u64,
     /// `None` once it is discarded or being installed. Locked while the disk works.
-    partial: Mutex<Option<PartialFile>>,
-    /// The length of the file.
+    partial: tokio::sync::Mutex<Option<Partial>>,
+    /// The length of the chunks that have arrived.
     bytes: AtomicU64,
     /// Outlives the stream that began it, so that a break during the installation repeats nothing.
     installation: OnceLock<Shared<BoxFuture<'static, Result<Vote, Status>>>>,
 }
 
-struct PartialFile {
-    file: File,
-    name: ReceivedFile,
+struct Partial {
+    intake: Intake<Result<Loaded, Fault>>,
     crc: u32,
 }
 
-impl Download {
-    fn create(id: u64, path: PathBuf) -> Result<Download, Status> {
-        let file = File::create_new(&path).map_err(|error| unwritable(&path, error))?;
-        let name = ReceivedFile { path };
-        Ok(Download {
-            id,
-            partial: Mutex::new(Some(PartialFile { file, name, crc: 0 })),
-            bytes: AtomicU64::new(0),
-            installation: OnceLock::new(),
+impl Partial {
+    async fn finish(self) -> Result<Loaded, Status> {
+        self.intake.finish().await.map_err(failed)?.map_err(|error| {
+            tracing::error!(
+                %error,
+                "cannot receive a snapshot: free some space if the disk is full; nothing is lost, and the \
+                 leader sends it again"
+            );
+            failed(error)
         })
     }
+}
 
-    /// Writes the chunk at `offset`, unless the file has it. An error discards the file.
-    fn append(&self, offset: u64, chunk: &[u8]) -> Result<(), Status> {
-        let mut slot = self.partial.lock();
+impl Download {
+    fn start(id: u64, loader: Loader, position: Position) -> Download {
+        let intake = Intake::start(move |chunks| loader(chunks, position));
+        Download {
+            id,
+            partial: Some(Partial { intake, crc: 0 }).into(),
+            bytes: AtomicU64::new(0),
+            installation: OnceLock::new(),
+        }
+    }
+
+    /// Passes on the chunk at `offset`, unless it has arrived before. An error discards the transfer.
+    async fn append(&self, offset: u64, chunk: Bytes) -> Result<(), Status> {
+        let mut slot = self.partial.lock().await;
         let bytes = self.bytes.load(Ordering::Acquire);
         let end = offset.saturating_add(chunk.len() as u64);
         if end <= bytes {
             return Ok(());
         }
-        let mut partial = slot.take().ok_or_else(discarded)?;
         if offset != bytes {
+            *slot = None;
             return Err(peer_malformed("a part of the snapshot is out of place"));
         }
-        let mut written = partial.file.write_all(chunk);
-        if bytes / SYNC_BYTES < end / SYNC_BYTES {
-            written = written.and_then(|()| partial.file.sync_data());
+        let partial = slot.as_mut().ok_or_else(discarded)?;
+        if !partial.intake.push(chunk.clone()).await {
+            slot.take().ok_or_else(discarded)?.finish().await?;
+            return Err(peer_malformed("the snapshot continues after its end"));
         }
-        written.map_err(|error| unwritable(partial.name.path(), error))?;
-        partial.crc = crc32c::crc32c_append(partial.crc, chunk);
-        *slot = Some(partial);
+        partial.crc = crc32c::crc32c_append(partial.crc, &chunk);
         self.bytes.store(end, Ordering::Release);
         Ok(())
     }
 
-    /// Returns the file, checked and synced.
-    fn finish(&self, crc: u32) -> Result<ReceivedFile, Status> {
-        let partial = self.partial.lock().take().ok_or_else(discarded)?;
+    /// Returns the new state.
+    async fn finish(&self, crc: u32) -> Result<Loaded, Status> {
+        let partial = self.partial.lock().await.take().ok_or_else(discarded)?;
         if partial.crc != crc {
             return Err(peer_malformed("the snapshot's checksum is wrong"));
         }
-        let synced = partial.file.sync_all();
-        synced.map_err(|error| unwritable(partial.name.path(), error))?;
-        Ok(partial.name)
+        partial.finish().await
     }
 
-    /// Removes the file, which may take long.
-    async fn discard(self: Arc<Self>) {
-        // Only a runtime that shuts down refuses the work. It then drops the file.
-        let _ = spawn_blocking(move || drop(self.partial.lock().take())).await;
+    /// Frees the space of the new state, which may take long.
+    async fn discard(&self) {
+        if let Some(partial) = self.partial.lock().await.take() {
+            partial.intake.abort().await;
+        }
     }
 }
 
@@ -303,17 +300,10 @@ async fn install(
     meta: SnapshotMeta,
     context: Arc<NodeContext>,
 ) -> Result<Vote, Status> {
-    let finisher = download.clone();
-    let snapshot = SnapshotData::Received(blocking(move || finisher.finish(crc)).await?);
+    let snapshot = SnapshotData::Received(download.finish(crc).await?);
     let raft = context.raft();
     let reply = raft.install_full_snapshot(vote, Snapshot { meta, snapshot });
     Ok(reply.await.map_err(failed)?.vote)
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
-) -> Result<T, Status> {
-    spawn_blocking(work).await.map_err(failed)?
 }
 
 fn failed(error: impl std::fmt::Display) -> Status {
@@ -324,51 +314,42 @@ fn discarded() -> Status {
     failed("the transfer was discarded")
 }
 
-fn unwritable(path: &Path, error: std::io::Error) -> Status {
-    let error = Error::io(format!("write {}", path.display()), error);
-    tracing::error!(
-        %error,
-        "cannot receive a snapshot: free some space if the disk is full; nothing is lost, and the \
-         leader sends it again"
-    );
-    failed(error)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn leftovers_of_interrupted_transfers_are_removed_at_start() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        fs::write(dir.path().join("1-0.part"), b"half").expect("write");
-        fs::write(dir.path().join("keep.me"), b"x").expect("write");
-        Receiver::open(dir.path().to_owned(), |_| Some(1 << 30)).expect("open");
-        assert!(!dir.path().join("1-0.part").exists());
-        assert!(dir.path().join("keep.me").exists());
+    fn download() -> Download {
+        let loader: Loader = Arc::new(|chunks, _| {
+            let text = std::io::read_to_string(chunks);
+            Ok(Box::new(
+                text.map_err(|error| Fault::with_source("read", error))?,
+            ))
+        });
+        let bytes = Bytes::new();
+        Download::start(1, loader, Position { index: 1, bytes })
     }
 
-    #[test]
-    fn a_chunk_that_two_streams_bring_is_written_once() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        let path = dir.path().join("a.part");
-        let download = Download::create(1, path.clone()).expect("created");
+    #[tokio::test]
+    async fn a_chunk_that_two_streams_bring_is_written_once() {
+        let download = download();
         for (offset, chunk) in [(0, "ab"), (2, "c"), (2, "c"), (3, "d")] {
-            download.append(offset, chunk.as_bytes()).expect("written");
+            download
+                .append(offset, chunk.into())
+                .await
+                .expect("written");
         }
-        let file = download.finish(crc32c::crc32c(b"abcd")).expect("complete");
-        assert_eq!(fs::read(&path).expect("there"), b"abcd");
-        drop(file);
-        assert!(!path.exists());
+        let loaded = download
+            .finish(crc32c::crc32c(b"abcd"))
+            .await
+            .expect("complete");
+        assert_eq!(*loaded.downcast::<String>().expect("a text"), "abcd");
     }
 
-    #[test]
-    fn a_gap_or_a_wrong_checksum_discards_the_file() {
-        let dir = tempfile::tempdir().expect("a temporary folder");
-        let path = dir.path().join("a.part");
-        let download = Download::create(1, path.clone()).expect("created");
-        assert!(download.append(1, b"b").is_err() && !path.exists());
-        let download = Download::create(2, path.clone()).expect("created");
-        assert!(download.finish(7).is_err() && !path.exists());
+    #[tokio::test]
+    async fn a_gap_or_a_wrong_checksum_discards_the_transfer() {
+        let with_gap = download();
+        assert!(with_gap.append(1, "b".into()).await.is_err());
+        assert!(with_gap.finish(0).await.is_err());
+        assert!(download().finish(7).await.is_err());
     }
 }

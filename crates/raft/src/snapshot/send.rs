@@ -1,35 +1,28 @@
 //! Sends a snapshot, in as many streams as it takes.
 
-use std::collections::VecDeque;
 use std::future::pending;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use kvd_api::error::internal;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::SnapshotResponse;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
+use super::feed::{Feed, cancellation};
 use super::{RESUME_WAIT, Snapshot, SnapshotData};
 use crate::limits::Purpose;
-use crate::pace::Pace;
-use crate::state_machine::{Fault, SnapshotSource};
+use crate::state_machine::Fault;
 use crate::transport::client::{Peer, unreachable};
 use crate::transport::codec;
 use crate::transport::transfers::Transfer;
 use crate::type_config::{TypeConfig, Vote};
 
-/// Maximum number of chunks between the disk and the network.
-const CHUNKS_AHEAD: usize = 4;
-/// Bytes of sent chunks that are kept. Flow control lets fewer be on their way, so a break loses no others.
-const KEPT_BYTES: u64 = 12 << 20;
 /// Time before each question for the offset.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);
 /// Most streams in a row that bring the receiver nothing.
@@ -52,18 +45,14 @@ pub(crate) async fn send(
             &meta.last_membership,
         )),
         size_hint: source.size_hint(),
-        transfer_id: rand::random_range(1..=u64::MAX),
+        transfer_id: super::new_transfer_id(),
         resumes_at: None,
     };
-    let (parts, unsent) = mpsc::channel(CHUNKS_AHEAD);
-    let reader = peer.clone();
-    let reading = tokio::task::spawn_blocking(move || read_source(source, &parts, &reader));
+    let (feed, reading) = Feed::start(source, peer.clone());
     let upload = Upload {
         peer,
         header,
-        unsent,
-        sent: VecDeque::new(),
-        sent_bytes: 0,
+        feed,
         transfer: Arc::default(),
     };
     let reply = tokio::select! {
@@ -87,29 +76,11 @@ pub(crate) async fn send(
     }
 }
 
-/// Waits until the transfer is [cancelled](crate::Node::cancel_transfers) while it is `reading` the snapshot.
-async fn cancellation<T>(peer: &Peer, reading: &JoinHandle<T>) -> Status {
-    loop {
-        peer.transfers.cancelled.notified().await;
-        if !reading.is_finished() {
-            tracing::warn!(
-                peer = format!("{:x}", peer.id),
-                "cancelled the transfer of a snapshot, because the store is full and a compaction waits for \
-                 it. It begins again. If that repeats, raise --quota-backend-bytes or remove the member"
-            );
-            return internal("snapshot: the sender has cancelled it");
-        }
-    }
-}
-
 /// The sender's side of a transfer.
 struct Upload<'a> {
     peer: &'a Peer,
     header: pb::SnapshotHeader,
-    unsent: mpsc::Receiver<Part>,
-    /// The last parts, each with the bytes of all chunks before it.
-    sent: VecDeque<(u64, Part)>,
-    sent_bytes: u64,
+    feed: Feed,
     /// Set when the peer takes the first part.
     transfer: Arc<OnceLock<Transfer>>,
 }
@@ -127,11 +98,11 @@ impl Upload<'_> {
                 Err(status) => status,
             };
             self.peer.failed(&status);
-            if self.transfer.get().is_none() || self.has_lost_source() {
+            if self.transfer.get().is_none() || self.feed.has_lost_source() {
                 return Err(status);
             }
             let offset = timeout(RESUME_WAIT, self.ask_offset()).await;
-            let Some(offset) = offset.ok().flatten().filter(|at| self.can_resume(*at)) else {
+            let Some(offset) = offset.ok().flatten().filter(|at| self.feed.can_resume(*at)) else {
                 return Err(status);
             };
             fruitless = match self.header.resumes_at.replace(offset) == Some(offset) {
@@ -158,7 +129,12 @@ impl Upload<'_> {
         let mut client = self.peer.client(Purpose::Snapshot);
         let call = client.snapshot(self.peer.request(outgoing));
         let feeding = async {
-            self.feed(parts).await;
+            if parts.send(Part::Header(self.header.clone())).await.is_ok() {
+                self.feed
+                    .pass_on(self.header.resumes_at.unwrap_or(0), &parts)
+                    .await;
+            }
+            drop(parts);
             pending().await
         };
         tokio::select! {
@@ -166,39 +142,6 @@ impl Upload<'_> {
             reply = call => reply.map(tonic::Response::into_inner),
             never = feeding => never,
         }
-    }
-
-    /// Passes on the header and all parts that the receiver lacks. Loses no part if it is cancelled.
-    async fn feed(&mut self, parts: mpsc::Sender<Part>) -> Option<()> {
-        parts.send(Part::Header(self.header.clone())).await.ok()?;
-        let offset = self.header.resumes_at.unwrap_or(0);
-        for (at, part) in &self.sent {
-            if *at >= offset {
-                parts.send(part.clone()).await.ok()?;
-            }
-        }
-        loop {
-            let part = self.unsent.recv().await?;
-            self.sent.push_back((self.sent_bytes, part.clone()));
-            if let Part::Chunk(chunk) = &part {
-                self.sent_bytes += chunk.len() as u64;
-            }
-            let oldest = self.sent_bytes.saturating_sub(KEPT_BYTES);
-            while self.sent.get(1).is_some_and(|(at, _)| *at < oldest) {
-                self.sent.pop_front();
-            }
-            parts.send(part).await.ok()?;
-        }
-    }
-
-    /// Returns true if the parts have ended without the checksum.
-    fn has_lost_source(&self) -> bool {
-        let is_complete = matches!(self.sent.back(), Some((_, Part::Crc(_))));
-        self.unsent.is_closed() && self.unsent.is_empty() && !is_complete
-    }
-
-    fn can_resume(&self, offset: u64) -> bool {
-        offset == self.sent_bytes || self.sent.iter().any(|(at, _)| *at == offset)
     }
 
     /// Asks until the peer answers. Returns `None` if it does not have the transfer, or is too old to resume.
@@ -215,30 +158,4 @@ impl Upload<'_> {
             }
         }
     }
-}
-
-/// Feeds the parts of a snapshot into the channel. Stops early if the receiving end is closed.
-/// After a fault it leaves out the checksum, so that the receiver refuses the snapshot.
-fn read_source(
-    mut source: Box<dyn SnapshotSource>,
-    parts: &mpsc::Sender<Part>,
-    peer: &Peer,
-) -> Result<(), Fault> {
-    let mut pace = Pace::begin("sending a snapshot", peer.id, source.size_hint());
-    let send = |part| parts.blocking_send(part).is_ok();
-    let mut crc = 0;
-    while let Some(chunk) = source.next_chunk()? {
-        crc = crc32c::crc32c_append(crc, &chunk);
-        let bytes = chunk.len();
-        if !send(Part::Chunk(chunk)) {
-            return Ok(());
-        }
-        pace.advance(bytes);
-        peer.events()
-            .snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
-    }
-    if send(Part::Crc(crc)) {
-        pace.complete();
-    }
-    Ok(())
 }

@@ -22,6 +22,15 @@ pub enum Error {
         /// Advice for the operator.
         advice: &'static str,
     },
+    /// The log of a single voter ends cleanly before the mark in its vote file, as in a copy of its files
+    /// that was made while it ran.
+    #[error("{finding}; {ADVICE_LOST}")]
+    EndsEarly {
+        /// The place of the end.
+        finding: Finding,
+        /// The last entry in the log or the state machine.
+        last_index: u64,
+    },
     /// The log belongs to another cluster.
     #[error(
         "{}: this log belongs to cluster {found:x}, but the member was started for cluster \

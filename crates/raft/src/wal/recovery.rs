@@ -73,7 +73,7 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         && options.is_only_copy
         && loss.is_some_and(|loss| loss.synced > last)
     {
-        return Err(finding.clone().into_error(ADVICE_LOST));
+        return Err(refusal(&saved, &scan, finding.clone(), last));
     }
     let saved_doubt = saved.record.and_then(|record| record.doubt);
     let doubts = loss.into_iter().chain(saved_doubt);
@@ -113,6 +113,20 @@ pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
         lacks_vote,
     };
     Ok((recovered, findings))
+}
+
+/// Returns the error about a log that ends with `last`, and has lost entries that no other member has.
+fn refusal(saved: &SavedVotes, scan: &Scan, finding: Finding, last: Option<LogId>) -> Error {
+    let was_running = saved.record.is_some_and(|record| !record.is_closed);
+    let ends_cleanly = scan.has_lost_end && scan.own_end_mark().is_some();
+    if was_running && ends_cleanly && scan.damage.len() == 1 {
+        let last_index = last.map_or(0, |id| id.index);
+        return Error::EndsEarly {
+            finding,
+            last_index,
+        };
+    }
+    finding.into_error(ADVICE_LOST)
 }
 
 fn list_findings(scan: &Scan, saved: &SavedVotes) -> Vec<Finding> {

@@ -1,13 +1,14 @@
 //! A state machine that remembers every command and keeps its content over restarts.
 
 use std::collections::{HashMap, HashSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use kvd_raft::{Committed, Fault, Member, Payload, Position, SnapshotSource, StateMachine};
+use kvd_raft::{
+    Committed, Fault, Loaded, Loader, Member, Payload, Position, SnapshotSource, StateMachine,
+};
 use parking_lot::Mutex;
 
 /// The toy's "disk".
@@ -135,10 +136,17 @@ impl StateMachine for Toy {
         }))
     }
 
-    fn install(&mut self, file: &Path, position: Position) -> Result<(), Fault> {
-        let mut bytes = std::fs::read(file)
-            .map(Bytes::from)
-            .map_err(|error| Fault::with_source("read", error))?;
+    fn loader(&self) -> Loader {
+        Arc::new(|chunks, _| {
+            let mut bytes = Vec::new();
+            let read = chunks.read_to_end(&mut bytes);
+            read.map_err(|error| Fault::with_source("read", error))?;
+            Ok(Box::new(Bytes::from(bytes)))
+        })
+    }
+
+    fn install(&mut self, loaded: Loaded, position: Position) -> Result<(), Fault> {
+        let mut bytes: Bytes = *loaded.downcast().expect("of the loader");
         let mut commands = Vec::new();
         while bytes.has_remaining() {
             let id = bytes.get_u64();

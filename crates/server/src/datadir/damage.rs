@@ -1,14 +1,16 @@
 //! Records damage in the data directory, so that it outlives the process.
 //!
-//! - `member/damaged` exists from a finding until the member has started with a new store. It has the
+//! - `member/damaged` exists from a finding until the member has started with a whole store. It has the
 //!   finding, and the number of repairs that have failed.
 //! - `member/checks` has the last scrub, the last finding, the last repair, and their numbers.
 
 use std::fmt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use kvd_mvcc::EngineKind;
+use kvd_raft::wal;
 use serde::{Deserialize, Serialize};
 
 use super::{identity, remedies, sealed, spare};
@@ -51,6 +53,9 @@ pub struct Damage {
     pub detail: String,
     /// The last entry that the log no longer has, if that is known. A new store must have it.
     pub(crate) purged_index: u64,
+    /// True if a read or a checksum has failed, so that another check of the files may pass.
+    #[serde(default)]
+    pub(crate) is_of_read: bool,
 }
 
 impl Damage {
@@ -59,13 +64,17 @@ impl Damage {
             kind,
             detail: detail.to_string(),
             purged_index: 0,
+            is_of_read: false,
         }
     }
 
     /// Returns the finding that `error` of the store shows, if it is one.
     pub(crate) fn of_store(error: &kvd_mvcc::Error) -> Option<Damage> {
         let is_damage = matches!(error, kvd_mvcc::Error::Corrupt { .. });
-        is_damage.then(|| Damage::new(DamageKind::Store, error))
+        is_damage.then(|| Damage {
+            is_of_read: true,
+            ..Damage::new(DamageKind::Store, error)
+        })
     }
 
     /// Returns the finding that `error` shows, if it is one.
@@ -123,6 +132,11 @@ pub(crate) struct Checks {
     pub(crate) last_finding: Option<(i64, DamageKind)>,
     pub(crate) repairs: u64,
     pub(crate) last_repair: Option<i64>,
+    /// Number of starts after a finding since the last comparison that agreed.
+    #[serde(default)]
+    pub(crate) unconfirmed_repairs: u32,
+    /// The last start from a [copy of a running member](super::copied).
+    pub(crate) started_from_copy: Option<i64>,
 }
 
 impl Checks {
@@ -137,6 +151,8 @@ impl Checks {
     /// Changes the file, and returns its new content. `change` gets the time. A failure is logged, because
     /// the file only informs.
     pub(crate) fn update(config: &Config, change: impl FnOnce(&mut Checks, i64)) -> Checks {
+        // Several tasks change the file.
+        let _lock = File::open(config.member_dir()).and_then(|dir| dir.lock().map(|()| dir));
         let mut checks = Checks::load(config);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         change(&mut checks, now.as_secs().cast_signed());
@@ -147,10 +163,15 @@ impl Checks {
     }
 }
 
-/// Logs and records a finding, so that the next start repairs the member.
+/// Logs and records a finding, so that the next start repairs the member. `has_whole_log` tells if the log
+/// could rebuild the store.
 ///
 /// Errors: [`Error::Unrepairable`] if no other member can help; [`Error::Io`].
-pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
+pub(crate) fn record(
+    config: &Config,
+    damage: &Damage,
+    has_whole_log: impl FnOnce() -> bool,
+) -> Result<()> {
     tracing::error!(%damage, "found damage: this member stops serving");
     if damage.kind == DamageKind::Log {
         // The next start finds it again, and counts it.
@@ -164,8 +185,9 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
     }
     if !can_be_repaired(config) {
         return Err(Error::Unrepairable(format!(
-            "{damage}; no other member has a copy, and nothing was removed: {}",
-            remedies::way_back(config, true)
+            "{damage}; no other member has a copy, and nothing was removed. If the disk has had a \
+             passing fault, start the member again. {}",
+            remedies::ways_out(config, true, has_whole_log())
         )));
     }
     let marker = Marker {
@@ -174,6 +196,25 @@ pub(crate) fn record(config: &Config, damage: &Damage) -> Result<()> {
         is_replaced: false,
     };
     marker.save(config)
+}
+
+/// Returns true if a log has all entries since the cluster began.
+pub(crate) fn is_whole(log: &wal::Inspection) -> bool {
+    log.purged.is_none() && log.entries > 0
+}
+
+/// Returns true if the log of a member that does not run [is whole](is_whole).
+pub(crate) fn has_whole_log(config: &Config) -> bool {
+    let Ok(Some(identity)) = identity::load(&config.data_dir) else {
+        return false;
+    };
+    let log = wal::inspect(
+        &config.wal_path(),
+        identity.cluster_id,
+        identity.member_id,
+        &mut |_, _, _| {},
+    );
+    log.is_ok_and(|log| is_whole(&log))
 }
 
 /// Counts a finding.
@@ -223,12 +264,13 @@ pub(crate) fn record_start(config: &Config) -> Result<()> {
     };
     let path = Marker::path(config);
     std::fs::remove_file(&path).map_err(|source| Error::Io { path, source })?;
-    if marker.is_replaced {
-        tracing::warn!(damage = %marker.damage, "this member has repaired itself");
-        Checks::update(config, |checks, now| {
+    Checks::update(config, |checks, now| {
+        checks.unconfirmed_repairs += 1;
+        if marker.is_replaced {
+            tracing::warn!(damage = %marker.damage, "this member has repaired itself");
             checks.repairs += 1;
             checks.last_repair = Some(now);
-        });
-    }
+        }
+    });
     Ok(())
 }

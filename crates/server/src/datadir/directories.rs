@@ -28,6 +28,14 @@ pub(crate) fn prepare(config: &Config) -> Result<()> {
         refuse_etcds(config)?;
         return create(&[&config.data_dir, &member_dir, &config.wal_path()], true);
     }
+    let database = member_dir.join("snap").join("db");
+    if database.exists() {
+        tracing::warn!(
+            path = %database.display(),
+            "kvd does not use this file, and serves its own data. To restore it, {}",
+            remedies::stray_snapshot(config)
+        );
+    }
     // If the log's directory is missing, its disk may not be mounted.
     create(&[&config.data_dir, &member_dir], false)
 }
@@ -122,8 +130,9 @@ fn refuse_etcds(config: &Config) -> Result<()> {
         return Ok(());
     }
     let what = format!(
-        "this is the data of an etcd, which kvd does not use as it is. {}",
-        remedies::migration(config)
+        "this is the data of an etcd, which kvd does not use as it is. {}. If the file is a snapshot, {}",
+        remedies::migration(config),
+        remedies::stray_snapshot(config)
     );
     Err(Error::Identity {
         path: database,

@@ -18,8 +18,7 @@
 //! Source: etcd `server/etcdserver/api/membership/{member,cluster}.go`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use kvd_api::escape::shell_word;
@@ -411,16 +410,10 @@ pub(crate) fn write(path: &Path, identity: &Identity) -> Result<()> {
 
 /// Replaces a file of the member. It is durable on return.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
-    let at = |path: &Path| {
-        let path: PathBuf = path.to_owned();
-        move |source| Error::Io { path, source }
-    };
-    let part = path.with_extension("part");
-    let mut file = File::create(&part).map_err(at(&part))?;
-    file.write_all(bytes).map_err(at(&part))?;
-    file.sync_all().map_err(at(&part))?;
-    fs::rename(&part, path).map_err(at(path))?;
-    sync_parent(path)
+    kvd_api::directory::replace(path, 0o666, bytes).map_err(|source| Error::Io {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Syncs the directory of a file, which makes its name durable.

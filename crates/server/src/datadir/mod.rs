@@ -1,5 +1,6 @@
 //! The data directory: identity, location of the log, free space, damage and snapshot files.
 
+pub(crate) mod copied;
 pub mod damage;
 pub mod directories;
 pub mod forced;

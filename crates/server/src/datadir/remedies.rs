@@ -50,17 +50,48 @@ pub(crate) fn restore_flags(config: &Config, is_alone: bool) -> String {
     flags.join(" ")
 }
 
-/// Returns the way back if no member has a healthy store. `is_alone` means that the cluster has no other
-/// member.
-pub(crate) fn way_back(config: &Config, is_alone: bool) -> String {
-    let others = match is_alone {
-        true => "",
-        false => ". Do the same for each other member, with its own flags",
-    };
-    format!(
-        "move the data directory away, and restore the continuous backup at URL with `kvutl restore URL {}`. \
-         For a snapshot, write `snapshot restore FILE` instead of `restore URL`{others}",
+/// Returns the ways out if no member has a healthy store, the one that loses least first. `is_alone` means
+/// that the cluster has no other member.
+pub(crate) fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool) -> String {
+    let mut ways = Vec::new();
+    if has_whole_log {
+        let marker = if is_alone {
+            ""
+        } else {
+            " and the file damaged beside it"
+        };
+        ways.push(format!(
+            "The log is complete, so you lose nothing if you move {}{marker} away and start the member",
+            config.member_dir().join("store").display()
+        ));
+    }
+    ways.push(format!(
+        "To lose only the changes since the last backup, move the data directory away, and restore the \
+         continuous backup at URL with `kvutl restore URL {}`. For a snapshot, write `snapshot restore FILE` \
+         instead of `restore URL`",
         restore_flags(config, is_alone)
+    ));
+    let wal_dir = config
+        .wal_dir
+        .as_ref()
+        .map(|dir| format!(" {}", path_flag("wal-dir", dir)));
+    ways.push(format!(
+        "To lose the damaged keys, first make that FILE with `kvutl snapshot save --skip-damaged {}{} FILE`",
+        path_flag("data-dir", &config.data_dir),
+        wal_dir.unwrap_or_default()
+    ));
+    if !is_alone {
+        ways.push("Restore the same data for each other member, with its own flags".to_owned());
+    }
+    ways.join(". ")
+}
+
+/// Returns the steps that restore a snapshot which lies in the data directory.
+pub(super) fn stray_snapshot(config: &Config) -> String {
+    format!(
+        "move it to FILE, move the data directory away, and run `kvutl snapshot restore FILE {}` for each \
+         stopped member, with its own flags",
+        restore_flags(config, false)
     )
 }
 

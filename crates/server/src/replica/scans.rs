@@ -16,8 +16,6 @@ use crate::limits;
 pub struct Scans {
     /// Hashes, and the layouts of snapshots.
     pub hashes: ScanQueue,
-    /// Stores for members that repair theirs. A turn lasts until the last byte is sent.
-    pub(crate) snapshots: ScanQueue,
     pub(crate) defragmentations: ScanQueue,
 }
 
@@ -25,7 +23,6 @@ impl Default for Scans {
     fn default() -> Scans {
         Scans {
             hashes: ScanQueue::new(limits::HASHES_AT_ONCE),
-            snapshots: ScanQueue::new(1),
             defragmentations: ScanQueue::new(1),
         }
     }

@@ -1,11 +1,14 @@
 //! Damaged stores: no client, member or backup gets the damage, and the member repairs itself.
 
 mod random;
+mod records;
 mod refusals;
 mod repairs;
 mod replaced;
+mod salvage;
 mod settings;
 mod stores;
+mod transfers;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -61,6 +64,41 @@ async fn filled(size: usize, flags: &[&str]) -> Result<Cluster> {
 
 fn store_dir(member: &Member) -> PathBuf {
     member.data_dir().join("member").join("store")
+}
+
+/// Writes `mebibytes` more. Five fill a segment, so that the next start does not read it.
+async fn pad(cluster: &Cluster, mebibytes: usize) -> Result<()> {
+    let client = Client::builder(cluster.client_urls())
+        .request_timeout(SOON)
+        .build()?;
+    for number in 0..4 * mebibytes {
+        wait::until("a write", SOON, || async {
+            Ok(client
+                .set(format!("pad{number}"), "x".repeat(256 << 10))
+                .await?)
+        })
+        .await?;
+    }
+    cluster.equal_hashes(SOON).await.map(drop)
+}
+
+/// Damages a store so that no single record repairs it.
+fn break_structure(member: &Member) -> Result<()> {
+    Ok(std::fs::write(store_dir(member).join("CURRENT"), "damage")?)
+}
+
+/// Counts the stores that the members have sent for repairs since their starts.
+fn transfers(cluster: &Cluster) -> usize {
+    let logs = cluster.members.iter().map(Member::log);
+    logs.map(|log| log.matches("sending the store").count())
+        .sum()
+}
+
+async fn stop_all(cluster: &mut Cluster) -> Result<()> {
+    for member in &mut cluster.members {
+        member.terminate(SOON).await?;
+    }
+    Ok(())
 }
 
 fn decode(answer: RangeResponse) -> Result<Vec<KeyValue>> {

@@ -81,8 +81,10 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
         served.map(|()| log)
     });
     let log = is_back.await.with_context(|| member.log())?;
-    Ok(if log.contains("has repaired itself") {
-        "store repaired"
+    Ok(if log.contains("replaced the damaged store") {
+        "store replaced"
+    } else if log.contains("has repaired itself") {
+        "segment rewritten"
     } else if log.contains("damaged") {
         "other file repaired"
     } else {

@@ -9,7 +9,9 @@ use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
 use kvd_tests::{damage, printed, shim, wait};
 
-use super::{NEEDLE, SOON, filled, read_all, start, store_dir, until_repaired};
+use super::{
+    NEEDLE, SOON, break_structure, filled, read_all, start, store_dir, transfers, until_repaired,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
@@ -157,16 +159,11 @@ async fn a_member_gives_up_on_a_disk_that_spoils_three_repairs() -> Result<()> {
     let library = shim::compile(cluster.folder(), "bad-disk", include_str!("bad_disk.c"))?;
     cluster.members[0].terminate(SOON).await?;
     let store = store_dir(&cluster.members[0]);
-    damage::flip(&store, NEEDLE)?;
+    break_structure(&cluster.members[0])?;
     let files = damage::files(&store)?;
     cluster.members[0].set_variable("LD_PRELOAD", library.display());
     // The second start does not try again.
     for tries in [3, 0] {
-        let transfers = |cluster: &kvd_tests::cluster::Cluster| {
-            let logs = cluster.members.iter().map(|member| member.log());
-            logs.map(|log| log.matches("sending the store").count())
-                .sum::<usize>()
-        };
         let before = transfers(&cluster);
         start(&mut cluster, 0)?;
         let status = cluster.members[0].wait_exit(SOON).await?;

@@ -11,7 +11,8 @@ use kvd_tests::relay::Network;
 use kvd_tests::{damage, http, printed, programs, wait};
 
 use super::{
-    FLAGS, NEEDLE, SOON, fill, filled, read_all, start, store_dir, until_logged, until_repaired,
+    FLAGS, NEEDLE, SOON, break_structure, fill, filled, read_all, start, store_dir, until_logged,
+    until_repaired,
 };
 
 async fn member_ids(member: &Member) -> Result<Vec<u64>> {
@@ -58,7 +59,7 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scrub_finds_what_no_client_reads_and_the_leader_hands_over() -> Result<()> {
+async fn a_scrub_finds_what_no_client_reads() -> Result<()> {
     let mut cluster = filled(3, &["--scrub-interval=1s"]).await?;
     let victim = cluster.leader().await?;
     let member = &cluster.members[victim];
@@ -113,6 +114,9 @@ async fn two_damaged_members_wait_for_the_third_and_survive_a_kill_meanwhile() -
         until_logged(member, "the store is not repaired, and nothing was removed").await?;
         let probe = |path| http::get(&member.client_address(), path);
         ensure!(probe("/livez")?.status == 200);
+        ensure!(probe("/health?exclude=NOSPACE&serializable=true")?.status == 200);
+        ensure!(probe("/health")?.status == 503);
+        ensure!(member.metric("kvd_damage_findings_total")? == 1.0);
         let ready = probe("/readyz")?;
         ensure!(
             ready.status == 503 && ready.body.contains("repairs"),
@@ -198,7 +202,7 @@ async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()
     cluster.start_all().await?;
     fill(&cluster).await?;
     cluster.members[0].terminate(SOON).await?;
-    damage::flip(&store_dir(&cluster.members[0]), NEEDLE)?;
+    break_structure(&cluster.members[0])?;
     start(&mut cluster, 0)?;
     until_repaired(&cluster.members[0], 1).await?;
     cluster.equal_hashes(SOON).await.map(drop)

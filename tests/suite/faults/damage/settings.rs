@@ -5,9 +5,9 @@ use std::fs;
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::Authority;
-use kvd_tests::{damage, wait};
+use kvd_tests::wait;
 
-use super::{NEEDLE, SOON, fill, store_dir, until_repaired};
+use super::{SOON, break_structure, fill, until_repaired};
 
 /// Lets a member repair itself twice. Its key comes from a pipe, and its other files are changed.
 async fn repair_with(config_file: &str) -> Result<()> {
@@ -36,10 +36,7 @@ async fn repair_with(config_file: &str) -> Result<()> {
     fs::remove_file(folder.join("jwt"))?;
     let member = &cluster.members[0];
     for count in 1..=2 {
-        wait::until("the value is on the disk", SOON, || async {
-            damage::flip(&store_dir(member), NEEDLE)
-        })
-        .await?;
+        break_structure(member)?;
         until_repaired(member, count).await?;
     }
     wait::until("the report of the empty certificate", SOON, || async {

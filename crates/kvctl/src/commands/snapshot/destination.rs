@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvd_api::directory::{self, NameSync};
 use rustix::io::Errno;
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
@@ -41,7 +42,7 @@ impl Destination {
         let refused = |why: &str| Err(format!("{} is {why}: name a file", path.display()));
         let file = || {
             let mut part = path.as_os_str().to_owned();
-            part.push(".part");
+            part.push(directory::PART);
             Destination::File {
                 path: path.to_owned(),
                 part: part.into(),
@@ -103,11 +104,11 @@ impl Destination {
     }
 
     /// Gives a complete file its name.
-    pub(super) async fn complete(&self) -> Result<(), String> {
+    pub(super) fn complete(&self) -> Result<(), String> {
         let Destination::File { path, part } = self else {
             return Ok(());
         };
-        fs::rename(part, path).await.map_err(|error| {
+        directory::rename(part, path, NameSync::IfPossible).map_err(|error| {
             let (part, path) = (part.display(), path.display());
             format!("could not rename {part} to {path} ({error})")
         })

@@ -74,7 +74,7 @@ async fn fetch(client: &Client, destination: &Destination) -> Result<String, Fai
     let snapshot = client.snapshot().await.map_err(lost)?;
     let version = snapshot.version().to_owned();
     write(snapshot, opened).await?;
-    destination.complete().await.map_err(interrupted)?;
+    destination.complete().map_err(interrupted)?;
     Ok(version)
 }
 

@@ -37,6 +37,8 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const INTERVAL: Duration = Duration::from_secs(4);
 /// Time for which a member waits until it has applied the entry that it is asked about.
 const APPLY_WAIT: Duration = Duration::from_secs(1);
+/// Time after which a repair has helped, if comparisons are off.
+const PROBATION: Duration = Duration::from_secs(60);
 /// Number of ties in a row that raise the alarm. The member that decides may have missed one comparison.
 const TIES_MAX: u32 = 3;
 
@@ -71,6 +73,8 @@ struct Vote {
 pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
     let member = &monitor.member;
     if member.config.scrub_interval.is_none() {
+        sleep(PROBATION).await;
+        monitor.confirm_repairs().await;
         return std::future::pending().await;
     }
     let (mut pause, mut ties, mut agreed_index) = (FIRST_PAUSE, 0, 0);
@@ -119,6 +123,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
         }
         if matches!(verdict, Verdict::Same { .. } | Verdict::Majority) {
             member.is_checked_in_tie.store(false, Ordering::Relaxed);
+            monitor.confirm_repairs().await;
         }
     }
 }

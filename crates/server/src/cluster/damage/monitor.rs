@@ -14,7 +14,9 @@ use crate::error::Result;
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
+use crate::replica::off_thread::blocking;
 use crate::state::apply;
+use crate::telemetry::metrics::Metrics;
 
 /// Seconds for which a finding makes the condition `damage` bad.
 const RECENT: i64 = 3600;
@@ -35,12 +37,55 @@ pub(crate) struct Monitor {
 impl Monitor {
     pub(crate) fn new(member: Arc<MemberContext>) -> Arc<Monitor> {
         let checks = Checks::load(&member.config);
-        member.metrics.repairs.inc_by(checks.repairs);
         Arc::new(Monitor {
             checks: Mutex::new(checks),
             verdict: Mutex::new(Verdict::Unknown),
             scrubbed: Mutex::new(Instant::now()),
             member,
+        })
+    }
+
+    /// Takes the new content of the file, unless another task has brought later counts.
+    pub(super) fn update(&self, checks: Checks) {
+        let mut known = self.checks.lock();
+        let last_scrub = checks.last_scrub.or(known.last_scrub);
+        if checks.findings + checks.repairs >= known.findings + known.repairs {
+            *known = checks;
+        }
+        known.last_scrub = last_scrub;
+    }
+
+    /// Notes that the last repair has helped, so that the next one begins without a pause.
+    pub(super) async fn confirm_repairs(&self) {
+        if self.checks.lock().unconfirmed_repairs == 0 {
+            return;
+        }
+        let config = self.member.config.clone();
+        match blocking(move || {
+            Ok(Checks::update(&config, |checks, _| {
+                checks.unconfirmed_repairs = 0
+            }))
+        })
+        .await
+        {
+            Ok(_) => self.checks.lock().unconfirmed_repairs = 0,
+            Err(error) => tracing::warn!(%error, "cannot record that the repair has helped"),
+        }
+    }
+
+    fn lost_writes(&self) -> Option<Condition> {
+        let time = self.checks.lock().started_from_copy?;
+        let text = format!(
+            "{} started at {} from files that were copied while it ran: acknowledged writes may be lost",
+            self.member.config.name,
+            date(time)
+        );
+        let remedy = "Restart the clients that have seen later revisions. If you have not put a copy back, the \
+                      disk has lost writes: replace it.";
+        Some(if (0..RECENT).contains(&(unix_seconds() - time)) {
+            Condition::bad("damage", text, remedy)
+        } else {
+            Condition::noted("damage", text)
         })
     }
 
@@ -109,7 +154,10 @@ impl Monitor {
 
 impl Reporter for Monitor {
     fn conditions(&self) -> Vec<Condition> {
-        let mut conditions = vec![self.damage()];
+        let mut conditions = Vec::from_iter(self.lost_writes());
+        if conditions.is_empty() || self.checks.lock().last_finding.is_some() {
+            conditions.push(self.damage());
+        }
         if let Some(interval) = self.member.config.scrub_interval {
             conditions.push(self.scrub(interval));
             conditions.extend((!peers(&self.member).is_empty()).then(|| self.comparison()));
@@ -118,14 +166,21 @@ impl Reporter for Monitor {
     }
 
     fn collect_metrics(&self) {
-        let (metrics, checks) = (&self.member.metrics, self.checks.lock());
-        let findings = &metrics.damage_findings;
-        findings.inc_by(checks.findings.saturating_sub(findings.get()));
-        metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
-        metrics
-            .last_finding
-            .set(checks.last_finding.map_or(0, |(time, _)| time));
+        set_metrics(&self.member.metrics, &self.checks.lock());
     }
+}
+
+pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
+    for (counter, count) in [
+        (&metrics.damage_findings, checks.findings),
+        (&metrics.repairs, checks.repairs),
+    ] {
+        counter.inc_by(count.saturating_sub(counter.get()));
+    }
+    metrics.last_scrub.set(checks.last_scrub.unwrap_or(0));
+    metrics
+        .last_finding
+        .set(checks.last_finding.map_or(0, |(time, _)| time));
 }
 
 /// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.

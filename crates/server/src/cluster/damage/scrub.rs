@@ -61,6 +61,7 @@ pub(super) fn finding(error: &Error) -> Option<Damage> {
 /// Errors: a [`finding`], and other faults of this member.
 pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
     let (member, started) = (Arc::clone(&monitor.member), Instant::now());
+    let findings = monitor.checks.lock().findings;
     let aborted = CancellationToken::new();
     let _abort_on_drop = aborted.clone().drop_guard();
     let checks = off_thread(&monitor.member.store, move |_| {
@@ -77,9 +78,12 @@ pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
         }))
     });
     let checks = checks.await?;
-    *monitor.checks.lock() = checks;
+    let is_clean = checks.findings == findings && !monitor.member.store.has_damage();
+    monitor.update(checks);
     *monitor.scrubbed.lock() = Instant::now();
-    tracing::info!(took = ?started.elapsed(), "the scrub found no damage");
+    if is_clean {
+        tracing::info!(took = ?started.elapsed(), "the scrub found no damage");
+    }
     Ok(())
 }
 

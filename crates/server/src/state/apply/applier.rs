@@ -1,6 +1,5 @@
 //! The state machine: applies committed entries and answers the callers that wait.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +8,7 @@ use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::kvdcommandpb::Command;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_mvcc::{SnapshotReader, Store, Writer};
-use kvd_raft::{Committed, Fault, Payload, Position, SnapshotSource, StateMachine};
+use kvd_raft::{Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine};
 use prost::Message;
 
 use super::alarm::Alarms;
@@ -211,7 +210,7 @@ impl StateMachine for Applier {
         let before = self.parts.store.current_revision();
         self.work = Work::new(false);
         for entry in entries {
-            self.entry(entry)?;
+            kvd_mvcc::patiently(|| self.entry(entry))?;
             self.parts.writer.end_entry(entry.index);
         }
         let after = self.parts.store.current_revision();
@@ -248,8 +247,17 @@ impl StateMachine for Applier {
         Ok(Box::new(Snapshot(reader)))
     }
 
-    fn install(&mut self, file: &Path, position: Position) -> Result<(), Fault> {
-        let Position { index, bytes } = position;
+    fn loader(&self) -> Loader {
+        let store = self.parts.store.clone();
+        Arc::new(move |chunks, Position { index, bytes }| {
+            let prepared = store.prepare(chunks, kvd_mvcc::Position { index, bytes });
+            Ok(Box::new(prepared.map_err(|error| {
+                Fault::with_source("writing a snapshot failed", error)
+            })?))
+        })
+    }
+
+    fn install(&mut self, loaded: Loaded, Position { index, .. }: Position) -> Result<(), Fault> {
         let ApplierParts {
             writer,
             store,
@@ -262,7 +270,7 @@ impl StateMachine for Applier {
             ..
         } = &mut self.parts;
         writer
-            .install(file, kvd_mvcc::Position { index, bytes })
+            .switch_to(*loaded.downcast().expect("a result of the loader"))
             .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
         // Users and roles come first, because reads that do not wait for the position see the new
         // content at once. The leases come last, because they read all keys.
@@ -335,7 +343,7 @@ fn count_operations(metrics: &Metrics, responses: &[ResponseOp]) {
 }
 
 /// Reads a snapshot of the store for Raft.
-struct Snapshot(SnapshotReader);
+pub(crate) struct Snapshot(pub(crate) SnapshotReader);
 
 impl SnapshotSource for Snapshot {
     fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {

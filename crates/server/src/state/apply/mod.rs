@@ -43,6 +43,7 @@ pub mod v2;
 
 pub use alarm::Alarms;
 pub(crate) use alarm::shortage;
+pub(crate) use applier::Snapshot;
 pub use applier::{Answers, Applier, ApplierParts};
 pub use backup::backup;
 pub(crate) use backup::{FORCED, RESTORED_FROM};

@@ -333,7 +333,7 @@ metrics! {
     damage_findings: IntCounter = "kvd_damage_findings_total";
     /// The time at which this member last found damage, in seconds since 1970. 0 if it never has.
     last_finding: IntGauge = "kvd_damage_last_finding_timestamp_seconds";
-    /// The number of times that this member has replaced its damaged store, also before its last start.
+    /// The number of times that this member has replaced a damaged store or segment, also before its start.
     repairs: IntCounter = "kvd_repairs_total";
     /// 1 if this member has a continuous backup, 0 otherwise.
     backup_enabled: IntGauge = "kvd_backup_enabled";

@@ -8,7 +8,7 @@ use http::StatusCode;
 use kvd_api::escape;
 use kvd_api::health::{REPAIRING, START_MISSING};
 use kvd_client::Client;
-use kvd_health::{Finding, LET_IT_REPAIR};
+use kvd_health::{Finding, repair_remedy};
 
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
@@ -89,7 +89,10 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
         if metrics.sum("etcd_server_has_leader") > 0.0 {
             return None;
         }
-        let (id, _) = metrics.each("etcd_server_id", "server_id").next()?;
+        // A member in repair has no ID in its metrics.
+        let Some((id, _)) = metrics.each("etcd_server_id", "server_id").next() else {
+            continue;
+        };
         let name = endpoint.to_owned();
         by_id.insert(
             id,
@@ -105,14 +108,14 @@ async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
 
 /// Finds a process that looks for a cluster or repairs its store. It answers most paths with its reason.
 async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
-    let (code, body) = client.page(endpoint, "/metrics").await.ok()?;
+    let (code, body) = client.page(endpoint, "/version").await.ok()?;
     if code != StatusCode::SERVICE_UNAVAILABLE {
         return None;
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
     let steps = match reason.contains(REPAIRING) {
-        true => LET_IT_REPAIR,
+        true => repair_remedy(&reason),
         false => {
             "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
              `kvctl autopilot status` lists those that it finds."

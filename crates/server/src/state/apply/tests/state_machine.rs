@@ -118,9 +118,6 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
     while let Some(chunk) = snapshot.next_chunk().expect("a chunk") {
         content.extend_from_slice(&chunk);
     }
-    let dir = tempfile::tempdir().expect("a directory");
-    let file = dir.path().join("snapshot");
-    std::fs::write(&file, content).expect("written");
 
     let mut target = Harness::new();
     for request in [put_request("gone", "1"), grant(6), add_user("gone")] {
@@ -130,7 +127,8 @@ fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
         index: 2,
         bytes: "2".into(),
     };
-    target.applier.install(&file, position).expect("installed");
+    let loaded = target.applier.loader()(&mut &content[..], position.clone()).expect("loaded");
+    target.applier.install(loaded, position).expect("installed");
     assert_eq!(target.applied.load(Ordering::Relaxed), 2);
     assert_eq!(target.applier.position().expect("a position"), "2");
     assert_eq!(range(&target.store, &get("gone")).expect("reads").count, 0);

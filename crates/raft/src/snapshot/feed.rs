@@ -1,0 +1,122 @@
+//! Reads a snapshot for a peer, and keeps its last chunks, so that a broken stream can resume.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use kvd_api::error::internal;
+use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tonic::Status;
+
+use crate::pace::Pace;
+use crate::state_machine::{Fault, SnapshotSource};
+use crate::transport::client::Peer;
+
+/// Maximum number of chunks between the disk and the network.
+const CHUNKS_AHEAD: usize = 4;
+/// Bytes of sent chunks that are kept. Flow control lets fewer be on their way, so a break loses no others.
+const KEPT_BYTES: u64 = 12 << 20;
+
+/// The parts of a snapshot. Dropping this releases its source.
+pub(crate) struct Feed {
+    unsent: mpsc::Receiver<Part>,
+    /// The last parts, each with the bytes of all chunks before it.
+    sent: VecDeque<(u64, Part)>,
+    sent_bytes: u64,
+    /// Signalled for each new part.
+    pub(crate) progress: Arc<Notify>,
+}
+
+impl Feed {
+    /// Reads `source` on a thread that may block. Returns that thread, too.
+    pub(crate) fn start(
+        source: Box<dyn SnapshotSource>,
+        peer: Arc<Peer>,
+    ) -> (Feed, JoinHandle<Result<(), Fault>>) {
+        let (parts, unsent) = mpsc::channel(CHUNKS_AHEAD);
+        let feed = Feed {
+            unsent,
+            sent: VecDeque::new(),
+            sent_bytes: 0,
+            progress: Arc::default(),
+        };
+        (
+            feed,
+            spawn_blocking(move || read_source(source, &parts, &peer)),
+        )
+    }
+
+    /// Passes on all parts from `offset` on. Loses no part if it is cancelled.
+    pub(crate) async fn pass_on(&mut self, offset: u64, parts: &mpsc::Sender<Part>) -> Option<()> {
+        for (at, part) in &self.sent {
+            if *at >= offset {
+                parts.send(part.clone()).await.ok()?;
+            }
+        }
+        loop {
+            let part = self.unsent.recv().await?;
+            self.progress.notify_one();
+            self.sent.push_back((self.sent_bytes, part.clone()));
+            if let Part::Chunk(chunk) = &part {
+                self.sent_bytes += chunk.len() as u64;
+            }
+            let oldest = self.sent_bytes.saturating_sub(KEPT_BYTES);
+            while self.sent.get(1).is_some_and(|(at, _)| *at < oldest) {
+                self.sent.pop_front();
+            }
+            parts.send(part).await.ok()?;
+        }
+    }
+
+    /// Returns true if the parts have ended without the checksum.
+    pub(crate) fn has_lost_source(&self) -> bool {
+        let is_complete = matches!(self.sent.back(), Some((_, Part::Crc(_))));
+        self.unsent.is_closed() && self.unsent.is_empty() && !is_complete
+    }
+
+    pub(crate) fn can_resume(&self, offset: u64) -> bool {
+        offset == self.sent_bytes || self.sent.iter().any(|(at, _)| *at == offset)
+    }
+}
+
+/// Waits until the transfer is [cancelled](crate::Node::cancel_transfers) while it is `reading` the snapshot.
+pub(crate) async fn cancellation<T>(peer: &Peer, reading: &JoinHandle<T>) -> Status {
+    loop {
+        peer.transfers.cancelled.notified().await;
+        if !reading.is_finished() {
+            tracing::warn!(
+                peer = format!("{:x}", peer.id),
+                "cancelled the transfer of a snapshot, because the store is full and a compaction waits for \
+                 it. It begins again. If that repeats, raise --quota-backend-bytes or remove the member"
+            );
+            return internal("snapshot: the sender has cancelled it");
+        }
+    }
+}
+
+/// Feeds the parts of a snapshot into the channel. Stops early if the receiving end is closed.
+/// After a fault it leaves out the checksum, so that the receiver refuses the snapshot.
+fn read_source(
+    mut source: Box<dyn SnapshotSource>,
+    parts: &mpsc::Sender<Part>,
+    peer: &Peer,
+) -> Result<(), Fault> {
+    let mut pace = Pace::begin("sending a snapshot", peer.id, source.size_hint());
+    let send = |part| parts.blocking_send(part).is_ok();
+    let mut crc = 0;
+    while let Some(chunk) = source.next_chunk()? {
+        crc = crc32c::crc32c_append(crc, &chunk);
+        let bytes = chunk.len();
+        if !send(Part::Chunk(chunk)) {
+            return Ok(());
+        }
+        pace.advance(bytes);
+        peer.events()
+            .snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
+    }
+    if send(Part::Crc(crc)) {
+        pace.complete();
+    }
+    Ok(())
+}

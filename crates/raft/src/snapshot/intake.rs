@@ -1,0 +1,72 @@
+//! Passes the chunks of a snapshot from the network to a thread that writes the new state.
+
+use std::io::{self, ErrorKind, Read};
+
+use bytes::{Buf, Bytes};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+
+/// Maximum number of chunks between the network and the disk.
+const CHUNKS_AHEAD: usize = 4;
+/// Most room that a snapshot must leave to the old state and the log.
+const MARGIN_MAX: u64 = 64 << 20;
+
+/// Returns the free bytes that a disk needs to receive a snapshot of about `size_hint` bytes.
+pub fn room_for(size_hint: u64) -> u64 {
+    size_hint.saturating_add(MARGIN_MAX.min(size_hint / 16))
+}
+
+/// A function that reads a snapshot while it arrives. Dropping this makes its next read fail.
+pub struct Intake<T> {
+    /// `None` marks the end.
+    chunks: mpsc::Sender<Option<Bytes>>,
+    loading: JoinHandle<T>,
+}
+
+impl<T: Send + 'static> Intake<T> {
+    /// Runs `load` on a thread that may block.
+    pub fn start(load: impl FnOnce(&mut dyn Read) -> T + Send + 'static) -> Intake<T> {
+        let (chunks, arriving) = mpsc::channel(CHUNKS_AHEAD);
+        let rest = Some(Bytes::new());
+        let loading = spawn_blocking(move || load(&mut ChunkReader { arriving, rest }));
+        Intake { chunks, loading }
+    }
+
+    /// Passes on a chunk, unless it is cancelled. Returns false if the function has returned.
+    pub async fn push(&self, chunk: Bytes) -> bool {
+        self.chunks.send(Some(chunk)).await.is_ok()
+    }
+
+    /// Ends the snapshot, and returns the result of the function.
+    ///
+    /// Errors: it has panicked.
+    pub async fn finish(self) -> Result<T, JoinError> {
+        let _has_returned = self.chunks.send(None).await;
+        self.loading.await
+    }
+
+    /// Breaks the snapshot off, and waits until the function has freed its space.
+    pub async fn abort(self) {
+        drop(self.chunks);
+        drop(self.loading.await);
+    }
+}
+
+struct ChunkReader {
+    arriving: mpsc::Receiver<Option<Bytes>>,
+    rest: Option<Bytes>,
+}
+
+impl Read for ChunkReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.rest.as_ref().is_some_and(Bytes::is_empty) {
+            self.rest = self
+                .arriving
+                .blocking_recv()
+                .ok_or(ErrorKind::ConnectionAborted)?;
+        }
+        self.rest
+            .as_mut()
+            .map_or(Ok(0), |rest| rest.reader().read(buffer))
+    }
+}

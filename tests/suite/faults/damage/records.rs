@@ -1,0 +1,147 @@
+//! Damage to single records, which costs no copy of the store.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use kvd_api::pb::etcdserverpb::CompactionRequest;
+use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{damage, shim, wait};
+
+use super::{
+    NEEDLE, SOON, filled, key, pad, read_all, start, stop_all, store_dir, until_logged,
+    until_repaired, value,
+};
+
+/// Flips a bit in the value of key 100 on the first member, of key 200 on the second, and so on.
+async fn restart_with_a_bit_each(cluster: &mut Cluster) -> Result<()> {
+    stop_all(cluster).await?;
+    for (number, member) in (1..).zip(&cluster.members) {
+        damage::flip(&store_dir(member), value(100 * number).as_bytes())?;
+    }
+    (0..3).try_for_each(|index| start(cluster, index))
+}
+
+/// Returns a transaction that every member applies by reading the value `number`.
+fn comparing(number: usize) -> Txn {
+    Txn::new()
+        .when([Compare::value(key(number)).equal(value(number))])
+        .and_then([Op::put("compared", "", PutOptions::new())])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_and_entries_get_damaged_records_from_peers_without_a_restart() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    pad(&cluster, 5).await?;
+    restart_with_a_bit_each(&mut cluster).await?;
+    for member in &mut cluster.members {
+        member.wait_ready(SOON).await?;
+    }
+    let client = Client::builder(cluster.client_urls()).build()?;
+    wait::until("the transaction", SOON, || async {
+        Ok(client.txn(comparing(100)).await?)
+    })
+    .await?;
+    until_logged(&cluster.members[0], "fetched copies").await?;
+    cluster.equal_hashes(SOON).await?;
+    for member in &cluster.members {
+        wait::until("all keys", SOON, || read_all(member)).await?;
+        until_repaired(member, 1).await?;
+        ensure!(!member.log().contains("starting again"), "{}", member.log());
+    }
+    stop_all(&mut cluster).await?;
+    for member in &cluster.members {
+        assert_eq!(kvd_mvcc::inspect(&store_dir(member))?.problems, [""; 0]);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_cannot_start_supply_records_to_each_other() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    restart_with_a_bit_each(&mut cluster).await?;
+    for member in &cluster.members {
+        until_repaired(member, 1).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_entry_waits_for_a_record_hands_over() -> Result<()> {
+    let mut cluster = filled(3, &[]).await?;
+    stop_all(&mut cluster).await?;
+    cluster.start_all().await?;
+    let leader = &cluster.members[wait::until("a leader", SOON, || cluster.leader()).await?];
+    for member in &cluster.members {
+        damage::flip(&store_dir(member), NEEDLE)?;
+    }
+    let client = Client::builder([leader.client_url()]).build()?;
+    ensure!(client.txn(comparing(500)).await.is_err());
+    until_logged(leader, "an entry waits for a damaged record").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_go_on_with_their_own_files_after_an_outage_of_their_storage() -> Result<()> {
+    let mut cluster = filled(2, &[]).await?;
+    let library = shim::compile(cluster.folder(), "bad-reads", include_str!("bad_reads.c"))?;
+    let outage = cluster.folder().join("outage");
+    stop_all(&mut cluster).await?;
+    for member in &mut cluster.members {
+        member.set_variable("LD_PRELOAD", library.display());
+        member.set_variable("OUTAGE", outage.display());
+    }
+    cluster.start_all().await?;
+    fs::write(&outage, "")?;
+    for member in &cluster.members {
+        ensure!(read_all(member).await.is_err());
+    }
+    for member in &cluster.members {
+        until_logged(member, "the store is not repaired").await?;
+    }
+    fs::remove_file(&outage)?;
+    for member in &cluster.members {
+        wait::until("all keys", SOON, || read_all(member)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
+    let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;
+    // First in the open segment, which a start reads, and then in a sealed one.
+    for (count, padding) in [(1, 0), (2, 5)] {
+        let client = Client::builder(cluster.client_urls()).build()?;
+        for name in [
+            "before",
+            "before",
+            "before",
+            "forgotten",
+            "after",
+            "after",
+            "after",
+        ] {
+            client
+                .set("gone", format!("{name}{}", "-".repeat(2000)))
+                .await?;
+        }
+        client
+            .txn(Txn::new().and_then([Op::delete("gone", DeleteOptions::new())]))
+            .await?;
+        pad(&cluster, padding).await?;
+        let member = &mut cluster.members[0];
+        let revision = member.status().await?.header.unwrap_or_default().revision;
+        member
+            .kv()
+            .await?
+            .compact(CompactionRequest {
+                revision,
+                physical: true,
+            })
+            .await?;
+        member.terminate(SOON).await?;
+        damage::zero_pages(&store_dir(member), b"forgotten")?;
+        cluster.restart(0).await?;
+        until_repaired(&cluster.members[0], count).await?;
+    }
+    Ok(())
+}
