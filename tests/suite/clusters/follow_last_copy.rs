@@ -105,6 +105,14 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
         &copy,
         &format!("export KVCTL_USER=root:secret KVCTL_COMMAND_TIMEOUT=60s; {save}; {OPEN}"),
     )?;
+    let findings = run(
+        &copy,
+        "export KVCTL_USER=root:secret; kvctl follow finish; kvctl doctor 2>&1 || true",
+    )?;
+    ensure!(
+        findings.contains("1 member") && !findings.contains("#migration"),
+        "{findings}"
+    );
     wait_for_alice(&copy, true).await?;
     copy.members[0].kill()?;
     restore(&mut copy, "").await?;

@@ -81,6 +81,10 @@ impl Migration {
     /// Returns the reason why the copy is wrong or stuck, or why writes are lost. It is empty if there is
     /// none.
     fn trouble(&self) -> String {
+        // The leader may wait long for a lost source cluster before it drops its last obstacle.
+        if self.following.state().is_finished {
+            return String::new();
+        }
         let (lost_writes, obstacle) = (
             guard::lost_writes(self).unwrap_or_default(),
             self.notes.obstacle.lock().clone(),

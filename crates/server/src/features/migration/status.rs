@@ -39,10 +39,17 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
     let mut troubles = BTreeSet::new();
     if let Some(source) = &migration.source {
         let started = Instant::now();
+        let floor = divergence::floor(migration);
         if state.phase() != Phase::None
             && let Ok((client, header)) = source.nearest_member().await
         {
             status.old_revision = Some(header.revision);
+            // The copy may not have seen this answer. A divergence returns with the standings below.
+            if state.phase() == Phase::Following
+                && let Err(error) = divergence::check_answer(migration, &header, floor).await
+            {
+                tracing::debug!(%error, "the source cluster does not continue the copy");
+            }
             let held = held_leases::describe(migration, client).await;
             troubles.extend(held.unwrap_or_else(|error| Some(error.to_string())));
             if migration.following.owner().is_source()
