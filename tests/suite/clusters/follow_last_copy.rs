@@ -209,3 +209,19 @@ async fn doctor_reports_a_full_source_and_recognises_its_fence() -> Result<()> {
     ensure!(!findings.contains("disarm"), "{findings}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_backup_goes_on_at_once_after_the_source_is_lost() -> Result<()> {
+    let mut source = Cluster::start(1, &[]).await?;
+    run(&source, "kvctl put color red")?;
+    let folder = tempfile::tempdir()?;
+    let follow = format!("--follow={}", source.members[0].client_url());
+    let backup = format!("--backup-to=file://{}", folder.path().display());
+    let copy = Cluster::start(3, &[&follow, &backup, "--backup-interval=10m"]).await?;
+    wait_for(&copy, "kvctl backup verify", ", equal").await?;
+    source.members[0].kill()?;
+    run(&copy, OPEN)?;
+    wait_for(&copy, "kvctl backup verify", "revision 1000000002")
+        .await
+        .map(drop)
+}

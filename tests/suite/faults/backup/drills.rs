@@ -132,6 +132,13 @@ async fn check_recovered(production: &Production, member: &Member, value: &str) 
 async fn two_members_are_lost_and_later_all() -> Result<()> {
     let mut production = Production::start(&[]).await?;
     overwrite(&production).await?;
+    wait_for(
+        &production,
+        &production.cluster.members[0],
+        "kvctl backup status",
+        ", equal",
+    )
+    .await?;
     // No upload can be ahead of the leader.
     let write = "kvctl move-leader m0; kvctl put last survivor";
     wait_for(&production, &production.cluster.members[0], write, "OK").await?;
@@ -152,6 +159,15 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     production.cluster.members[0].add_arguments(&["--force-new-cluster=false"]);
     add_others(&mut production, [first, second]).await?;
     check_recovered(&production, &production.cluster.members[2], "survivor").await?;
+    wait::until("a verification of the new history", SOON, || async {
+        let status: Value = serde_json::from_str(&production.run("kvctl backup status -w json")?)?;
+        ensure!(
+            status["proof"]["revision"].as_i64() > Some(BUMP),
+            "{status}"
+        );
+        Ok(())
+    })
+    .await?;
 
     production.run("kvctl backup now")?;
     overwrite(&production).await?;

@@ -149,6 +149,8 @@ impl Uploader {
             );
             return self.begin_chain(state, true).await;
         }
+        // No member has the revisions that a cutover has skipped.
+        let is_last = is_last || apply::has_skipped_after(&self.member.store, state.revision)?;
         let (segment, bytes) = match self.write_delta(state).await {
             Err(Error::Store(kvd_mvcc::Error::Compacted { compacted, .. })) if !is_last => {
                 tracing::debug!(after = state.revision, compacted, "another member uploads");
@@ -282,6 +284,13 @@ impl Uploader {
         let (segment, own_id) = (full.segment, self.member.member_id);
         let begun = history.clone();
         let begins = self.change(|state| {
+            let mut next = continued(state, &segment, own_id);
+            // The last verification was that of another destination, or of a forced cluster's parent.
+            if !self.has_begun(state) {
+                next.proved = 0;
+                next.proved_revision = 0;
+                next.proof_failure.clear();
+            }
             (state.link == before.link).then(|| BackupState {
                 history: begun.clone(),
                 place: self.settings.to.to_string(),
@@ -290,7 +299,7 @@ impl Uploader {
                 full_uploaded: 0,
                 full_bytes: 0,
                 oldest: if is_new { 0 } else { state.oldest },
-                ..continued(state, &segment, own_id)
+                ..next
             })
         });
         if !begins.await? {

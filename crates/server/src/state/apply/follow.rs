@@ -84,6 +84,14 @@ pub(crate) fn has_followed(store: &Store) -> Result<bool> {
     Ok(stored_state(store)?.phase() != Phase::None)
 }
 
+/// Returns true if a cutover from a lost source cluster has skipped revisions after `revision`.
+///
+/// Errors: [`Error::Internal`] if the state cannot be decoded.
+pub(crate) fn has_skipped_after(store: &Store, revision: i64) -> Result<bool> {
+    let state = stored_state(store)?;
+    Ok(state.skipped_revisions > 0 && revision < state.revision)
+}
+
 /// Returns true if `store` is a copy, whose leases another cluster manages.
 ///
 /// Errors: [`Error::Internal`] if the state cannot be decoded.

@@ -52,7 +52,9 @@ pub use deferred::Deferred;
 pub(crate) use deferred::{possible_reads, previous_pairs};
 pub use downgrade::{Downgrade, downgrade};
 pub use follow::{Following, Owner};
-pub(crate) use follow::{has_followed, is_copy, is_partial_copy, key_prefix, stored_leases};
+pub(crate) use follow::{
+    has_followed, has_skipped_after, is_copy, is_partial_copy, key_prefix, stored_leases,
+};
 pub use outcome::{Applied, Reply};
 pub use protocol::protocol_level;
 pub(crate) use protocol::{check_supported, level_entry};
