@@ -17,6 +17,15 @@ const OTHERS: [&str; 4] = [
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
 ];
+/// Variables that the library ignores without a second one.
+const PAIRS: [(&str, &str); 2] = [
+    ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
+    (
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+        "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+    ),
+];
+const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
 const CREDENTIALS_FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
 const KEY_ID: &str = "aws_access_key_id";
 const SECRET: &str = "aws_secret_access_key";
@@ -59,7 +68,7 @@ pub(crate) fn apply(mut builder: AmazonS3Builder) -> io::Result<AmazonS3Builder>
 
 fn load(variable: Variables<'_>) -> io::Result<Profile> {
     if OTHERS.iter().any(|name| variable(name).is_some()) {
-        return Ok(Profile::new());
+        return check_others(variable).map(|()| Profile::new());
     }
     let chosen = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
     let name = chosen.as_deref().unwrap_or("default");
@@ -85,6 +94,9 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
         Some(setting) => format!("has {setting}, which kvd does not support"),
         None if !exists && chosen.is_some() => "does not exist".to_owned(),
         None if key_count == 1 || variable(CREDENTIALS_FILE).is_some() => "lacks a key".to_owned(),
+        None if is_true(variable, NO_METADATA) && !is_true(variable, "AWS_SKIP_SIGNATURE") => {
+            format!("has no keys, and {NO_METADATA} forbids the role of the machine")
+        }
         None => return Ok(profile),
     };
     let file = variable(CREDENTIALS_FILE).unwrap_or_else(|| "~/.aws/credentials".to_owned());
@@ -92,6 +104,26 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
         "the profile {name:?} {problem}: give it {KEY_ID} and {SECRET} in {file:?}, or choose another one \
          with AWS_PROFILE"
     )))
+}
+
+fn is_true(variable: Variables<'_>, name: &str) -> bool {
+    variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Refuses other credentials if all that are named are incomplete.
+fn check_others(variable: Variables<'_>) -> io::Result<()> {
+    let mut outcome = Ok(());
+    for name in OTHERS.iter().filter(|name| variable(name).is_some()) {
+        match PAIRS.iter().find(|(first, _)| first == name) {
+            Some((_, second)) if variable(second).is_none() => {
+                outcome = Err(io::Error::other(format!(
+                    "{name} needs {second}: set both or neither"
+                )));
+            }
+            _ => return Ok(()),
+        }
+    }
+    outcome
 }
 
 /// Reads the file in the variable `name`, or else the usual one, which counts as empty if it is missing.
@@ -184,6 +216,7 @@ mod tests {
         assert_eq!(keys(&[("AWS_PROFILE", "machine")]), "");
         assert_eq!(keys(&[("HOME", "/nonexistent")]), "");
         assert_eq!(keys(&[("AWS_ACCESS_KEY_ID", "x")]), "");
+        assert_eq!(keys(&[(PAIRS[0].0, "token"), (PAIRS[0].1, "arn")]), "");
     }
 
     #[test]
@@ -192,10 +225,13 @@ mod tests {
             ("AWS_PROFILE", "typo", "does not exist"),
             ("AWS_PROFILE", "half", "lacks a key"),
             ("AWS_PROFILE", "role", "has role_arn"),
+            ("AWS_PROFILE", "machine", NO_METADATA),
+            (PAIRS[0].0, "token", PAIRS[0].1),
+            (PAIRS[1].0, "url", PAIRS[1].1),
             (CREDENTIALS_FILE, "~/.aws/config", "lacks a key"),
             (CREDENTIALS_FILE, "~/missing", CREDENTIALS_FILE),
         ] {
-            let text = keys(&[(name, value)]);
+            let text = keys(&[(name, value), (NO_METADATA, "True")]);
             assert!(text.contains(error), "{value}: {text}");
         }
     }
