@@ -51,6 +51,14 @@ impl Access {
         allows(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
     }
 
+    /// Returns true if the client's certificate alone may give access. `/v3` needs a token while
+    /// authentication is on.
+    fn trusts_certificate(&self, request: &Request) -> bool {
+        let peer = request.extensions().get::<PeerInfo>();
+        peer.is_some_and(|peer| peer.common_name.is_some())
+            && !(request.uri().path().starts_with("/v3") && self.member.auth_enabled())
+    }
+
     /// Returns true if the request relies on a certificate's common name for its user. `/v3` ignores that
     /// name, so it must refuse the request.
     ///
@@ -103,6 +111,11 @@ pub(crate) async fn control(
     if request.uri().path().starts_with(rest::PATH) {
         // It has stricter rules for other origins.
         return next.run(request).await;
+    }
+    if access.trusts_certificate(&request)
+        && let Some(refusal) = rest::browser::refuse_other_site(&request, &access.cors)
+    {
+        return refusal;
     }
     let origin = access.allowed_origin(&request);
     let mut response = if request.method() == Method::OPTIONS {

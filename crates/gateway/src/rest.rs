@@ -10,7 +10,7 @@
 //!
 //! So permissions, quotas, rate limits, the audit log and a migration apply as they do for gRPC.
 
-mod browser;
+pub(crate) mod browser;
 mod lease;
 mod problem;
 mod query;

@@ -364,3 +364,24 @@ async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "needs curl"]
+async fn another_site_cannot_use_the_certificate_of_a_browser_on_any_path() -> Result<()> {
+    let production = Production::start(&["--cors=https://friend.example:443"]).await?;
+    let url = production.cluster.members[0].client_url();
+    production.run(&format!(
+        "expect() {{ status=$1 path=$2; shift 2
+           curl -si --cacert certs/ca.crt --cert certs/root.crt --key certs/root.key {url}$path $@ >answer
+           grep \"^HTTP.* $status\" answer; }}
+         page=-HSec-Fetch-Site:cross-site; other=-HOrigin:https://other.example
+         expect 403 /v1/autopilot $page
+         expect 200 /ui/ $page -HSec-Fetch-Mode:navigate
+         KVCTL_ENDPOINTS={url} kvctl auth disable
+         call='/v3/maintenance/status -d{{}}'
+         expect 403 $call $page -HSec-Fetch-Mode:navigate
+         expect 403 $call $other -AMozilla/5.0
+         expect 200 $call $other
+         expect 200 $call $page -HOrigin:https://friend.example"
+    )).map(drop)
+}

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use axum::extract::Request;
-use axum::response::Response;
-use http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use http::{HeaderValue, Method, StatusCode, header};
 
 use super::problem::{METHODS, Problem, Result};
 
@@ -54,6 +54,25 @@ pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Opt
         StatusCode::FORBIDDEN,
         "the request comes from a page of another site: name its origin in --cors",
     ))
+}
+
+/// Returns the refusal for a page of another site that would use the browser's certificate on a path outside
+/// of `/v1/kv`. Links pass, and so do programs, whose WebSocket libraries make up an origin.
+pub(crate) fn refuse_other_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
+    let headers = request.headers();
+    // A WebSocket may come without the first header. A page cannot change its user agent there.
+    let is_browser = headers.contains_key("sec-fetch-site")
+        || headers
+            .get(header::USER_AGENT)
+            .is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    let is_link = request.method() == Method::GET
+        && headers
+            .get("sec-fetch-mode")
+            .is_some_and(|mode| mode == "navigate");
+    if !is_browser || is_link {
+        return None;
+    }
+    admit(request, origins).err().map(Problem::into_response)
 }
 
 /// `--cors` requires a port, and browsers leave out the default one.
