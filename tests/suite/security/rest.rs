@@ -123,6 +123,8 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (400, "PUT a?ttl="),
         (400, "PUT "),
         (400, "DELETE ?prefix"),
+        (400, "DELETE ?prefix&all="),
+        (400, "PUT a|Content-Range: bytes 1-6/7"),
         (400, "DELETE /%2F?prefix"),
         (400, "DELETE a?prefix&limit=1"),
         (403, "GET /a|Sec-Fetch-Site: same-site"),

@@ -96,6 +96,7 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
             StatusCode::FORBIDDEN,
             "the user needs a role with these keys, see `kvctl role grant-permission`",
         ),
+        (Some(FollowsReadOnly), _) => (StatusCode::FORBIDDEN, "write to the source cluster"),
         (Some(Compacted), _) => (
             StatusCode::GONE,
             "read the current keys, and go on from their revision",

@@ -96,6 +96,7 @@ impl Query {
             }
         };
         check_names(&form, operation.parameters())?;
+        check_intended(head)?;
         let escaped_key = head.uri.path().get(PATH.len() + 1..).unwrap_or_default();
         let query = Query {
             operation,
@@ -146,6 +147,26 @@ impl Query {
             prefix_end(&self.key),
         )
     }
+}
+
+/// Refuses requests that would lose data by accident.
+fn check_intended(head: &Parts) -> Result<()> {
+    // An unset shell variable leaves this.
+    if head
+        .uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .any(|part| part == "all=")
+    {
+        return Err(bad_value("all", b"", "true or false, or leave out the ="));
+    }
+    if head.headers.contains_key(header::CONTENT_RANGE) {
+        return Err(Problem::invalid(
+            "a put replaces the whole value: send all of it, without Content-Range",
+        ));
+    }
+    Ok(())
 }
 
 fn badly_escaped(reason: String) -> Problem {
