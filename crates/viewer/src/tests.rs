@@ -113,6 +113,31 @@ fn secrets_are_hidden_but_their_changes_are_seen() {
 }
 
 #[test]
+fn secrets_are_hidden_in_lists_and_in_values_that_cannot_be_parsed() {
+    let showing = Viewer {
+        shows_secrets: true,
+        ..Viewer::default()
+    };
+    for value in [
+        &br#"{"apiVersion":"v1","kind":"List","items":[{"kind":"Secret","data":{"a":"hunter"}}]}"#
+            [..],
+        br#"{"apiVersion":"v1","kind":"SecretList","items":[{"data":{"a":"hunter"}}]}"#,
+        b"apiVersion: v1\nitems:\n- data:\n    a: hunter\n  kind: Secret\nkind: List\n",
+        b"\xef\xbb\xbfapiVersion: v1\nkind: Secret\ndata:\n  a: hunter\n",
+        b"{apiVersion: v1, kind: Secret, data: {a: hunter}}",
+        b"\xd9\xd9\xf7\xbfJapiVersionBv1DkindFSecretDdata\xa1AaFhunter\xff",
+    ] {
+        let view = Viewer::default().view(value).unwrap();
+        assert!(
+            view.is_secret && !view.yaml.contains("hunter"),
+            "{}",
+            view.yaml
+        );
+        assert!(showing.yaml(value).unwrap().contains("hunter"));
+    }
+}
+
+#[test]
 fn inlined_fields_and_unknown_kinds_are_shown() {
     let volume = field(2, field(1, field(2, field(1, field(1, "/tmp")))));
     let pod = Viewer::default()

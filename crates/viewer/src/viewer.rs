@@ -14,6 +14,7 @@ const MAGIC: &[u8] = b"k8s\0";
 /// The start of `k8s:enc:PROVIDER:VERSION:KEY:` and the encrypted bytes.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 pub(super) const SECRET: &str = "Secret";
+pub(super) const SECRET_LIST: &str = "SecretList";
 /// The hidden fields of a Secret and its metadata. `kubectl apply` keeps a copy of the data in an annotation.
 pub(super) const HIDDEN_FIELDS: [&str; 3] = ["data", "stringData", "annotations"];
 
@@ -52,13 +53,14 @@ impl Viewer {
             return self.object(self.unwrap_envelope(envelope)?);
         }
         if let Some(mut item) = value.strip_prefix(cbor::MAGIC) {
-            return self.object(cbor::read(&mut item, 0)?);
+            return self.parsed(cbor::read(&mut item, 0), value);
         }
         let text = str::from_utf8(value)
             .ok()
-            .filter(|text| text.contains("apiVersion"))?;
+            .filter(|text| text.contains("apiVersion"))?
+            .trim_start_matches('\u{feff}');
         if text.trim_start().starts_with('{') {
-            return self.object(serde_json::from_str(text).ok()?);
+            return self.parsed(serde_json::from_str(text).ok(), value);
         }
         yaml::view(self, text)
     }
@@ -91,6 +93,52 @@ impl Viewer {
         Some(format!("<encrypted with {provider}, {size}, {mark}>"))
     }
 
+    /// Shows the object in `value`. A Secret that could not be parsed is hidden as a whole.
+    fn parsed(&self, object: Option<Value>, value: &[u8]) -> Option<View> {
+        if let Some(object) = object {
+            return self.object(object);
+        }
+        let text = String::from_utf8_lossy(value);
+        names_secret(&text).then(|| View {
+            yaml: if self.shows_secrets {
+                format!("{text}\n")
+            } else {
+                self.hidden(value) + "\n"
+            },
+            title: SECRET.to_owned(),
+            is_secret: true,
+        })
+    }
+
+    /// Hides the data of a Secret, or of those in a list. Returns false if there is none.
+    fn hide_secrets(&self, object: &mut Value) -> bool {
+        if object["kind"] == SECRET {
+            self.hide_data(object);
+            return true;
+        }
+        // The items of such a list have no kind.
+        let is_secret_list = object["kind"] == SECRET_LIST;
+        let mut has_secret = is_secret_list;
+        let items = object.get_mut("items").and_then(Value::as_sequence_mut);
+        for item in items.into_iter().flatten() {
+            if is_secret_list {
+                self.hide_data(item);
+            } else {
+                has_secret |= self.hide_secrets(item);
+            }
+        }
+        has_secret
+    }
+
+    fn hide_data(&self, secret: &mut Value) {
+        if !self.shows_secrets {
+            for field in HIDDEN_FIELDS {
+                self.hide(secret.get_mut(field));
+                self.hide(secret.get_mut("metadata").and_then(|it| it.get_mut(field)));
+            }
+        }
+    }
+
     fn object(&self, mut object: Value) -> Option<View> {
         object["apiVersion"].as_str()?;
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -99,13 +147,7 @@ impl Viewer {
         if let Some(Value::Mapping(metadata)) = object.get_mut("metadata") {
             metadata.shift_remove("managedFields");
         }
-        let is_secret = object["kind"] == SECRET;
-        if is_secret && !self.shows_secrets {
-            for field in HIDDEN_FIELDS {
-                self.hide(object.get_mut(field));
-                self.hide(object.get_mut("metadata").and_then(|it| it.get_mut(field)));
-            }
-        }
+        let is_secret = self.hide_secrets(&mut object);
         let yaml = serde_yaml_ng::to_string(&object).ok()?;
         Some(View {
             yaml,
@@ -164,4 +206,13 @@ impl Viewer {
         (self.salt, value).hash(&mut hasher);
         format!("mark {:08x}", hasher.finish() >> 32)
     }
+}
+
+/// Returns true if JSON, YAML or CBOR has the kind Secret at any depth.
+pub(super) fn names_secret(text: &str) -> bool {
+    // The letters are CBOR's heads of a string of six bytes.
+    let between = ['"', '\'', ':', ' ', 'F', 'f'];
+    text.split("kind")
+        .skip(1)
+        .any(|rest| rest.trim_start_matches(between).starts_with(SECRET))
 }

@@ -3,7 +3,7 @@
 //! It splits the text by its indentation. A parser would expand aliases, with which a short value can take
 //! all memory of a member.
 
-use crate::viewer::{HIDDEN_FIELDS, SECRET, View, Viewer};
+use crate::viewer::{HIDDEN_FIELDS, SECRET, SECRET_LIST, View, Viewer, names_secret};
 
 /// An entry of a mapping, with all of its lines.
 #[derive(Clone, Copy)]
@@ -72,9 +72,11 @@ pub(super) fn view(viewer: &Viewer, text: &str) -> Option<View> {
     let kind = find(&object, "kind")?.word();
     let name = find(&object, "metadata").and_then(|metadata| find(&metadata.children(), "name"));
     // The text may have several documents.
-    let is_secret = object
-        .iter()
-        .any(|entry| entry.key() == "kind" && entry.word() == SECRET);
+    let is_secret = object.iter().any(|entry| match entry.key() {
+        "kind" => [SECRET, SECRET_LIST].contains(&entry.word()),
+        "items" => names_secret(entry.0),
+        _ => false,
+    });
     let hides = is_secret && !viewer.shows_secrets;
     let mut yaml = String::new();
     for entry in object {
@@ -87,7 +89,9 @@ pub(super) fn view(viewer: &Viewer, text: &str) -> Option<View> {
             .into_iter()
             .filter(|part| part.key() != "managedFields")
         {
-            if hides && (HIDDEN_FIELDS.contains(&part.key()) || part.key() == "metadata") {
+            if hides && part.key() == "items" {
+                yaml += &format!("items: {}\n", viewer.hidden(part.0));
+            } else if hides && (HIDDEN_FIELDS.contains(&part.key()) || part.key() == "metadata") {
                 yaml += &hide(viewer, part);
             } else {
                 yaml += part.0;
