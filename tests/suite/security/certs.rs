@@ -182,3 +182,24 @@ fn certificates_pass_strict_checks_and_renewals_keep_what_openssl_wrote() -> Res
         for ca in ca.crt old/ca.crt; do openssl verify -x509_strict -CAfile $ca old/app.crt app.crt bob.crt; done";
     succeed(folder.path(), lines).map(drop)
 }
+
+#[test]
+#[ignore = "needs openssl"]
+fn a_renewal_finds_its_ca_among_others_and_keeps_owners_and_links() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let lines = "
+        kvctl certs user old
+        openssl ecparam -name prime256v1 -genkey -out ca.key
+        openssl req -x509 -key ca.key -days 7300 -subj /CN=new -out new.pem
+        cat certs/ca.crt new.pem >ca.crt
+        kvctl certs user ann --dir=. --days=1
+        mkdir used; mv ann.* used; ln -s used/ann.crt .; chmod 640 ann.crt
+        if [ $(id -u) = 0 ]; then chown 1:1 ann.crt; fi
+        owner() { ls -ln used/ann.crt | awk '{print $1, $3, $4}'; }; owner >before
+        kvctl certs renew ca ann --dir=.
+        owner | diff before - >&2
+        openssl x509 -in used/ann.crt -checkend 9000000
+        openssl verify -CAfile ca.crt ann.crt certs/old.crt
+        sed '1,/-END/d' ca.crt | openssl x509 -checkend 600000000";
+    succeed(folder.path(), lines).map(drop)
+}

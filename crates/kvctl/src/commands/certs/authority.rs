@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,8 +23,8 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, SerialNumber,
 };
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::ParsedExtension;
 
 use super::content::Content;
@@ -56,6 +56,8 @@ impl Subject {
 
 pub(super) struct Authority {
     dir: PathBuf,
+    /// The number of certificates before its own in `ca.crt`, which has several during a rotation.
+    position: usize,
     der: CertificateDer<'static>,
     certificate: Certificate,
     key: KeyPair,
@@ -82,10 +84,17 @@ impl Authority {
         let dir = std::path::absolute(dir).map_err(failed(dir))?;
         let hint = "Name the directory with the CA's certificate and key with --dir.\n";
         let with_hint = |failure: Failure| failure.with_details(hint);
-        let (der, certificate) = read_certificate(&path(&dir, CA, "crt")).map_err(with_hint)?;
+        let file = path(&dir, CA, "crt");
+        read_certificate(&file, 0).map_err(with_hint)?;
         let key = read_key(&path(&dir, CA, "key")).map_err(with_hint)?;
+        let position = CertificateDer::pem_file_iter(&file)
+            .map_err(failed(&file))?
+            .position(|der| der.is_ok_and(|der| has_key(&der, &key)))
+            .unwrap_or(0);
+        let (der, certificate) = read_certificate(&file, position)?;
         Ok(Authority {
             dir,
+            position,
             der,
             certificate,
             key,
@@ -120,14 +129,12 @@ impl Authority {
         if !file.exists() {
             return Ok(None);
         }
-        let (der, certificate) = read_certificate(&file)?;
+        let (der, certificate) = read_certificate(&file, 0)?;
         if !kvd_tls::has_issued(&self.der, &der) {
             return Err(failed(&file)(
                 "another CA has signed it: move it out of this directory",
             ));
         }
-        // With a new key, the copies of the old one would not fit.
-        read_key(&path(&self.dir, name, "key"))?;
         let addresses = certificate.addresses.iter().map(ToString::to_string);
         Ok(Some(Subject {
             hosts: addresses.chain(certificate.dns_names).collect(),
@@ -151,7 +158,13 @@ impl Authority {
                 .extended_key_usages
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = read_or_make_key(&path(&self.dir, name, "key"))?;
+        let key_file = path(&self.dir, name, "key");
+        // With a new key, the copies of the old one would not fit.
+        let key = if file.exists() {
+            read_key(&key_file)?
+        } else {
+            read_or_make_key(&key_file)?
+        };
         let content = self.content(parameters, &key)?;
         write(
             &file,
@@ -163,7 +176,9 @@ impl Authority {
     /// Gives a certificate a new validity, and keeps its key, names and extensions.
     pub(super) fn renew(&self, name: &str, validity: Duration) -> Outcome {
         let file = path(&self.dir, name, "crt");
-        let mut content = Content::of(&read_certificate(&file)?.0).map_err(failed(&file))?;
+        let position = if name == CA { self.position } else { 0 };
+        let mut content =
+            Content::of(&read_certificate(&file, position)?.0).map_err(failed(&file))?;
         let fresh = self.content(parameters(name, validity), &self.key)?;
         // The certificates that a CA has signed may name its serial number.
         if name != CA {
@@ -171,10 +186,17 @@ impl Authority {
             content.serial = fresh.serial;
         }
         content.algorithm = fresh.algorithm;
-        content.validity = fresh.validity;
+        // A CA of another tool may last longer than a renewed one.
+        if name != CA || self.expires_within(validity) {
+            content.validity = fresh.validity;
+        }
         // The file may go on with a chain, or with other CAs.
         let text = fs::read_to_string(&file).map_err(failed(&file))?;
-        let (before, rest) = text.split_once(PEM_BEGIN).unwrap_or_default();
+        let (start, _) = text
+            .match_indices(PEM_BEGIN)
+            .nth(position)
+            .unwrap_or_default();
+        let (before, rest) = text.split_at(start);
         let (_, after) = rest.split_once(PEM_END).unwrap_or_default();
         let mode = fs::metadata(&file)
             .map_err(failed(&file))?
@@ -196,7 +218,7 @@ impl Authority {
             ));
         }
         self.renew(CA, DAY * CA_DAYS)?;
-        (self.der, self.certificate) = read_certificate(&file)?;
+        (self.der, self.certificate) = read_certificate(&file, self.position)?;
         Ok(())
     }
 
@@ -268,14 +290,27 @@ fn failed<E: Display>(file: &Path) -> impl Fn(E) -> Failure {
     move |error| Failure::error(format!("{}: {error}", file.display()))
 }
 
-fn read_certificate(file: &Path) -> Result<(CertificateDer<'static>, Certificate), Failure> {
-    let der = CertificateDer::from_pem_file(file).map_err(failed(file))?;
+fn read_certificate(
+    file: &Path,
+    position: usize,
+) -> Result<(CertificateDer<'static>, Certificate), Failure> {
+    let der = CertificateDer::pem_file_iter(file)
+        .and_then(|mut all| all.nth(position).unwrap_or(Err(pem::Error::NoItemsFound)))
+        .map_err(failed(file))?;
     let certificate = Certificate::read(&der).map_err(failed(file))?;
     Ok((der, certificate))
 }
 
 fn read_key(file: &Path) -> Result<KeyPair, Failure> {
-    KeyPair::from_pem(&fs::read_to_string(file).map_err(failed(file))?).map_err(failed(file))
+    // OpenSSL may write the parameters of the curve before the key.
+    let der = PrivateKeyDer::from_pem_file(file)
+        .map_err(|error| failed(file)(format!("no unencrypted key in PEM format: {error}")))?;
+    KeyPair::try_from(&der).map_err(failed(file))
+}
+
+fn has_key(der: &[u8], key: &KeyPair) -> bool {
+    x509_parser::parse_x509_certificate(der)
+        .is_ok_and(|(_, it)| it.public_key().subject_public_key.data == key.public_key_raw())
 }
 
 fn read_or_make_key(file: &Path) -> Result<KeyPair, Failure> {
@@ -287,12 +322,21 @@ fn read_or_make_key(file: &Path) -> Result<KeyPair, Failure> {
     Ok(key)
 }
 
-/// Replaces a file at once, because a member may read it.
+/// Replaces a file at once, because a member may read it. Keeps its owner, and a link to it.
 fn write(file: &Path, text: &str, mode: u32) -> Outcome {
+    let target = fs::canonicalize(file);
+    let file = target.as_deref().unwrap_or(file);
     let dir = file.parent().unwrap_or(file);
     let replace = || -> io::Result<()> {
         let mut new = tempfile::NamedTempFile::new_in(dir)?;
         new.write_all(text.as_bytes())?;
+        if let Ok(old) = fs::metadata(file) {
+            let kept = fchown(&new, Some(old.uid()), Some(old.gid()));
+            // Only root may give a file away. The owner does not matter if all may read it.
+            if mode & 0o004 == 0 {
+                kept?;
+            }
+        }
         new.as_file()
             .set_permissions(Permissions::from_mode(mode))?;
         new.as_file().sync_all()?;
