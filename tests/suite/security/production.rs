@@ -54,6 +54,14 @@ async fn one_deletion_is_found_and_undone_after_a_compaction() -> Result<()> {
         .replace("127.0.0.1", "");
     let keys = production.run(&format!("KVCTL_ENDPOINTS={port} kvctl get app/ --prefix"))?;
     assert_eq!(keys, "app/a/1\nold\napp/a/2\nnew\n");
+    let last = production.run(
+        "kvctl compaction $(kvctl del app/a/1 -w fields | awk '/Revision/ {print $3}')
+         kvctl history app/ --deleted 2>&1",
+    )?;
+    ensure!(
+        last.contains("1 key deleted: app/a/1") && last.contains("--from-backup"),
+        "{last}"
+    );
     assert_eq!(
         production.run("kvutl --version")?,
         production.run("kvutl version")?

@@ -55,7 +55,11 @@ pub(in super::super) async fn history(
         .unwrap_or(usize::MAX);
     if args.deleted {
         show_deletions(&events, &times, count, json, to)?;
-        return notify_of_compaction(compacted, to);
+        notify_of_compaction(compacted, to)?;
+        if compacted.is_some() && args.backup.from_backup.is_none() {
+            notify(to, from_backup::BACKUP_HINT.trim_end())?;
+        }
+        return Ok(());
     }
     // The values of the keys so far.
     let mut values = HashMap::new();
@@ -175,7 +179,12 @@ async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>)
             ..Event::default()
         })
         .collect();
-    events.extend(replay(client, key, at + 1).await?);
+    // The state has the puts of that revision, but not its deletions.
+    let later = replay(client, key, at).await?.into_iter();
+    events.extend(later.filter(|event| {
+        event.r#type() == EventType::Delete
+            || event.kv.as_ref().is_some_and(|kv| kv.mod_revision > at)
+    }));
     Ok((events, Some(at)))
 }
 
