@@ -192,6 +192,8 @@ async fn two_members_are_lost_and_the_backup_is_ahead_of_the_survivor() -> Resul
     // A login needs a quorum.
     let with_password = format!("! kvctl doctor --user=root:{ROOT_PASSWORD} --command-timeout=1s");
     wait_for(&production, survivor, &with_password, verdict).await?;
+    let save = format!("! kvctl snapshot save saved.db --user=root:{ROOT_PASSWORD} 2>&1");
+    wait_for(&production, survivor, &save, "kvutl snapshot save").await?;
     let findings = wait_for(
         &production,
         survivor,

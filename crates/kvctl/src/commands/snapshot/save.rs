@@ -19,8 +19,12 @@ use super::Session;
 use super::destination::{Destination, Opened};
 use crate::args::Globals;
 use crate::commands::progress;
-use crate::failure::{self, Failure, Outcome};
+use crate::failure::{self, Diagnosis, Failure, Outcome};
 use crate::print::Streams;
+
+/// The remedy for a survivor, because a login needs a quorum.
+const OFFLINE_HINT: &str =
+    "To save a stopped member without a login, run `kvutl snapshot save FILE --data-dir=DIR`.\n";
 
 pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let [path] = words else {
@@ -44,7 +48,10 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
     };
     let version = match saved {
         Ok(version) => version,
-        Err(failure) => {
+        Err(mut failure) => {
+            if failure.diagnosis == Some(Diagnosis::Silent) {
+                failure.details.insert_str(0, OFFLINE_HINT);
+            }
             let left = destination.discard().await;
             return Err(failure.with_more(&left.unwrap_or_default()));
         }
