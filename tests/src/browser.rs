@@ -287,7 +287,9 @@ impl Browser {
         let entries = log.as_array().context("a list")?.iter();
         let entries_of_the_page = entries.filter(|entry| {
             let message = entry["message"].as_str().unwrap_or_default();
-            entry["source"] != "network" || !message.contains("responded with a status of")
+            let is_status =
+                entry["source"] == "network" && message.contains("responded with a status of");
+            !is_status && !message.starts_with("chrome://")
         });
         Ok(entries_of_the_page.map(ToString::to_string).collect())
     }
