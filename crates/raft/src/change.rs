@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::context::NodeContext;
 use crate::error::{Error, Result};
-use crate::membership::{Member, next_vote_raises_quorum};
+use crate::membership::{Member, next_vote_raises_quorum, pending};
 use crate::type_config::{
     CommittedLeaderId, EntryPayload, LogId, Membership, PeerNode, StoredMembership, TypeConfig,
 };
@@ -89,6 +89,31 @@ fn current(context: &NodeContext) -> (Basis, StoredMembership) {
 
 /// Commits `change` and returns the index of its entry.
 pub(crate) async fn change(context: &NodeContext, basis: &Basis, change: Change) -> Result<u64> {
+    let index = commit(context, basis, change).await?;
+    wait_for_due_vote(context, index).await;
+    Ok(index)
+}
+
+/// Waits until the promoter has committed a vote that is due at once after the entry `index`. The caller may
+/// stop this leader next, and the others could then need that vote.
+async fn wait_for_due_vote(context: &NodeContext, index: u64) {
+    let wait = context.raft().wait(Some(context.options.election));
+    let settled = wait.metrics(
+        |metrics| {
+            let stored = &metrics.membership_config;
+            let membership = stored.membership();
+            stored.log_id().is_some_and(|id| id.index >= index)
+                && *stored.log_id() <= metrics.local_committed
+                && (pending(membership).is_empty() || next_vote_raises_quorum(membership))
+        },
+        "the vote of a new member",
+    );
+    if let Err(error) = settled.await {
+        tracing::debug!(%error, "a new member gets its vote later");
+    }
+}
+
+async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<u64> {
     let (now, stored) = current(context);
     if now.log_id != basis.log_id {
         return Err(Error::Superseded);

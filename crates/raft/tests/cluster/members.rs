@@ -256,6 +256,25 @@ fn a_third_member_elects_a_leader_before_it_has_any_entry() {
 }
 
 #[test]
+fn a_member_that_was_added_before_a_removal_votes_right_after_it() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let leader = cluster.leader();
+    let replaced = (leader + 1) % 3;
+    let fourth = cluster.prepare_member(Setup::default());
+    cluster.members[replaced].kill();
+    for change in [
+        Change::Add(member(4, true)),
+        Change::Remove(cluster.members[replaced].id),
+    ] {
+        cluster.members[leader].change(change).expect("changed");
+    }
+    cluster.members[leader].kill();
+    cluster.members[fourth].start(None);
+    cluster.members[cluster.leader()].write(1);
+    assert_eq!(cluster.converge(1), [1]);
+}
+
+#[test]
 fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
     let mut cluster = Cluster::prepare(2, Setup::default());
     let slow = SimDisk::new();
