@@ -104,6 +104,26 @@ async fn a_stalled_snapshot_ends_before_a_write_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn history_that_a_slow_client_has_held_raises_no_alarm_after_a_restart() -> Result<()> {
+    let flag = format!("--quota-backend-bytes={}", (STORE + 8) << 20);
+    let mut cluster = Cluster::start(1, &[&flag]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let _stalled = open(member).await?;
+    for number in 0..STORE {
+        compact(member, put_mebibyte(member, number % 2).await?).await?;
+    }
+    wait::until("the warning", SOON, || async {
+        ensure!(member.log().contains("compaction waits for a slow client"));
+        Ok(())
+    })
+    .await?;
+    cluster.members[0].kill()?;
+    cluster.start_all().await?;
+    put_mebibyte(&cluster.members[0], 0).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn history_that_waits_for_a_snapshot_does_not_fill_the_quota() -> Result<()> {
     const QUOTA: u32 = STORE + 8;
     let flag = format!("--quota-backend-bytes={}", QUOTA << 20);

@@ -101,7 +101,7 @@ pub(crate) struct Requests {
     pub(crate) index_is_full: AtomicBool,
     /// True while the index is near that size, or above it.
     pub(crate) index_is_tight: AtomicBool,
-    /// True from a write above the quota during a compaction until the store is within its quota again.
+    /// True from the start, or a write above the quota during a compaction, until the store is within it.
     pub(super) is_overdrawn: AtomicBool,
     status: watch::Receiver<Status>,
     /// The last log index that this member has applied.
@@ -128,7 +128,7 @@ impl Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
             index_is_tight: AtomicBool::new(false),
-            is_overdrawn: AtomicBool::new(false),
+            is_overdrawn: AtomicBool::new(true),
             status: node.status(),
             applied,
             waiters,
