@@ -3,8 +3,9 @@
 //! A connection does not poll a stream while its client does not read. So everything that the stream holds
 //! is a [`Loan`], which the member can drop from outside. The stream then ends with Unavailable.
 //!
-//! A loan is overdue when its client has kept the member waiting for `PATIENCE`. Each step of the client
-//! renews a loan of memory. Nothing renews a loan of history, because it is needed until the last byte.
+//! A loan is overdue when its client has kept the member waiting for `PATIENCE`. Bytes that the client
+//! reads make up for that time, so a trickle does not keep memory from others. Nothing renews a loan of
+//! history, because it is needed until the last byte.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,7 +24,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::limits::SHORT_ANSWER_BYTES;
+use super::budget::PAGE_MAX;
+use crate::limits::{MEMORY_WAIT, SHORT_ANSWER_BYTES};
 
 /// Time after which a loan is overdue. A client that is quicker gives it back soon enough by itself.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -43,7 +45,7 @@ impl Resource {
     fn error(self) -> Status {
         let text = match self {
             Resource::Memory(_) => {
-                "kvd: the client paused while the member lacked memory: try again, or raise --memory-limit"
+                "kvd: the client was slow while the member lacked memory: try again, or raise --memory-limit"
             }
             Resource::History(_) | Resource::Snapshot => {
                 "kvd: the member lacks space, and a compaction waited for this client: try again"
@@ -56,7 +58,7 @@ impl Resource {
 struct Lent<T> {
     /// `None` after it was taken back.
     value: Option<T>,
-    /// `None` while the client waits for the member.
+    /// Begin of the wait that the client has not made up for. `None` while it waits for the member.
     idle_since: Option<Instant>,
 }
 
@@ -81,7 +83,7 @@ impl<T: Send> Revocable for Lent<T> {
 #[derive(Clone)]
 pub(crate) struct Claim {
     pub(crate) resource: Resource,
-    address: Option<SocketAddr>,
+    pub(crate) address: Option<SocketAddr>,
     lent: Arc<Mutex<dyn Revocable>>,
 }
 
@@ -214,8 +216,16 @@ impl Lender {
         resource.error()
     }
 
-    /// Lends a stream that holds so many bytes of memory.
-    pub(crate) fn items<T: 'static>(&self, memory: u64, items: Items<T>) -> Items<T> {
+    /// Lends a stream that holds so many bytes of memory. Its client keeps up if it reads as much, or a page,
+    /// in the time for which others wait for memory.
+    pub(crate) fn items<T: 'static>(
+        &self,
+        memory: u64,
+        items: Items<T>,
+        length: fn(&T) -> usize,
+    ) -> Items<T> {
+        let time_per_byte = MEMORY_WAIT.div_f64(memory.clamp(1, PAGE_MAX) as f64);
+        let mut lag = Duration::ZERO;
         let loan = self.lend(Resource::Memory(memory), items);
         let mut has_ended = false;
         Box::pin(stream::poll_fn(move |context| {
@@ -224,9 +234,14 @@ impl Lender {
                 let is_first = !std::mem::replace(&mut has_ended, true);
                 return Poll::Ready(is_first.then(|| Err(loan.resource.error())));
             };
-            lent.idle_since = None;
+            if let Some(since) = lent.idle_since.take() {
+                lag = since.elapsed();
+            }
             let item = ready!(items.poll_next_unpin(context));
-            lent.idle_since = item.is_some().then(Instant::now);
+            if let Some(Ok(item)) = &item {
+                lag = lag.saturating_sub(time_per_byte.mul_f64(length(item) as f64));
+            }
+            lent.idle_since = item.is_some().then(|| Instant::now() - lag);
             Poll::Ready(item)
         }))
     }
@@ -239,7 +254,7 @@ impl Lender {
                 Ok(Bytes::copy_from_slice(&piece[start..end]))
             })
         });
-        self.items(memory, copies.try_flatten().boxed())
+        self.items(memory, copies.try_flatten().boxed(), Bytes::len)
     }
 }
 
@@ -252,7 +267,8 @@ mod tests {
         let loans = Loans::default();
         let lender = loans.to(&PeerInfo::default());
         let history = lender.lend(Resource::History(5), ());
-        let mut streams = [(); 3].map(|()| lender.items(10, stream::repeat(Ok(())).boxed()));
+        let mut streams =
+            [(); 3].map(|()| lender.items(10, stream::repeat(Ok(())).boxed(), |()| 10));
         for stream in &mut streams {
             tokio::time::sleep(PATIENCE).await;
             stream.next().await;
@@ -266,5 +282,27 @@ mod tests {
         assert_eq!([5, 6].map(|at| loans.blocking(at).len()), [0, 1]);
         drop((history, streams));
         assert!(loans.0.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_trickle_keeps_little_memory_but_not_much() {
+        let loans = Loans::default();
+        let lender = loans.to(&PeerInfo::default());
+        for (memory, bytes_per_second, is_kept) in [
+            (12 << 20, 70_000, false),
+            (1 << 20, 70_000, true),
+            (1 << 30, 300_000, true),
+        ] {
+            let mut stream =
+                lender.items(memory, stream::repeat(Ok(bytes_per_second)).boxed(), |it| {
+                    *it
+                });
+            for _ in 0..10 {
+                stream.next().await;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            loans.take_back_memory(1);
+            assert_eq!(matches!(stream.next().await, Some(Ok(_))), is_kept);
+        }
     }
 }

@@ -152,7 +152,7 @@ where
             if !keeps_share {
                 return Ok(replies);
             }
-            Ok(lender.items(PAGE_MAX, replies))
+            Ok(lender.items(PAGE_MAX, replies, Bytes::len))
         })
     };
     Handler {

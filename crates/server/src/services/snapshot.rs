@@ -70,9 +70,8 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<S
     let failure = sending.map(|sent| stream::iter(sent.map_err(unfinished).flatten().err()));
     let failure = failure.flatten_stream().map(|error| Err(error.into()));
     let messages = ReceiverStream::new(receiver).flat_map(stream::iter);
-    let replies = call
-        .lender()
-        .items(PAGE_MAX, messages.map(Ok).chain(failure).boxed());
+    let messages = messages.map(Ok).chain(failure).boxed();
+    let replies = call.lender().items(PAGE_MAX, messages, |it| it.blob.len());
     Ok(throttle_replies(call.bill, replies))
 }
 
