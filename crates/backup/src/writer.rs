@@ -25,11 +25,11 @@ pub struct SegmentWriter {
     is_closed: bool,
     /// The chunks that are in the destination.
     uploaded: Vec<String>,
-    waiting: Option<Waiting>,
+    waiting: Option<SpooledChunks>,
 }
 
 /// Chunks that wait in a file for their upload.
-struct Waiting {
+struct SpooledChunks {
     file: File,
     chunks: Vec<(String, usize)>,
 }
@@ -53,7 +53,7 @@ impl SegmentWriter {
             written: 0,
             is_closed: false,
             uploaded: Vec::new(),
-            waiting: file.map(|file| Waiting {
+            waiting: file.map(|file| SpooledChunks {
                 file,
                 chunks: Vec::new(),
             }),

@@ -40,7 +40,7 @@ pub(super) struct Words {
 ///
 /// Errors: the command is unknown.
 pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) -> Outcome<Parsed> {
-    let mut reading = Reading::default();
+    let mut reading = ArgsParser::default();
     let mut rest = words.iter();
     let mut only_args = false;
     while let Some(word) = rest.next() {
@@ -57,7 +57,7 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
             return Ok(parsed);
         }
     }
-    let Reading {
+    let ArgsParser {
         mut words,
         command,
         in_member,
@@ -96,14 +96,14 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
 }
 
 #[derive(Default)]
-struct Reading {
+struct ArgsParser {
     words: Words,
     command: Option<&'static Command>,
     in_member: bool,
     wants_help: bool,
 }
 
-impl Reading {
+impl ArgsParser {
     /// Takes the word as the command's name, or returns false if it is an argument.
     fn takes_for_command(&mut self, word: &str) -> Outcome<bool> {
         if self.command.is_some() {

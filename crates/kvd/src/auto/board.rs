@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use kvd_autopilot::bootstrap::{PeerIdentity, Round};
 use kvd_autopilot::status::{Phase, Seen, Status};
 use kvd_gateway::{AutopilotPeer, Waiting};
-use kvd_server::features::autopilot::Reading;
+use kvd_server::features::autopilot::DesiredReading;
 use parking_lot::Mutex;
 
 use super::early::{BootstrapServer, Ports};
@@ -62,7 +62,7 @@ impl StatusBoard {
     }
 
     /// Sets the addresses that were asked, and the wanted number of members.
-    pub fn set_seen(&self, seen: Vec<Seen>, reading: &Reading) {
+    pub fn set_seen(&self, seen: Vec<Seen>, reading: &DesiredReading) {
         let status = &mut self.answers.lock().status;
         status.seen = seen;
         status.desired_replicas = reading.count;

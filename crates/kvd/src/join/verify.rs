@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::remote::{self, Cluster, Member};
-use super::version::{self, Verdict};
+use super::version::{self, VersionMatch};
 use crate::settings::{Discovery, Resolve, Settings, same_places};
 use crate::urls::{self, Members, Url};
 
@@ -84,9 +84,9 @@ async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: u64) -> R
     let deadline = Instant::now() + PATIENCE;
     loop {
         match version::compare(dialer, cluster, own_id, ANSWER_LIMIT).await {
-            Verdict::Compatible => return Ok(()),
-            Verdict::Unknown if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
-            Verdict::Unknown | Verdict::Incompatible => bail!(
+            VersionMatch::Compatible => return Ok(()),
+            VersionMatch::Unknown if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+            VersionMatch::Unknown | VersionMatch::Incompatible => bail!(
                 "incompatible with current running cluster: this member does not support its version"
             ),
         }

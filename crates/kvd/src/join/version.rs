@@ -19,7 +19,7 @@ type Version = (u64, u64);
 
 /// The result of the comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum VersionMatch {
     /// This member supports the version.
     Compatible,
     /// This member does not support the version.
@@ -34,7 +34,7 @@ pub(super) async fn compare(
     cluster: &Cluster,
     own_id: u64,
     limit: Duration,
-) -> Verdict {
+) -> VersionMatch {
     let others = cluster.members.iter().filter(|member| member.id != own_id);
     let mut urls: Vec<String> = others.flat_map(|other| other.peer_urls.clone()).collect();
     // This one has answered before.
@@ -48,7 +48,7 @@ pub(super) async fn compare(
     );
     let (lowest, highest) = window(ETCD_VERSION, downgrading.unwrap_or(false));
     match version {
-        Ok(version) if (lowest..=highest).contains(&version) => Verdict::Compatible,
+        Ok(version) if (lowest..=highest).contains(&version) => VersionMatch::Compatible,
         Ok(version) => {
             warn!(
                 remote_member_cluster_version = ?version,
@@ -56,11 +56,11 @@ pub(super) async fn compare(
                 ?highest,
                 "cluster version of remote member is not compatible"
             );
-            Verdict::Incompatible
+            VersionMatch::Incompatible
         }
         Err(failures) => {
             warn!(failures, "no member told the cluster's version");
-            Verdict::Unknown
+            VersionMatch::Unknown
         }
     }
 }

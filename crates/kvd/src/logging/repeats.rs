@@ -12,10 +12,10 @@ const MESSAGES_MAX: usize = 1_024;
 /// Counts the lines of each message.
 #[derive(Default)]
 pub(super) struct Repeats {
-    windows: HashMap<String, Window>,
+    windows: HashMap<String, RepeatCount>,
 }
 
-struct Window {
+struct RepeatCount {
     began: Instant,
     lines: u32,
     left_out: u64,
@@ -28,11 +28,14 @@ impl Repeats {
         if self.windows.len() >= MESSAGES_MAX {
             self.windows.clear();
         }
-        let window = self.windows.entry(message.to_owned()).or_insert(Window {
-            began: now,
-            lines: 0,
-            left_out: 0,
-        });
+        let window = self
+            .windows
+            .entry(message.to_owned())
+            .or_insert(RepeatCount {
+                began: now,
+                lines: 0,
+                left_out: 0,
+            });
         if now.saturating_duration_since(window.began) >= SECOND {
             (window.began, window.lines) = (now, 0);
         }

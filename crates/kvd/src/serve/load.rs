@@ -21,12 +21,12 @@ const PROCESS_SHARE_MAX: f64 = 0.7;
 
 thread_local! {
     /// The beginning of the current sample of this thread.
-    static THREAD: Cell<Option<Reading>> = const { Cell::new(None) };
+    static THREAD: Cell<Option<ThreadCounters>> = const { Cell::new(None) };
 }
 
 /// The counters of a thread at one moment.
 #[derive(Clone, Copy)]
-struct Reading {
+struct ThreadCounters {
     at: Instant,
     cpu_time: Duration,
     /// Number of times that the threads of its runtime have waited for work.
@@ -76,7 +76,7 @@ impl Load {
         }
         let metrics = runtime.metrics();
         let threads = 0..metrics.num_workers();
-        let now = Reading {
+        let now = ThreadCounters {
             at,
             cpu_time: cpu_time(ClockId::ThreadCPUTime),
             waits: threads
@@ -100,7 +100,7 @@ impl Load {
     }
 }
 
-fn is_overworked(before: Reading, now: Reading) -> bool {
+fn is_overworked(before: ThreadCounters, now: ThreadCounters) -> bool {
     let computed = now.cpu_time.saturating_sub(before.cpu_time);
     now.waits == before.waits || computed > (now.at - before.at).mul_f64(THREAD_SHARE_MAX)
 }
@@ -116,12 +116,12 @@ mod tests {
 
     #[test]
     fn a_thread_is_overworked_if_it_mostly_computes_or_never_waits() {
-        let before = Reading {
+        let before = ThreadCounters {
             at: Instant::now(),
             cpu_time: Duration::from_secs(3),
             waits: 7,
         };
-        let later = |percent, waits| Reading {
+        let later = |percent, waits| ThreadCounters {
             at: before.at + SHORT_SAMPLE,
             cpu_time: before.cpu_time + SHORT_SAMPLE * percent / 100,
             waits,

@@ -14,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub(super) struct Pending {
     places: usize,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<PendingConnections>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingConnections {
     next: u64,
     tickets: BTreeMap<u64, CancellationToken>,
 }

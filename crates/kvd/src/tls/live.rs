@@ -50,11 +50,11 @@ pub struct Live {
     generation: AtomicU64,
     pub(super) registry: Registry,
     pub(super) metrics: Arc<Metrics>,
-    reading: Mutex<Reading>,
+    reading: Mutex<LastRead>,
 }
 
 /// The last read of the files. Only the watching thread uses it.
-struct Reading {
+struct LastRead {
     marks: FileStamps,
     at: Instant,
     /// The content in use.
@@ -95,7 +95,7 @@ impl Live {
             generation: AtomicU64::new(0),
             registry: Registry::default(),
             metrics,
-            reading: Mutex::new(Reading {
+            reading: Mutex::new(LastRead {
                 // After a repair the contents may be older than the files, so the first check reads those.
                 marks: FileStamps::default(),
                 at: Instant::now(),
@@ -228,7 +228,7 @@ impl Live {
     }
 
     /// Stores the error of files that cannot be used, and logs it if it lasts.
-    fn failed(&self, reading: &mut Reading, contents: Option<Contents>, why: String) {
+    fn failed(&self, reading: &mut LastRead, contents: Option<Contents>, why: String) {
         let lasts = reading
             .trouble
             .as_ref()

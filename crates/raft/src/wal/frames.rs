@@ -83,7 +83,7 @@ pub(crate) enum Next {
 }
 
 /// Reads a file through a buffer, so that small frames do not need a system call each.
-pub(crate) struct Window<'a> {
+pub(crate) struct FrameReader<'a> {
     path: PathBuf,
     file: &'a dyn DiskFile,
     size: u64,
@@ -91,12 +91,12 @@ pub(crate) struct Window<'a> {
     bytes: Bytes,
 }
 
-impl<'a> Window<'a> {
-    pub(crate) fn new(path: &Path, file: &'a dyn DiskFile) -> Result<Window<'a>> {
+impl<'a> FrameReader<'a> {
+    pub(crate) fn new(path: &Path, file: &'a dyn DiskFile) -> Result<FrameReader<'a>> {
         let size = file
             .size()
             .map_err(|error| Error::io("measure", path, error))?;
-        Ok(Window {
+        Ok(FrameReader {
             path: path.to_owned(),
             file,
             size,

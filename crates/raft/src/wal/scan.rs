@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use super::error::{Error, Finding, Result};
 use super::extent;
-use super::frames::{Frame, Next, Window};
+use super::frames::{Frame, FrameReader, Next};
 use super::log::{Location, Log};
 use super::mark::Mark;
 use super::options::Options;
@@ -137,7 +137,7 @@ impl Scan {
         self.log.segments.insert(number, segment.clone());
         self.segments.push((segment.clone(), None));
         (self.offset, self.sequence) = (SEGMENT_HEADER_BYTES, segment.sequence);
-        let mut window = Window::new(&segment.path, segment.file.as_ref())?;
+        let mut window = FrameReader::new(&segment.path, segment.file.as_ref())?;
         loop {
             match window.next(self.offset, self.sequence, segment.seed)? {
                 Next::Frame(frame) => self.take_frame(frame, &segment, visit)?,

@@ -2,7 +2,7 @@
 
 use super::context::LogContext;
 use super::error::{ADVICE_DAMAGED, Error, Result};
-use super::frames::{Next, Window};
+use super::frames::{FrameReader, Next};
 use super::scan::open_segment;
 use super::segment::{SEGMENT_HEADER_BYTES, Segment};
 use super::votes::SavedVotes;
@@ -67,7 +67,7 @@ fn check_segment(
         }
         named => named?,
     };
-    let mut window = Window::new(path, named.file.as_ref())?;
+    let mut window = FrameReader::new(path, named.file.as_ref())?;
     let (mut offset, mut sequence, mut reported) = (SEGMENT_HEADER_BYTES, segment.sequence, 0);
     while sequence < end {
         let Next::Frame(frame) = window.next(offset, sequence, segment.seed)? else {

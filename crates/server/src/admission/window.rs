@@ -32,15 +32,15 @@ const DRAIN_AFTER: u32 = 32;
 const FIXED_COST: u64 = 256;
 
 /// The window of a member.
-pub(crate) struct Window {
+pub(crate) struct WriteWindow {
     turns: Arc<Turns>,
     /// The time from which the last round trip is outdated.
     outdated_at: Mutex<Instant>,
 }
 
-impl Window {
-    pub(crate) fn new() -> Window {
-        Window {
+impl WriteWindow {
+    pub(crate) fn new() -> WriteWindow {
+        WriteWindow {
             turns: Turns::new(WINDOW_MIN),
             outdated_at: Mutex::new(Instant::now()),
         }
@@ -78,14 +78,14 @@ impl Window {
 
 /// A proposal in flight. Dropping it sizes the window.
 pub(crate) struct RoundTrip<'a> {
-    window: &'a Window,
+    window: &'a WriteWindow,
     /// `None` unless the window was nearly empty.
     started: Option<Instant>,
 }
 
 impl Drop for RoundTrip<'_> {
     fn drop(&mut self) {
-        let Window { turns, outdated_at } = self.window;
+        let WriteWindow { turns, outdated_at } = self.window;
         if let Some(started) = self.started {
             let took = started.elapsed();
             *outdated_at.lock() = started + took * DRAIN_AFTER;
@@ -109,7 +109,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_window_follows_a_disk_that_turns_slow_and_quick_again() {
-        let window = Window::new();
+        let window = WriteWindow::new();
         let [sync_millis, in_flight, peak] = [1, 0, 0].map(Cell::new);
         let flood = join_all((0..200).map(async |_| {
             let patience = Duration::from_secs(7);

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use crate::admission::Turn;
 use crate::admission::budget::Budget;
 use crate::admission::refusal::Overload;
-use crate::admission::window::Window;
+use crate::admission::window::WriteWindow;
 use crate::config::Config;
 use crate::datadir::space::Space;
 use crate::error::{Error, Result};
@@ -109,7 +109,7 @@ pub(crate) struct Requests {
     /// The requests that wait for their result.
     waiters: Arc<Waiters>,
     /// The proposals of clients that are in flight.
-    pub(crate) window: Window,
+    pub(crate) window: WriteWindow,
     clock: Clock,
     durations: Durations,
     /// True when new requests are refused.
@@ -132,7 +132,7 @@ impl Requests {
             status: node.status(),
             applied,
             waiters,
-            window: Window::new(),
+            window: WriteWindow::new(),
             clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
             is_stopped: AtomicBool::new(false),

@@ -22,12 +22,12 @@ pub(crate) fn client(member: &MemberContext, id: u64) -> Option<Client> {
 pub struct LeaseLink {
     /// Runs questions that go on after their caller has stopped waiting.
     runtime: Handle,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<PendingRenewals>,
 }
 
 /// Renewals that wait until a quorum has noted them. One question serves all of them.
 #[derive(Default)]
-pub(crate) struct Waiting {
+pub(crate) struct PendingRenewals {
     /// The latest term of these renewals.
     pub(crate) term: u64,
     pub(crate) ids: Vec<i64>,
@@ -61,7 +61,7 @@ impl LeaseLink {
     }
 
     /// Locks the renewals that wait.
-    pub(crate) fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    pub(crate) fn waiting(&self) -> MutexGuard<'_, PendingRenewals> {
         self.waiting.lock()
     }
 }

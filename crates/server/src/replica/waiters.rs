@@ -86,16 +86,16 @@ impl Default for Waiters {
 }
 
 impl Waiters {
-    /// Returns a new request ID and the wait for its result. Dropping the [`Waiting`] ends the
+    /// Returns a new request ID and the wait for its result. Dropping the [`PendingResult`] ends the
     /// wait, but a proposal may still be applied.
-    pub fn register(self: &Arc<Self>) -> (u64, Waiting<'_>) {
+    pub fn register(self: &Arc<Self>) -> (u64, PendingResult<'_>) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
         self.shard(id).lock().insert(id, Waiter { sender, lane });
         (
             id,
-            Waiting {
+            PendingResult {
                 id,
                 receiver,
                 done: false,
@@ -152,7 +152,7 @@ impl Answers for Waiters {
 }
 
 /// One caller's wait for its result.
-pub struct Waiting<'a> {
+pub struct PendingResult<'a> {
     id: u64,
     receiver: oneshot::Receiver<Result<Reply>>,
     /// True after the answer, when the caller is no longer in the table.
@@ -162,7 +162,7 @@ pub struct Waiting<'a> {
     waiters: &'a Arc<Waiters>,
 }
 
-impl Waiting<'_> {
+impl PendingResult<'_> {
     /// Keeps `turn` until the result or the `deadline`, even if the caller leaves. Otherwise a client could
     /// fill the log by cancelling its requests.
     pub fn keep(&mut self, turn: Option<Turn>, deadline: Instant) {
@@ -182,7 +182,7 @@ impl Waiting<'_> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingResult<'_> {
     fn drop(&mut self) {
         if self.done {
             return;

@@ -105,11 +105,11 @@ pub(super) async fn enter(
     lease: i64,
     value: Bytes,
     also: Option<RangeRequest>,
-) -> Result<(Waiting, TxnResponse), Status> {
+) -> Result<(PlaceGuard, TxnResponse), Status> {
     let (caller, key) = (caller.clone(), key(name, lease));
     let entering = tokio::spawn(async move {
         let (place, answer) = ask(&caller, key, lease, value, also).await?;
-        let waiting = Waiting {
+        let waiting = PlaceGuard {
             caller,
             place,
             gives_up: answer.succeeded,
@@ -274,7 +274,7 @@ async fn one_deleted(caller: &OnBehalf, keys: [Bytes; 2], revision: i64) -> Resu
 }
 
 /// A place whose caller waits. Dropping it deletes the key, because the caller has gone.
-pub(super) struct Waiting {
+pub(super) struct PlaceGuard {
     caller: OnBehalf,
     place: QueuedKey,
     /// True if dropping deletes the key. False for an existing place until its caller waits.
@@ -282,7 +282,7 @@ pub(super) struct Waiting {
     runtime: Handle,
 }
 
-impl Waiting {
+impl PlaceGuard {
     /// The place.
     pub(super) fn place(&self) -> &QueuedKey {
         &self.place
@@ -307,7 +307,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for PlaceGuard {
     fn drop(&mut self) {
         if self.gives_up {
             let (caller, place) = (self.caller.clone(), self.place.clone());

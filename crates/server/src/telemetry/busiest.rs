@@ -104,16 +104,16 @@ impl Names {
 
 /// The loads of a time.
 #[derive(Clone, Debug)]
-struct Window {
+struct LoadWindow {
     began: Instant,
     prefixes: Names,
     users: Names,
     addresses: Names,
 }
 
-impl Window {
-    fn new(began: Instant) -> Window {
-        Window {
+impl LoadWindow {
+    fn new(began: Instant) -> LoadWindow {
+        LoadWindow {
             began,
             prefixes: Names::default(),
             users: Names::default(),
@@ -121,7 +121,7 @@ impl Window {
         }
     }
 
-    fn append(&mut self, other: Window) {
+    fn append(&mut self, other: LoadWindow) {
         for (into, from) in [
             (&mut self.prefixes, other.prefixes),
             (&mut self.users, other.users),
@@ -137,15 +137,15 @@ impl Window {
 #[derive(Debug)]
 struct Windows {
     last_report: Instant,
-    last: Option<Window>,
-    current: Window,
+    last: Option<LoadWindow>,
+    current: LoadWindow,
 }
 
 impl Windows {
     /// Begins a new window if the current one is over.
     fn roll(&mut self, now: Instant) {
         if now.duration_since(self.current.began) >= WINDOW {
-            let over = std::mem::replace(&mut self.current, Window::new(now));
+            let over = std::mem::replace(&mut self.current, LoadWindow::new(now));
             self.last = Some(over).filter(|over| now.duration_since(over.began) < 2 * WINDOW);
         }
     }
@@ -208,7 +208,7 @@ impl Busiest {
         let counted = windows.get_or_insert_with(|| Windows {
             last_report: now,
             last: None,
-            current: Window::new(now),
+            current: LoadWindow::new(now),
         });
         counted.last_report = now;
         counted.roll(now);

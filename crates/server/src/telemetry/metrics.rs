@@ -73,8 +73,8 @@ pub struct Metrics {
     local_id: OnceLock<String>,
     /// The part of a snapshot that this member has received, in percent, or [`NOT_RECEIVING`].
     received_percent: AtomicU32,
-    recent_syncs: Mutex<conditions::Window>,
-    recent_round_trips: Mutex<conditions::Window>,
+    recent_syncs: Mutex<conditions::RecentBuckets>,
+    recent_round_trips: Mutex<conditions::RecentBuckets>,
     history: Mutex<history::History>,
     /// The durations of reads.
     pub reads: ReadDurations,

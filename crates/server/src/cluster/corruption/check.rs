@@ -8,7 +8,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_mvcc::HashKv;
 
 use super::peers;
-use super::tally::{Verdict, differing, suspect, verdict};
+use super::tally::{HashVerdict, differing, suspect, verdict};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
@@ -116,7 +116,7 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
             continue;
         }
         match verdict(member.member_id, hash_here, &peers) {
-            Verdict::Same => {
+            HashVerdict::Same => {
                 tracing::info!(
                     revision = hash_here.revision,
                     number_of_peers_checked = peers.len(),
@@ -125,20 +125,20 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
                 *checked = hash_here.revision;
                 return Ok(());
             }
-            Verdict::Unknown => {
+            HashVerdict::Unknown => {
                 tracing::warn!(
                     revision = hash_here.revision,
                     "skipped revision in compaction hash check; was not able to check all peers"
                 );
             }
-            Verdict::Corrupt(members) => {
+            HashVerdict::Corrupt(members) => {
                 let what = format!("its hash of compaction {} differs", hash_here.revision);
                 for id in members {
                     alarm(member, id, &what).await?;
                 }
                 return Ok(());
             }
-            Verdict::Undecided => {
+            HashVerdict::Undecided => {
                 let what = format!(
                     "members differ at compaction {}, and no hash has a majority",
                     hash_here.revision

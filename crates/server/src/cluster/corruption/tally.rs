@@ -65,7 +65,7 @@ pub(super) fn suspect(first: &HashKv, then: &HashKv, peers: &[PeerHash]) -> Opti
 
 /// The result of comparing the hashes of one compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum HashVerdict {
     /// All members have the same hash.
     Same,
     /// All hashes are equal, but some members returned none.
@@ -77,7 +77,7 @@ pub(super) enum Verdict {
 }
 
 /// Compares the leader's hash of a compaction with those of its peers.
-pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> Verdict {
+pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> HashVerdict {
     let mut members: BTreeMap<u32, Vec<u64>> = BTreeMap::from([(own_hash.hash, vec![leader])]);
     let mut checked = 0;
     for peer in peers {
@@ -90,8 +90,8 @@ pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> Ver
     }
     if members.len() == 1 {
         return match checked == peers.len() {
-            true => Verdict::Same,
-            false => Verdict::Unknown,
+            true => HashVerdict::Same,
+            false => HashVerdict::Unknown,
         };
     }
     let quorum = peers.len().div_ceil(2) + 1;
@@ -100,10 +100,10 @@ pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> Ver
         .find(|(_, ids)| ids.len() >= quorum)
         .map(|(hash, _)| *hash);
     let Some(majority) = majority else {
-        return Verdict::Undecided;
+        return HashVerdict::Undecided;
     };
     members.remove(&majority);
     let mut corrupt: Vec<u64> = members.into_values().flatten().collect();
     corrupt.sort_unstable();
-    Verdict::Corrupt(corrupt)
+    HashVerdict::Corrupt(corrupt)
 }

@@ -1,6 +1,6 @@
 use kvd_mvcc::HashKv;
 
-use super::tally::{PeerHash, Refusal, Verdict, differing, suspect, verdict};
+use super::tally::{HashVerdict, PeerHash, Refusal, differing, suspect, verdict};
 
 fn hash(hash: u32, compact_revision: i64, current_revision: i64) -> HashKv {
     HashKv {
@@ -55,17 +55,23 @@ fn a_minority_is_corrupt_if_there_is_a_majority() {
     let hash_here = hash(1, 5, 10);
     let same = |id| peer(id, hash(1, 5, 10));
     let other = |id, number| peer(id, hash(number, 5, 10));
-    assert_eq!(verdict(1, &hash_here, &[same(2), same(3)]), Verdict::Same);
+    assert_eq!(
+        verdict(1, &hash_here, &[same(2), same(3)]),
+        HashVerdict::Same
+    );
     assert_eq!(
         verdict(1, &hash_here, &[same(2), silent(3)]),
-        Verdict::Unknown
+        HashVerdict::Unknown
     );
-    let one = Verdict::Corrupt(vec![3]);
+    let one = HashVerdict::Corrupt(vec![3]);
     assert_eq!(verdict(1, &hash_here, &[same(2), other(3, 9)]), one);
-    let leader = Verdict::Corrupt(vec![1]);
+    let leader = HashVerdict::Corrupt(vec![1]);
     assert_eq!(verdict(1, &hash_here, &[other(2, 9), other(3, 9)]), leader);
     let peers = [other(2, 8), other(3, 9)];
-    assert_eq!(verdict(1, &hash_here, &peers), Verdict::Undecided);
+    assert_eq!(verdict(1, &hash_here, &peers), HashVerdict::Undecided);
     // Two members have no majority.
-    assert_eq!(verdict(1, &hash_here, &[other(2, 9)]), Verdict::Undecided);
+    assert_eq!(
+        verdict(1, &hash_here, &[other(2, 9)]),
+        HashVerdict::Undecided
+    );
 }

@@ -44,7 +44,7 @@ const TIES_MAX: u32 = 3;
 
 /// The result of a comparison for this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum DigestVerdict {
     /// All others have abstained.
     Unknown,
     /// No member differs. `is_complete` is true if none has abstained.
@@ -87,30 +87,30 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
         }
         let verdict = compare(member, index).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "the data was not compared");
-            Verdict::Unknown
+            DigestVerdict::Unknown
         });
         let previous = std::mem::replace(&mut *monitor.verdict.lock(), verdict);
         // One comparison without answers does not end a tie.
         let is_tied = matches!(
             (previous, verdict),
-            (_, Verdict::Tie { .. }) | (Verdict::Tie { .. }, Verdict::Unknown)
+            (_, DigestVerdict::Tie { .. }) | (DigestVerdict::Tie { .. }, DigestVerdict::Unknown)
         );
         member
             .is_tied
             .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
         ties = match verdict {
-            Verdict::Tie { is_checked: true } => ties + 1,
+            DigestVerdict::Tie { is_checked: true } => ties + 1,
             _ => 0,
         };
         match verdict {
-            Verdict::Unknown => {}
-            Verdict::Same { is_complete: true } => agreed_index = index,
-            Verdict::Same { .. } | Verdict::Majority => {}
-            Verdict::Minority => {
+            DigestVerdict::Unknown => {}
+            DigestVerdict::Same { is_complete: true } => agreed_index = index,
+            DigestVerdict::Same { .. } | DigestVerdict::Majority => {}
+            DigestVerdict::Minority => {
                 let detail = format!("the digests differ after log entry {index}");
                 return Damage::new(DamageKind::Minority, detail);
             }
-            Verdict::Tie { .. } => {
+            DigestVerdict::Tie { .. } => {
                 if let Err(error) = handle_tie(&monitor, ties).await {
                     match finding(&error) {
                         Some(damage) => return damage,
@@ -121,7 +121,10 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
                 }
             }
         }
-        if matches!(verdict, Verdict::Same { .. } | Verdict::Majority) {
+        if matches!(
+            verdict,
+            DigestVerdict::Same { .. } | DigestVerdict::Majority
+        ) {
             member.is_checked_in_tie.store(false, Ordering::Relaxed);
             monitor.confirm_repairs().await;
         }
@@ -144,13 +147,13 @@ async fn handle_tie(monitor: &Monitor, ties: u32) -> Result<()> {
     Ok(())
 }
 
-async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
+async fn compare(member: &MemberContext, index: u64) -> Result<DigestVerdict> {
     let members = apply::members(&member.store)?;
     let (own, others): (Vec<Member>, Vec<Member>) = members
         .into_iter()
         .partition(|it| it.id == member.member_id);
     let Some(own) = own.first().filter(|_| !others.is_empty()) else {
-        return Ok(Verdict::Unknown);
+        return Ok(DigestVerdict::Unknown);
     };
     let asking = others.iter().map(|other| ask(member, other, index));
     let (reply, mut votes) = tokio::join!(
@@ -158,7 +161,7 @@ async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
         futures_util::future::join_all(asking)
     );
     let Some(own) = vote(own, reply?) else {
-        return Ok(Verdict::Unknown);
+        return Ok(DigestVerdict::Unknown);
     };
     let mut kept = votes.iter().flatten().map(|it| it.has_kept_replaced_key);
     if member.store.may_keep_replaced_key() || kept.any(|it| it == Some(true)) {
@@ -167,7 +170,7 @@ async fn compare(member: &MemberContext, index: u64) -> Result<Verdict> {
         }
     }
     let verdict = verdict(own, &votes);
-    if verdict == Verdict::Minority {
+    if verdict == DigestVerdict::Minority {
         tracing::error!(index, ?own, others = ?votes, "this member's digest is in the minority");
     }
     Ok(verdict)
@@ -226,7 +229,7 @@ pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestR
 }
 
 /// Judges `own` by the votes of the others. `None` abstains.
-fn verdict(own: Vote, others: &[Option<Vote>]) -> Verdict {
+fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
     let votes = || others.iter().flatten();
     let weight = |digest: StoreDigest| {
         let mut same = votes().chain([&own]).filter(|vote| vote.digest == digest);
@@ -238,13 +241,13 @@ fn verdict(own: Vote, others: &[Option<Vote>]) -> Verdict {
     };
     let rivals = votes().filter(|vote| vote.digest != own.digest);
     match rivals.map(|vote| weight(vote.digest)).max() {
-        None if votes().next().is_none() => Verdict::Unknown,
-        None => Verdict::Same {
+        None if votes().next().is_none() => DigestVerdict::Unknown,
+        None => DigestVerdict::Same {
             is_complete: others.iter().all(Option::is_some),
         },
-        Some(rival) if rival > weight(own.digest) => Verdict::Minority,
-        Some(rival) if rival < weight(own.digest) => Verdict::Majority,
-        Some(_) => Verdict::Tie {
+        Some(rival) if rival > weight(own.digest) => DigestVerdict::Minority,
+        Some(rival) if rival < weight(own.digest) => DigestVerdict::Majority,
+        Some(_) => DigestVerdict::Tie {
             is_checked: votes().all(|vote| vote.is_checked),
         },
     }
@@ -256,7 +259,7 @@ mod tests {
 
     /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
     /// `K` has kept a replaced key.
-    fn judge(members: &str) -> Verdict {
+    fn judge(members: &str) -> DigestVerdict {
         let vote = |letter: char| {
             (letter != '-').then(|| Vote {
                 digest: StoreDigest {
@@ -274,22 +277,22 @@ mod tests {
 
     #[test]
     fn the_minority_is_wrong_and_silent_members_abstain() {
-        let tie = Verdict::Tie { is_checked: true };
+        let tie = DigestVerdict::Tie { is_checked: true };
         for (members, expected) in [
-            ("AAA", Verdict::Same { is_complete: true }),
-            ("AA-", Verdict::Same { is_complete: false }),
-            ("A--", Verdict::Unknown),
-            ("ABB", Verdict::Minority),
-            ("AAB", Verdict::Majority),
+            ("AAA", DigestVerdict::Same { is_complete: true }),
+            ("AA-", DigestVerdict::Same { is_complete: false }),
+            ("A--", DigestVerdict::Unknown),
+            ("ABB", DigestVerdict::Minority),
+            ("AAB", DigestVerdict::Majority),
             ("AB-", tie),
             ("ABC", tie),
-            ("AK-", Verdict::Minority),
-            ("AAK", Verdict::Majority),
+            ("AK-", DigestVerdict::Minority),
+            ("AAK", DigestVerdict::Majority),
             ("AABB-", tie),
-            ("ABB--", Verdict::Minority),
-            ("aB", Verdict::Minority),
-            ("Abb", Verdict::Majority),
-            ("ABb", Verdict::Minority),
+            ("ABB--", DigestVerdict::Minority),
+            ("aB", DigestVerdict::Minority),
+            ("Abb", DigestVerdict::Majority),
+            ("ABb", DigestVerdict::Minority),
         ] {
             assert_eq!(judge(members), expected, "{members}");
         }

@@ -7,7 +7,7 @@ use kvd_api::amounts::counted;
 use kvd_api::health::{Condition, TIE_REMEDY};
 use parking_lot::Mutex;
 
-use super::compare::Verdict;
+use super::compare::DigestVerdict;
 use crate::datadir::damage::Checks;
 use crate::datadir::spare::{self, Peer};
 use crate::error::Result;
@@ -29,7 +29,7 @@ const SPARE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Monitor {
     pub(super) member: Arc<MemberContext>,
     pub(super) checks: Mutex<Checks>,
-    pub(super) verdict: Mutex<Verdict>,
+    pub(super) verdict: Mutex<DigestVerdict>,
     /// The start of the process, or the end of its last scrub.
     pub(super) scrubbed: Mutex<Instant>,
 }
@@ -39,7 +39,7 @@ impl Monitor {
         let checks = Checks::load(&member.config);
         Arc::new(Monitor {
             checks: Mutex::new(checks),
-            verdict: Mutex::new(Verdict::Unknown),
+            verdict: Mutex::new(DigestVerdict::Unknown),
             scrubbed: Mutex::new(Instant::now()),
             member,
         })
@@ -111,11 +111,11 @@ impl Monitor {
         const NAME: &str = "same_data";
         let name = &self.member.config.name;
         match *self.verdict.lock() {
-            Verdict::Same { .. } | Verdict::Majority => Condition::good(NAME),
-            Verdict::Unknown => {
+            DigestVerdict::Same { .. } | DigestVerdict::Majority => Condition::good(NAME),
+            DigestVerdict::Unknown => {
                 Condition::unknown(NAME, format!("no member has compared its data with {name}"))
             }
-            Verdict::Minority | Verdict::Tie { .. } => Condition::bad(
+            DigestVerdict::Minority | DigestVerdict::Tie { .. } => Condition::bad(
                 NAME,
                 format!("the data of {name} differs from that of other members"),
                 TIE_REMEDY,

@@ -29,7 +29,7 @@ use tonic::{Code, Response, Status};
 use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::replica::lease_link::{self, Client, Noted, Waiting};
+use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
 use crate::state::leases::memory::{Memory, Recalled};
 
 /// Has a quorum note a renewal by this member, which leads in `term`.
@@ -62,7 +62,7 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Not
 
 /// Takes all renewals that wait. Returns `None` if there are none; the task that asks must then
 /// end.
-fn take(member: &MemberContext) -> Option<Waiting> {
+fn take(member: &MemberContext) -> Option<PendingRenewals> {
     let mut waiting = member.lease_link.waiting();
     let is_running = !waiting.callers.is_empty();
     let batch = std::mem::take(&mut *waiting);

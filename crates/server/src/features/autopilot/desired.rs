@@ -20,7 +20,7 @@ pub trait DesiredSource: Send + Sync + 'static {
 
 /// The last reading.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reading {
+pub struct DesiredReading {
     /// The last number that was read successfully.
     pub count: Option<u32>,
     /// The error of the last reading, if it failed.
@@ -30,7 +30,7 @@ pub struct Reading {
 /// The source and its last reading.
 pub struct Desired {
     source: Option<Arc<dyn DesiredSource>>,
-    last: Mutex<Reading>,
+    last: Mutex<DesiredReading>,
 }
 
 impl Desired {
@@ -50,14 +50,14 @@ impl Desired {
     }
 
     /// Returns the last reading.
-    pub fn last(&self) -> Reading {
+    pub fn last(&self) -> DesiredReading {
         self.last.lock().clone()
     }
 
     /// Reads the number. Keeps the last number if that fails.
-    pub async fn refresh(&self) -> Reading {
+    pub async fn refresh(&self) -> DesiredReading {
         let Some(source) = &self.source else {
-            return Reading::default();
+            return DesiredReading::default();
         };
         let read = match tokio::time::timeout(PATIENCE, source.read()).await {
             Ok(read) => read,
@@ -73,7 +73,7 @@ impl Desired {
                         "the wanted number of members has changed"
                     );
                 }
-                *last = Reading {
+                *last = DesiredReading {
                     count: Some(count),
                     error: None,
                 };

@@ -8,7 +8,7 @@ use kvd_api::pb::kvdpeerpb::StandingReply;
 
 use super::feature::{Backup, Settings};
 use super::schedule::{FULL_AGE, age};
-use super::status::Verdict;
+use super::status::Restorability;
 use crate::replica::health::Reporter;
 
 /// Age in seconds of a change that is not in the backup, above which the backup does not work.
@@ -24,21 +24,21 @@ impl Backup {
         // A failure ends the doubt of the first seconds.
         let failure = self.status.failure().map(|it| it.to_string());
         let cause = match (self.status.verdict(state), failure) {
-            (Verdict::Restorable, _) => return Condition::good(NAME),
-            (Verdict::Unknown, _) if self.status.is_audit_due() => {
+            (Restorability::Restorable, _) => return Condition::good(NAME),
+            (Restorability::Unknown, _) if self.status.is_audit_due() => {
                 return Condition::unknown(NAME, "the destination is being checked");
             }
-            (Verdict::Unknown, None) => {
+            (Restorability::Unknown, None) => {
                 return Condition::unknown(NAME, "the destination was not checked so far");
             }
-            (Verdict::Broken { cause, since }, None) if since.elapsed() < GRACE => {
+            (Restorability::Broken { cause, since }, None) if since.elapsed() < GRACE => {
                 return Condition::unknown(NAME, cause);
             }
-            (Verdict::Unknown, Some(failure)) => failure,
-            (Verdict::Broken { cause, .. }, Some(failure)) if state.number == 0 => {
+            (Restorability::Unknown, Some(failure)) => failure,
+            (Restorability::Broken { cause, .. }, Some(failure)) if state.number == 0 => {
                 format!("{cause}: {failure}")
             }
-            (Verdict::Broken { cause, .. }, _) => cause,
+            (Restorability::Broken { cause, .. }, _) => cause,
         };
         Condition::bad(
             NAME,

@@ -7,7 +7,7 @@ use kvd_backup::{KeyId, RestorableRange};
 use serde_json::{Value, json};
 
 use super::feature::Backup;
-use super::status::{EndState, Verdict};
+use super::status::{EndState, Restorability};
 use crate::replica::clock::unix_seconds;
 use crate::state::apply;
 
@@ -54,7 +54,7 @@ impl Backup {
     /// Returns the age in seconds of the oldest change that may be missing in a restore.
     fn age(&self, state: &BackupState) -> i64 {
         match self.status.verdict(state) {
-            Verdict::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
+            Restorability::Broken { since, .. } => self.lag(state).max(seconds_since(since)),
             _ => self.lag(state),
         }
     }
@@ -73,7 +73,7 @@ impl Backup {
         let has_forked = audit.as_ref().is_some_and(|audit| audit.has_forked);
         let is_checked = audit.is_some_and(|audit| audit.problem.is_none() && !audit.needs_old_key);
         let problem = match self.status.verdict(&state) {
-            Verdict::Broken { cause, .. } => Some(cause),
+            Restorability::Broken { cause, .. } => Some(cause),
             _ => None,
         };
         let ranges = self.status.ranges(&state);
@@ -146,7 +146,7 @@ impl Backup {
         metrics.backup_age.set(self.age(&state));
         metrics
             .backup_restorable
-            .set((self.status.verdict(&state) == Verdict::Restorable).into());
+            .set((self.status.verdict(&state) == Restorability::Restorable).into());
         metrics
             .backup_gaps
             .set(self.status.ranges(&state).windows(2).len() as i64);

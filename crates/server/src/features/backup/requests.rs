@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::feature::Backup;
 use super::schedule::Work;
-use super::status::Verdict;
+use super::status::Restorability;
 use super::uploader::Uploader;
 use super::verification::{self, Scope};
 use crate::error::{Error, Result};
@@ -118,7 +118,7 @@ impl Uploader {
             }
             if tokio::time::Instant::now() > deadline {
                 let cause = match status.verdict(&state) {
-                    Verdict::Broken { cause, .. } => cause,
+                    Restorability::Broken { cause, .. } => cause,
                     _ => "the destination has not answered".to_owned(),
                 };
                 return Err(Error::Backup(format!(

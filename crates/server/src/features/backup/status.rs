@@ -43,7 +43,7 @@ pub(super) struct Finding {
 
 /// The answer to the question if the last upload can be restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Restorability {
     /// No audit has looked at this history, or none since a command has failed.
     Unknown,
     Restorable,
@@ -238,22 +238,22 @@ impl Status {
     }
 
     /// Tells if the backup that `state` describes can be restored.
-    pub(super) fn verdict(&self, state: &BackupState) -> Verdict {
+    pub(super) fn verdict(&self, state: &BackupState) -> Restorability {
         let finding = self.finding.lock();
         match finding
             .as_ref()
             .filter(|(finding, _)| finding.epoch.history == state.history)
         {
             Some((finding, since)) => match finding.problem() {
-                Some(cause) => Verdict::Broken {
+                Some(cause) => Restorability::Broken {
                     cause,
                     since: *since,
                 },
-                None if self.is_audit_due() => Verdict::Unknown,
-                None => Verdict::Restorable,
+                None if self.is_audit_due() => Restorability::Unknown,
+                None => Restorability::Restorable,
             },
-            None if state.number > 0 => Verdict::Unknown,
-            None => Verdict::Broken {
+            None if state.number > 0 => Restorability::Unknown,
+            None => Restorability::Broken {
                 cause: "the first full backup has not begun".to_owned(),
                 since: self.started(),
             },

@@ -16,7 +16,7 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::Migration;
-use super::histories::{self, History, Verdict};
+use super::histories::{self, History, HistoryMatch};
 use super::notes::Notes;
 use super::source::{SourceCluster, header_of, revision_of};
 use super::steps::failed;
@@ -61,9 +61,9 @@ pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
         let verdict = download::read(migration, client, comparing).await?;
         forget_nested_txn(migration, client).await;
         match verdict {
-            Verdict::Incomparable => {}
-            Verdict::Equal => return Ok(()),
-            Verdict::Differ { after, until } => {
+            HistoryMatch::Incomparable => {}
+            HistoryMatch::Equal => return Ok(()),
+            HistoryMatch::Differ { after, until } => {
                 let proof = format!(
                     "the copy differs from the source cluster between the revisions {after} and {until}: {}",
                     divergence::CAUSES
@@ -95,7 +95,7 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
 }
 
 /// Compares, and notes the largest record and the largest transaction.
-fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<Verdict> {
+fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMatch> {
     let mut pairs = snapshot::records(file)?;
     let (mut revision, mut puts) = (0, 0);
     let original = History {

@@ -27,7 +27,7 @@ pub(super) struct History<'a> {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum HistoryMatch {
     Equal,
     /// The first difference is in these revisions.
     Differ {
@@ -77,17 +77,17 @@ impl History<'_> {
 }
 
 /// Compares the revisions that both histories have.
-pub(super) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<Verdict> {
+pub(super) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
     let (compacted, hasher) = (one.compacted.max(other.compacted), RandomState::new());
     let beginnings = (
         one.read_up_to(compacted, &hasher)?,
         other.read_up_to(compacted, &hasher)?,
     );
     let (Some((one_hash, one_next)), Some((other_hash, other_next))) = beginnings else {
-        return Ok(Verdict::Incomparable);
+        return Ok(HistoryMatch::Incomparable);
     };
     if one_hash != other_hash {
-        return Ok(Verdict::Differ {
+        return Ok(HistoryMatch::Differ {
             after: 0,
             until: compacted,
         });
@@ -96,14 +96,14 @@ pub(super) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<Ve
     while let Some((left, right)) = records {
         if left != right {
             let until = left.0.revision().min(right.0.revision()).main;
-            return Ok(Verdict::Differ {
+            return Ok(HistoryMatch::Differ {
                 after: until - 1,
                 until,
             });
         }
         records = (one.next_record)()?.zip((other.next_record)()?);
     }
-    Ok(Verdict::Equal)
+    Ok(HistoryMatch::Equal)
 }
 
 #[cfg(test)]
@@ -131,12 +131,12 @@ mod tests {
 
     #[test]
     fn only_what_both_should_have_is_compared() {
-        let differ = |after, until| Verdict::Differ { after, until };
+        let differ = |after, until| HistoryMatch::Differ { after, until };
         for (compacted, text, expected) in [
-            (0, "2a=x 3b=x", Verdict::Equal),
-            (5, "4a=y 6c=x 7d=x", Verdict::Equal),
-            (5, "3b=x 4a=y 5b", Verdict::Equal),
-            (7, "4a=y 6c=x 7d=x", Verdict::Incomparable),
+            (0, "2a=x 3b=x", HistoryMatch::Equal),
+            (5, "4a=y 6c=x 7d=x", HistoryMatch::Equal),
+            (5, "3b=x 4a=y 5b", HistoryMatch::Equal),
+            (7, "4a=y 6c=x 7d=x", HistoryMatch::Incomparable),
             (5, "6c=x", differ(0, 5)),
             (5, "3b=x 4a=y 6c=x", differ(0, 5)),
             (0, "2a=x 3b=x 4a=z 5b", differ(3, 4)),

@@ -38,7 +38,7 @@ const BATCHES_AHEAD: usize = 2;
 const GAP_BYTES_MAX: usize = 64 << 20;
 
 /// The outcome of reading a snapshot.
-enum Reading {
+enum ReadOutcome {
     /// All records are sent. `compacted` is the revision of its last compaction, or 0.
     Sent {
         compacted: i64,
@@ -66,9 +66,9 @@ pub(super) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
         Ok(())
     };
     let (compacted, users) = match tokio::try_join!(reading, proposing)?.0 {
-        Reading::Sent { compacted, users } => (compacted, users),
-        Reading::GapTooLarge => return Ok(false),
-        Reading::Diverged(revision) => {
+        ReadOutcome::Sent { compacted, users } => (compacted, users),
+        ReadOutcome::GapTooLarge => return Ok(false),
+        ReadOutcome::Diverged(revision) => {
             let proof = format!(
                 "the source cluster does not continue the copy's history from revision {revision} on: {}",
                 divergence::CAUSES
@@ -91,14 +91,14 @@ fn read(
     store: &Store,
     is_whole: bool,
     to: &mpsc::Sender<FollowCopy>,
-) -> Result<Reading> {
+) -> Result<ReadOutcome> {
     let compacted = compacted(file)?;
     let copied = store.current_revision();
     if is_whole
         && compacted > copied
         && let Some(revision) = continuity::find_break(records(file)?, compacted, store)?
     {
-        return Ok(Reading::Diverged(revision));
+        return Ok(ReadOutcome::Diverged(revision));
     }
     let mut gone = match compacted > copied {
         true => deleted_keys(file, store, compacted)?,
@@ -129,13 +129,13 @@ fn read(
             to_log.add(key, pair)?;
         }
         if to_log.batches.gap_bytes() > GAP_BYTES_MAX {
-            return Ok(Reading::GapTooLarge);
+            return Ok(ReadOutcome::GapTooLarge);
         }
     }
     to_log.delete(&mut gone, deleted_at)?;
     to_log.finish()?;
     let users = users::read(file)?;
-    Ok(Reading::Sent { compacted, users })
+    Ok(ReadOutcome::Sent { compacted, users })
 }
 
 /// Returns the records of a snapshot, in order.

@@ -10,7 +10,7 @@ use super::view::{User, Verdict, View};
 
 /// A permitted read that is under way.
 #[must_use = "a read is permitted only if `finish` succeeds"]
-pub struct Reading {
+pub struct PermittedRead {
     /// The caller's name, and the user at the beginning. `None` if auth is disabled.
     user: Option<(Arc<str>, Arc<User>)>,
 }
@@ -23,9 +23,9 @@ impl Auth {
         &self,
         caller: Option<Caller>,
         check: impl FnOnce(&View, Option<&Caller>) -> Verdict,
-    ) -> Result<Reading, WireError> {
+    ) -> Result<PermittedRead, WireError> {
         if !self.is_enabled() {
-            return Ok(Reading { user: None });
+            return Ok(PermittedRead { user: None });
         }
         let view = self.view();
         check(&view, caller.as_ref())?;
@@ -33,11 +33,11 @@ impl Auth {
             let user = Arc::clone(view.shared_user(&caller.user)?);
             Some((caller.user, user))
         });
-        Ok(Reading { user })
+        Ok(PermittedRead { user })
     }
 }
 
-impl Reading {
+impl PermittedRead {
     /// Refuses the result if the user or its roles have changed during the read. It may hold data that
     /// was written after the permission was revoked.
     ///

@@ -42,7 +42,7 @@ mod store;
 mod view;
 
 pub use caller::{Caller, Credentials};
-pub use held::{Held, Reading};
+pub use held::{Held, PermittedRead};
 pub use jwt::JwtSettings;
 pub(crate) use locked::unlock_tables;
 pub use permissions::{Access, is_valid_range};

@@ -17,18 +17,18 @@ pub(super) static REPLACING: Mutex<()> = Mutex::new(());
 /// Two earlier readings of a histogram. They cut it to its recent values, so that neither an old fault nor a
 /// long good time hides the present.
 #[derive(Default)]
-pub(super) struct Window {
+pub(super) struct RecentBuckets {
     older: Vec<(f64, f64)>,
     newer: Vec<(f64, f64)>,
 }
 
-impl Window {
+impl RecentBuckets {
     /// Returns the values of `all` since the last reading that is [`VALUES_MIN`] or more values old.
     fn of(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
         let total = |buckets: &[(f64, f64)]| buckets.last().map_or(0.0, |(_, count)| *count);
         if total(&all) < total(&self.newer) {
             // The series of a removed member is gone.
-            *self = Window::default();
+            *self = RecentBuckets::default();
         }
         if total(&all) - total(&self.newer) >= VALUES_MIN {
             self.older = std::mem::replace(&mut self.newer, all.clone());
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn slow_values_leave_the_window_after_enough_fast_ones() {
-        let mut window = Window::default();
+        let mut window = RecentBuckets::default();
         let mut read =
             |fast: f64, slow: f64| window.of(vec![(0.1, fast), (f64::INFINITY, fast + slow)]);
         assert_eq!(read(970.0, 30.0), [(0.1, 970.0), (f64::INFINITY, 1000.0)]);

@@ -28,7 +28,7 @@ enum Measure {
 }
 
 /// The metrics at one time, by their names in the report.
-struct Reading {
+struct MetricsSample {
     taken: Instant,
     measures: Vec<(&'static str, Measure)>,
 }
@@ -42,7 +42,7 @@ struct Sample {
 /// The samples of the last hour, oldest first.
 #[derive(Default)]
 pub(super) struct History {
-    last_reading: Option<Reading>,
+    last_reading: Option<MetricsSample>,
     samples: VecDeque<Sample>,
 }
 
@@ -77,7 +77,7 @@ impl Metrics {
         series.into()
     }
 
-    fn reading(&self) -> Reading {
+    fn reading(&self) -> MetricsSample {
         use Measure::{Counter, Gauge, Histogram};
         let gauge = |gauge: &prometheus::IntGauge| Gauge(gauge.get() as f64);
         let requests = self.rpcs.values().map(|it| it.started()).sum::<u64>();
@@ -105,7 +105,7 @@ impl Metrics {
                 Gauge(self.leader_changes_seen.get() as f64),
             ),
         ];
-        Reading {
+        MetricsSample {
             taken: Instant::now(),
             measures,
         }
@@ -114,7 +114,7 @@ impl Metrics {
 
 impl History {
     /// Returns the sample from the last reading to `reading`, or `None` if that time is too short.
-    fn sample_until(&self, reading: &Reading) -> Option<Sample> {
+    fn sample_until(&self, reading: &MetricsSample) -> Option<Sample> {
         let before = self.last_reading.as_ref()?;
         let span = reading.taken.duration_since(before.taken);
         let pairs = before.measures.iter().zip(&reading.measures);

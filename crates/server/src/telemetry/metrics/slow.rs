@@ -17,11 +17,11 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Slow {
     limit_nanos: AtomicU64,
-    window: Mutex<Window>,
+    window: Mutex<LogPeriod>,
 }
 
 #[derive(Debug)]
-struct Window {
+struct LogPeriod {
     begun: Instant,
     lines: u32,
     left_out: u64,
@@ -31,7 +31,7 @@ impl Slow {
     pub(super) fn new(limit: Duration) -> Slow {
         Slow {
             limit_nanos: AtomicU64::new(nanos(limit)),
-            window: Mutex::new(Window {
+            window: Mutex::new(LogPeriod {
                 begun: Instant::now(),
                 lines: 0,
                 left_out: 0,
