@@ -13,16 +13,16 @@
 //! Source: etcd `server/etcdserver/api/v3rpc/{watch,interceptor}.go`.
 
 mod permission;
+mod responses;
 
 use std::collections::{HashMap, VecDeque};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, SelectAll};
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{FutureExt, StreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
@@ -34,6 +34,7 @@ use tokio_stream::wrappers;
 use tonic::{Code, Status};
 
 use self::permission::{auth_refusal, go_text, permitted};
+use self::responses::Responses;
 use super::call::{Call, Requests};
 use super::events::LongEvents;
 use super::leader_check::{LeaderCheck, Replies, every};
@@ -125,53 +126,6 @@ enum Work {
 enum Step {
     Response(Answer<WatchResponse>),
     Work(Work),
-}
-
-/// The responses of a session, which is away while it works.
-enum Responses {
-    Idle(Box<Session>),
-    Working(Pin<Box<dyn Future<Output = Result<Box<Session>, Status>> + Send>>),
-    Over,
-}
-
-impl Stream for Responses {
-    type Item = Result<Answer<WatchResponse>, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            match &mut *self {
-                Responses::Over => return Poll::Ready(None),
-                Responses::Working(work) => match work.as_mut().poll(context) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Ok(session)) => *self = Responses::Idle(session),
-                    Poll::Ready(Err(status)) => {
-                        *self = Responses::Over;
-                        return Poll::Ready(Some(Err(status)));
-                    }
-                },
-                Responses::Idle(session) => match session.poll_step(context) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Ok(Step::Response(response))) => {
-                        return Poll::Ready(Some(Ok(response)));
-                    }
-                    Poll::Ready(Ok(Step::Work(work))) => {
-                        if let Responses::Idle(mut session) =
-                            std::mem::replace(&mut *self, Responses::Over)
-                        {
-                            *self = Responses::Working(Box::pin(async move {
-                                session.finish(work).await?;
-                                Ok(session)
-                            }));
-                        }
-                    }
-                    Poll::Ready(Err(status)) => {
-                        *self = Responses::Over;
-                        return Poll::Ready(Some(Err(status)));
-                    }
-                },
-            }
-        }
-    }
 }
 
 impl Session {
