@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::destination::objects::{ListedObject, UNFINISHED};
 use crate::error::Result;
-use crate::objects::{ListedObject, UNFINISHED};
 use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;

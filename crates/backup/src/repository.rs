@@ -10,11 +10,11 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 
 use crate::catalog::{Catalog, DamageMark};
-use crate::cloud::Cloud;
+use crate::destination::cloud::Cloud;
+use crate::destination::folder::Folder;
+use crate::destination::objects::Objects;
 use crate::error::{Error, Result};
-use crate::folder::Folder;
 use crate::key::Keyring;
-use crate::objects::Objects;
 
 /// Number of objects in one request that removes them. It is the limit of S3.
 const DELETE_BATCH: usize = 1000;

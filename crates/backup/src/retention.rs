@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::ancestors::IN_USE;
 use crate::catalog::Catalog;
 use crate::key::Keyring;
-use crate::planner::{Link, Planner};
+use crate::restore::planner::{Link, Planner};
 use crate::segment::Kind;
 use crate::stored::StoredSegment;
 

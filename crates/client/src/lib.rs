@@ -43,12 +43,10 @@
 //!   connections, repeated requests, interrupted watches and late renewals.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod auth;
 mod call;
 mod changes;
 mod channel;
 mod client;
-mod cluster;
 #[cfg(feature = "locks")]
 mod concurrency;
 mod dial;
@@ -59,22 +57,16 @@ mod endpoint;
 mod error;
 #[doc(hidden)]
 pub mod http1;
-mod kv;
-mod lease;
-mod limits;
 mod liveness;
 mod login;
-mod maintenance;
 mod namespace;
 mod observed;
-mod operations;
-mod page;
 mod pause;
 mod retry;
+mod services;
 mod shared;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
 mod tls;
-mod txn;
 mod watch;
 
 pub use client::{Builder, Client};
@@ -86,7 +78,6 @@ pub use dial::connect_http1;
 pub use discovery::{discover, srv_records};
 pub use endpoint::Endpoint;
 pub use error::{Attempt, Error, Result, code_name};
-pub use kv::{DeleteOptions, GetOptions, GetResponse, PutOptions, Span};
 pub use kvd_api::error::WireError;
 pub use kvd_api::pb::authpb::{Permission, permission::Type as PermissionType};
 pub use kvd_api::pb::etcdserverpb as pb;
@@ -95,16 +86,17 @@ pub use kvd_api::pb::kvdpb::{Inspection, Quota, QuotaUsage, RateLimit, UpgradeSt
 pub use kvd_api::pb::mvccpb::event::EventType;
 pub use kvd_api::pb::mvccpb::{Event, KeyValue};
 pub use kvd_api::wire::RangeResponse;
-pub use lease::KeepAlive;
-pub use maintenance::Snapshot;
 pub use namespace::prefix_end;
 pub use observed::RequestReport;
-pub use operations::Subject;
 pub use pb::downgrade_request::DowngradeAction;
 pub use pb::range_request::{SortOrder, SortTarget};
 pub use retry::Rule;
+pub use services::kv::{DeleteOptions, GetOptions, GetResponse, PutOptions, Span};
+pub use services::lease::KeepAlive;
+pub use services::maintenance::Snapshot;
+pub use services::operations::Subject;
+pub use services::txn::{Compare, CompareBuilder, Op, OpResponse, Txn};
 #[cfg(feature = "tls")]
 pub use tls::TlsOptions;
 pub use tonic::Code;
-pub use txn::{Compare, CompareBuilder, Op, OpResponse, Txn};
 pub use watch::{Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate};

@@ -160,14 +160,14 @@ async fn alive(method: Method) -> Response {
 async fn waiting_health(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
     let mut parameters = head.uri.query().unwrap_or_default().split('&');
     if head.method == Method::GET && parameters.any(|it| it == "serializable=true") {
-        return crate::probes::healthy();
+        return crate::monitoring::probes::healthy();
     }
     not_yet(process, head.headers).await
 }
 
 async fn waiting_metrics(process: State<Arc<dyn Waiting>>, headers: HeaderMap) -> Response {
     match process.metrics() {
-        Some(text) => crate::metrics::page(text),
+        Some(text) => crate::monitoring::metrics::page(text),
         None => not_yet(process, headers).await,
     }
 }

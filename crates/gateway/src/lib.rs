@@ -31,27 +31,19 @@ mod error;
 mod form;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod hangup;
-mod info;
 mod json;
-mod lines;
 mod login;
 mod member;
-mod metrics;
+mod monitoring;
 mod openapi;
 mod paths;
 mod peer;
-mod pprof;
-mod probes;
 mod rest;
 mod router;
 pub mod routes;
-mod transcoder;
 mod v1;
 mod v2;
 mod v3;
-mod v3_stream;
-mod websocket;
 
 pub use audit::HttpCall;
 pub use autopilot::{
@@ -59,8 +51,8 @@ pub use autopilot::{
 };
 pub use call::{Messages, Reserved, Rpcs, Stage};
 pub use error::http_status;
-pub use hangup::HungUp;
 pub use member::{Check, Member, Probe, ProcessStats, Versions};
 pub use peer::{FROM_MEMBER, KVD_VERSION};
 pub use router::{Options, client_router, metrics_router, peer_router};
 pub use v2::{V2, V2Watching};
+pub use v3::hangup::HungUp;

@@ -13,13 +13,12 @@ use crate::access::{self, Access};
 use crate::call::Rpcs;
 use crate::login::Logins;
 use crate::member::Member;
+use crate::monitoring::{info, metrics, pprof, probes};
 use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
-use crate::{
-    audit, autopilot, error, hangup, info, metrics, openapi, peer, pprof, probes, rest, v1,
-    websocket,
-};
+use crate::v3::{hangup, websocket};
+use crate::{audit, autopilot, error, openapi, peer, rest, v1};
 
 /// Settings of the client port.
 #[derive(Clone, Debug)]

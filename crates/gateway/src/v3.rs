@@ -2,6 +2,12 @@
 //!
 //! Source: etcd's generated gateway, grpc-gateway v2.
 
+pub(crate) mod hangup;
+pub(crate) mod lines;
+pub(crate) mod stream;
+pub(crate) mod transcoder;
+pub(crate) mod websocket;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -13,11 +19,11 @@ use kvd_api::call::parse_timeout;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
+use self::stream::Requests;
+use self::transcoder::Transcoder;
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
 use crate::routes;
-use crate::transcoder::Transcoder;
-use crate::v3_stream::{self, Requests};
 
 /// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
 /// etcd `embed.grpcOverheadBytes`.
@@ -119,7 +125,7 @@ impl Gateway {
         };
         let text = transcoder.encode(&rpc.output, message, ["", ""]).await?;
         let mut response = transcoder.respond(text);
-        v3_stream::set_headers(&mut response);
+        stream::set_headers(&mut response);
         Ok(response)
     }
 
@@ -128,7 +134,7 @@ impl Gateway {
         let (parts, transcoder, body) = self.open(request);
         let message = transcoder.decode(&rpc.input, body.whole().await?).await?;
         let replies = self.call(rpc, &parts, call::one(message)).await;
-        Ok(v3_stream::respond(transcoder, rpc.output.clone(), replies).await)
+        Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
 
     /// Handles an RPC with a stream of requests and a stream of replies.
@@ -136,9 +142,9 @@ impl Gateway {
         let (parts, transcoder, mut requests) = self.open(request);
         // An invalid first request is answered like that of an RPC with one request.
         let first = requests.message(&rpc.input).await?;
-        let messages = v3_stream::messages(rpc.input.clone(), first, requests);
+        let messages = stream::messages(rpc.input.clone(), first, requests);
         let replies = self.call(rpc, &parts, messages).await;
-        Ok(v3_stream::respond(transcoder, rpc.output.clone(), replies).await)
+        Ok(stream::respond(transcoder, rpc.output.clone(), replies).await)
     }
 }
 

@@ -8,7 +8,7 @@
 //!                      finishedCompactRev = R, in the same unit as the last batch
 //! ```
 //!
-//! It reads no values. A [rewrite](crate::rewrite) returns the space later.
+//! It reads no values. A [rewrite](crate::storage::rewrite) returns the space later.
 //!
 //! If a crash comes before `finishedCompactRev` is written, the job runs again after the restart.
 //! Removing a record twice does no harm. A job starts no batch while a snapshot or a hash is being
@@ -25,17 +25,17 @@ use bytes::Bytes;
 use parking_lot::MutexGuard;
 
 use crate::backend::schema::Table;
-use crate::digest::Summary;
-use crate::edits::WAIT_MAX;
 use crate::error::{Error, Result, catch_panic};
-use crate::hash::Hasher;
 use crate::index::Kept;
+use crate::integrity::hash_kv::Hasher;
+use crate::integrity::local_digest::Summary;
 use crate::jobs::{self, FINISHED, HOLD_POLL, Job, REPLACED, WAITING, encode_revision};
 use crate::options::CompactionStep;
 use crate::parts::StoreParts;
-use crate::records::{CompactionChanges, TableChange};
 use crate::revision::{RevKey, Revision};
+use crate::storage::records::{CompactionChanges, TableChange};
 use crate::store::Store;
+use crate::transfer::edits::WAIT_MAX;
 
 impl Store {
     /// Returns true if a compaction has ever kept a replaced key: one that the compacted revision had

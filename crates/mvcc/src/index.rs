@@ -8,8 +8,13 @@
 
 mod bounded;
 mod content;
+pub(crate) mod folders;
+pub(crate) mod key_index;
+pub(crate) mod key_tree;
 mod loader;
 mod meters;
+pub(crate) mod restore;
+pub(crate) mod usage;
 mod walk;
 
 use std::ops::Bound;
@@ -18,9 +23,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::{RwLock, RwLockWriteGuard};
 
+use self::key_index::{KeyIndex, KeyState};
+use self::key_tree::{CountLimits, Key, KeySlot, Span};
 use crate::error::{Error, Result};
-use crate::key_index::{KeyIndex, KeyState};
-use crate::key_tree::{CountLimits, Key, KeySlot, Span};
 use crate::pin::Holds;
 use crate::revision::Revision;
 pub(crate) use bounded::Place;
@@ -158,7 +163,8 @@ impl Index {
         self.state.read().compacted
     }
 
-    /// The keys' part of the [logical digest](crate::logical), including changes above the current revision.
+    /// The keys' part of the [logical digest](crate::integrity::logical_digest), including changes above the
+    /// current revision.
     pub(crate) fn digest(&self) -> u64 {
         self.state.read().digest
     }

@@ -8,8 +8,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::backend::schema::Table;
 use crate::error::Result;
-use crate::ledger::Entries;
 use crate::revision::{RevKey, Revision};
+use crate::storage::ledger::Entries;
 
 /// Key in [`Table::Meta`]: the revision that a compaction must reach, encoded as a
 /// revision.

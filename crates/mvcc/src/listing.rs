@@ -12,8 +12,8 @@ use crate::index::{Index, KeyRange, Visited};
 use crate::parts::StoreParts;
 use crate::pin::Hold;
 use crate::read::{self, Pairs, RangeOptions, RangeResult, View};
-use crate::records::Records;
 use crate::revision::Revision;
+use crate::storage::records::Records;
 use crate::watch::Event;
 
 /// Options for listing a range of keys.

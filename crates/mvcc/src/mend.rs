@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use crate::digest::Summary;
 use crate::error::{Error, Result};
-use crate::pipeline::WriteBack;
+use crate::integrity::local_digest::Summary;
 use crate::revision::RevKey;
-use crate::segments::Segments;
+use crate::storage::pipeline::WriteBack;
+use crate::storage::segments::Segments;
 use crate::store::Store;
 
 /// Time after a finding until which reads wait. Later ones fail at once, because they share their threads.

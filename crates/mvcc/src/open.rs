@@ -6,18 +6,18 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::compaction;
-use crate::edits::Edits;
 use crate::error::Result;
-use crate::hash::CompactionHashes;
 use crate::index::Index;
+use crate::index::restore::{build_index, resume};
+use crate::integrity::hash_kv::CompactionHashes;
+use crate::integrity::logical_digest::Marks;
 use crate::jobs::Queue;
-use crate::ledger::Ledger;
-use crate::logical::Marks;
 use crate::options::Options;
 use crate::parts::{OpenStore, StoreParts};
-use crate::records::Records;
-use crate::restore::{build_index, resume};
+use crate::storage::ledger::Ledger;
+use crate::storage::records::Records;
 use crate::store::Store;
+use crate::transfer::edits::Edits;
 use crate::watch::{self, Hub};
 use crate::write::Writer;
 

@@ -5,14 +5,14 @@ use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 
-use crate::edits::Edits;
-use crate::hash::CompactionHashes;
 use crate::index::Index;
+use crate::integrity::hash_kv::CompactionHashes;
+use crate::integrity::logical_digest::Marks;
 use crate::jobs::Queue;
-use crate::ledger::Ledger;
-use crate::logical::Marks;
 use crate::options::Options;
-use crate::records::Records;
+use crate::storage::ledger::Ledger;
+use crate::storage::records::Records;
+use crate::transfer::edits::Edits;
 use crate::watch::Hub;
 
 /// The state that readers, the writer and the compaction thread share.

@@ -10,10 +10,10 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
+use crate::index::key_index::KeyState;
 use crate::index::{Index, KeyRange, Place, RevisionFilter, VisitLimits, Visited};
-use crate::key_index::KeyState;
-use crate::records::Records;
 use crate::revision::Revision;
+use crate::storage::records::Records;
 
 /// Number of tries to read a range if compaction removes records at the same time.
 const ATTEMPTS: usize = 8;

@@ -7,20 +7,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use crate::backend::schema::Table;
-use crate::content::Content;
-use crate::edits::Changes;
 use crate::error::{Error, Result};
-use crate::hash::{HashKv, Hasher, append_record};
 use crate::index::KeyRange;
+use crate::integrity::hash_kv::{HashKv, Hasher, append_record};
 use crate::listing::{self, ListOptions, Listing, LongRange, RangeSize, Weight};
 use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, RangeOptions, RangeResult, View};
-use crate::records::Prepared;
 use crate::revision::Revision;
-use crate::rewrite::Defragmented;
-use crate::snapshot::SnapshotReader;
+use crate::storage::records::Prepared;
+use crate::storage::rewrite::Defragmented;
+use crate::transfer::content::Content;
+use crate::transfer::edits::Changes;
+use crate::transfer::snapshot::SnapshotReader;
 use crate::watch::{self, Event, WatchLag, WatchStats, WatchStream};
 
 /// The shared read access to the store. Clones are handles to the same store.

@@ -11,6 +11,7 @@ use prost::Message;
 use crate::backend::schema::Table;
 use crate::compaction;
 use crate::error::{Error, Result};
+use crate::index::restore::{build_index, resume};
 use crate::index::{IndexContent, KeyRange};
 use crate::jobs::{self, FINISHED, Job, SCHEDULED};
 use crate::lease::LeaseChange;
@@ -18,10 +19,9 @@ use crate::options::Position;
 use crate::parts::{OpenStore, StoreParts};
 use crate::pin::Pin;
 use crate::read::{self, Fetch, RangeOptions, RangeResult, View};
-use crate::records::Prepared;
-use crate::records::TableChange;
-use crate::restore::{build_index, resume};
 use crate::revision::{RevKey, Revision};
+use crate::storage::records::Prepared;
+use crate::storage::records::TableChange;
 use crate::store::Store;
 
 /// Data of the pair that a put has replaced, without its key and value.
@@ -473,7 +473,7 @@ impl Drop for WriteTxn<'_> {
     }
 }
 
-fn prev_kv((key_state, lease): (crate::key_index::KeyState, i64)) -> PrevKv {
+fn prev_kv((key_state, lease): (crate::index::key_index::KeyState, i64)) -> PrevKv {
     PrevKv {
         create_revision: key_state.created,
         mod_revision: key_state.modified.main,

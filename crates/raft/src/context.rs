@@ -8,19 +8,19 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::apply::{Applier, Progress};
+use crate::adapter::type_config::TypeConfig;
+use crate::election::failover::Failover;
 use crate::error::Error;
-use crate::failover::Failover;
 use crate::limits::Limits;
 use crate::log_store::LogStore;
 use crate::options::{Options, ProposeFailure};
-use crate::rounds::Rounds;
+use crate::proposal::apply::{Applier, Progress};
+use crate::proposal::verdicts::Verdicts;
+use crate::read::rounds::Rounds;
 use crate::status::Status;
 use crate::transport::client::{Peer, Peers};
 use crate::transport::contact::Contact;
 use crate::transport::identity::LogLimit;
-use crate::type_config::TypeConfig;
-use crate::verdicts::Verdicts;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 
@@ -57,7 +57,7 @@ pub(crate) struct NodeContext {
     pub(crate) contact: Arc<Contact>,
     /// The peer service and the prober wake it.
     pub(crate) failover: Failover,
-    /// True while this member leads without a quorum and sends no heartbeats; see `quorum.rs`.
+    /// True while this member leads without a quorum and sends no heartbeats; see `election/quorum.rs`.
     pub(crate) is_silent: AtomicBool,
     /// True while the disk under the log stalls. The log's watchdog writes it.
     pub(crate) stalled: watch::Receiver<bool>,

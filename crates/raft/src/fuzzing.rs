@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kvd_api::pb::kvdpeerpb as pb;
 use prost::Message;
 
-use crate::commands::Commands;
+use crate::proposal::commands::Commands;
 use crate::transport::codec;
 use crate::wal::record::{FRAME_HEADER_BYTES, FrameHeader, Record};
 
@@ -79,7 +79,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::commands::CommandsBuilder;
+    use crate::proposal::commands::CommandsBuilder;
     use crate::wal::record::{Entry, LogId, Vote};
 
     /// Valid records and messages, which the test then changes at random.

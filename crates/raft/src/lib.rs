@@ -13,31 +13,32 @@
 //!        ▼                     ▼                  ▼
 //!   StateMachine::apply(entries)  on every member: answers the waiting requests
 //! ```
-//! 1. [`Node::propose`] puts a command into a queue and returns. The batcher ([`batcher`]) frames
-//!    the waiting commands ([`commands`]) and proposes them as one entry. On a follower it sends
+//! 1. [`Node::propose`] puts a command into a queue and returns. The batcher ([`proposal::batcher`]) frames
+//!    the waiting commands ([`proposal::commands`]) and proposes them as one entry. On a follower it sends
 //!    the batch to the leader.
 //! 2. openraft appends the entry to the write-ahead log ([`wal`], through [`log_store`]) and to
 //!    the followers' ([`transport`]) at the same time, and commits it when a quorum has it on
 //!    disk.
-//! 3. Committed entries go to the application's [`StateMachine`] ([`apply`]), as many as are ready
+//! 3. Committed entries go to the application's [`StateMachine`] ([`proposal::apply`]), as many as are ready
 //!    with one call. The state machine answers the caller itself.
 //!
-//! A read asks [`Node::read_index`] for the entry that it must wait for ([`read_index`]). A member
+//! A read asks [`Node::read_index`] for the entry that it must wait for ([`read::read_index`]). A member
 //! that is too far behind gets the application's snapshot ([`snapshot`]). The [`watcher`] publishes
 //! the [`Status`]. It also purges entries that are applied, durable in the application, and not
-//! needed for slow followers. The module [`change`] changes the members, and [`transfer`] the
-//! leader. The [`promoter`] gives votes to members that have caught up. The [`prober`] finds out
-//! which peers are reachable.
+//! needed for slow followers. The module [`membership::change`] changes the members, and
+//! [`election::transfer`] the leader. The [`membership::promoter`] gives votes to members that have caught
+//! up. The [`transport::prober`] finds out which peers are reachable.
 //!
 //! # Guarantees
 //!
 //! - A command is applied at most once for each time it was proposed. It is proposed again
-//!   only if it can never commit ([`verdicts`]).
+//!   only if it can never commit ([`proposal::verdicts`]).
 //! - An entry that `apply` gets is on disk on a quorum. Every member gets the entries in the same
 //!   order.
 //! - `purged ≤ snapshot ≤ applied ≤ committed ≤ last`. `purged` never passes the index that the
 //!   application calls durable.
-//! - A member whose log may have lost entries does not vote as if it had never had them ([`doubt`]).
+//! - A member whose log may have lost entries does not vote as if it had never had them
+//!   ([`election::doubt`]).
 //! - A fault of the state machine or of the log stops the node. [`Status::fault`] holds the reason.
 //!
 //! # Terms
@@ -48,7 +49,7 @@
 //! inside.
 //!
 //! openraft does the consensus. Its types do not leave this crate, because they change with every
-//! release. [`type_config`] names them all.
+//! release. [`adapter::type_config`] names them all.
 //!
 //! # Not included
 //!
@@ -58,76 +59,50 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![allow(rustdoc::private_intra_doc_links)] // Contributors read this page, too.
 
-mod apply;
-mod ballot;
-mod batcher;
-mod change;
-mod commands;
-mod config;
+mod adapter;
 mod context;
 pub mod disk;
-mod doubt;
+mod election;
 mod error;
 mod events;
-mod failover;
-mod force;
-mod forwarded;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
-mod in_flight;
-mod leadership;
 mod limits;
 mod log_store;
 pub mod longest_turn;
 mod membership;
-mod network;
 mod node;
 mod options;
-mod pace;
-mod peer_service;
 mod planted;
-mod prober;
-mod promoter;
-mod purge;
-mod quorum;
-mod reachability;
-mod read_index;
+mod proposal;
+mod read;
 pub mod repair;
-mod rounds;
-mod runtime;
-mod seed;
-mod sender_check;
 mod snapshot;
-mod stall;
 mod state_machine;
 mod status;
 pub mod ticks;
-mod transfer;
 mod transport;
-mod type_config;
-mod verdicts;
-mod vote_pause;
 pub mod wal;
 mod watcher;
 
-pub use apply::let_others_run;
-pub use change::{Basis, Change};
-pub use commands::{CommandIter, Commands};
 pub use error::{Error, Result};
 pub use events::{Events, NoEvents};
+pub use log_store::seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
 pub use membership::Member;
+pub use membership::change::{Basis, Change};
 pub use node::Node;
 pub use options::{IsRemoved, OnFailed, Options, ProposeFailure};
-pub use peer_service::PeerService;
 #[cfg(feature = "sim")]
 pub use planted::Bug;
-pub use seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
-pub use sender_check::SenderCheck;
+pub use proposal::apply::let_others_run;
+pub use proposal::commands::{CommandIter, Commands};
 pub use state_machine::{
     Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine,
 };
 pub use status::{Damage, Role, Status};
 pub use transport::identity::SENDER_HEADER;
+pub use transport::peer_service::PeerService;
+pub use transport::sender_check::SenderCheck;
 pub use transport::{
     Connection, Dialer, Dialing, Hints, PeerHandle, PlainDialer, lookup, was_not_sent,
 };

@@ -71,7 +71,7 @@ impl Limits {
     }
 
     /// A follower that has heard nothing from the leader for this long asks the others to
-    /// [fail over](crate::failover). Until then it agrees to no other candidate.
+    /// [fail over](crate::election::failover). Until then it agrees to no other candidate.
     pub(crate) fn failover(self, round_trip: Duration) -> Duration {
         self.election * 5 / 4 + round_trip.min(self.round_trip_max())
     }
@@ -82,8 +82,8 @@ impl Limits {
         self.failover(round_trip) + self.election * 2 / 5
     }
 
-    /// Limit for the [verdict](crate::verdicts) on a batch whose leader is deposed. It leaves time for an
-    /// election that must be repeated.
+    /// Limit for the [verdict](crate::proposal::verdicts) on a batch whose leader is deposed. It leaves time
+    /// for an election that must be repeated.
     pub(crate) fn verdict(self) -> Duration {
         self.election * 2
     }

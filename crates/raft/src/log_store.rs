@@ -4,6 +4,9 @@
 //! back after the sync. Only votes are waited for. Truncations and purges are queued in the same
 //! file, so anything acknowledged after them is also behind them on disk.
 
+pub(crate) mod purge;
+pub(crate) mod seed;
+
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
@@ -22,14 +25,14 @@ use openraft::storage::{
 };
 use prost::Message;
 
-use crate::commands::Commands;
-use crate::doubt::copy::MembershipCopy;
-use crate::error::Error;
-use crate::transport::codec::{membership_in, membership_out};
-use crate::type_config::{
+use crate::adapter::type_config::{
     Entry, EntryPayload, LeaderId, LogId, StoredMembership, TypeConfig, Vote, log_id,
 };
-use crate::vote_pause::VotePause;
+use crate::election::doubt::copy::MembershipCopy;
+use crate::election::vote_pause::VotePause;
+use crate::error::Error;
+use crate::proposal::commands::Commands;
+use crate::transport::codec::{membership_in, membership_out};
 use crate::wal::{self, EntryPlace, Wal};
 
 /// Kinds of entries in the log's files.
@@ -155,7 +158,7 @@ impl LogStore {
         ))
     }
 
-    /// Returns the doubt about the log's end; see [`crate::doubt`].
+    /// Returns the doubt about the log's end; see [`crate::election::doubt`].
     pub(crate) fn doubt(&self) -> Option<wal::Doubt> {
         self.wal.doubt()
     }

@@ -4,7 +4,11 @@
 //! openraft lists it as a learner until it has caught up, so a cluster of one keeps working while its second
 //! member starts. The member list shows it as a voter from the entry that added it.
 
-use crate::type_config::{Membership, PeerNode};
+pub(crate) mod change;
+pub(crate) mod force;
+pub(crate) mod promoter;
+
+use crate::adapter::type_config::{Membership, PeerNode};
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

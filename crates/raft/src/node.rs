@@ -18,23 +18,24 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::apply::{Applier, Progress};
-use crate::batcher::{Batcher, Proposer, Queue};
-use crate::change::{self, Basis, Change};
-use crate::config::config;
+use crate::adapter::config::config;
+use crate::adapter::network::NetworkFactory;
+use crate::adapter::type_config::{EntryPayload, Membership, PeerNode, log_id};
 use crate::context::{NodeContext, Raft};
+use crate::election::failover::{self, Failover};
+use crate::election::{doubt, reachability, stall, transfer};
 use crate::error::{Error, Result};
-use crate::failover::{self, Failover};
 use crate::limits::Limits;
 use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
-use crate::network::NetworkFactory;
+use crate::membership::change::{self, Basis, Change};
+use crate::membership::{force, promoter};
 use crate::options::Options;
-use crate::peer_service::PeerService;
-use crate::read_index::{self, ReadIndex};
+use crate::proposal::apply::{Applier, Progress};
+use crate::proposal::batcher::{Batcher, Proposer, Queue};
+use crate::read::read_index::{self, ReadIndex};
+use crate::read::rounds::Rounds;
 use crate::repair::Supplies;
-use crate::rounds::Rounds;
-use crate::sender_check::SenderCheck;
 use crate::snapshot::Receiver;
 use crate::state_machine::{SnapshotSource, StateMachine};
 use crate::status::Status;
@@ -43,8 +44,10 @@ use crate::transport::client::Peers;
 use crate::transport::codec::{AppliedState, decode_position};
 use crate::transport::contact::Contact;
 use crate::transport::identity::{Identity, LogLimit};
-use crate::type_config::{EntryPayload, Membership, PeerNode, log_id};
-use crate::{doubt, force, prober, promoter, reachability, stall, ticks, transfer, wal, watcher};
+use crate::transport::peer_service::PeerService;
+use crate::transport::prober;
+use crate::transport::sender_check::SenderCheck;
+use crate::{ticks, wal, watcher};
 
 /// A running member of the cluster. Cheap to clone; all clones are the same node.
 ///

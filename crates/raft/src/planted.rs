@@ -4,7 +4,7 @@
 
 use std::sync::OnceLock;
 
-/// A wrong [verdict](crate::verdicts). Each makes a member propose a committed batch again.
+/// A wrong [verdict](crate::proposal::verdicts). Each makes a member propose a committed batch again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     /// A member overlooks its batch among the applied entries, so the next term calls it lost.

@@ -11,13 +11,14 @@
 
 pub(crate) mod feed;
 pub(crate) mod intake;
+pub(crate) mod pace;
 mod receive;
 mod send;
 
 use std::time::Duration;
 
+use crate::adapter::type_config::{CommittedLeaderId, PeerNode};
 use crate::state_machine::{Loaded, SnapshotSource};
-use crate::type_config::{CommittedLeaderId, PeerNode};
 pub(crate) use receive::Receiver;
 pub(crate) use send::send;
 

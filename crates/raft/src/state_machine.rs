@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::commands::Commands;
 use crate::membership::Member;
+use crate::proposal::commands::Commands;
 
 /// The replicated application. It applies committed entries, and exports and imports whole
 /// snapshots.

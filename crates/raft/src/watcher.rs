@@ -1,4 +1,4 @@
-//! Publishes a node's status, and has its log [purged](crate::purge).
+//! Publishes a node's status, and has its log [purged](crate::log_store::purge).
 //!
 //! openraft reports changes of leadership and membership at once. Everything else is read at
 //! intervals, so that writing an entry does not wake this task.
@@ -12,12 +12,12 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
+use crate::adapter::type_config::TypeConfig;
 use crate::context::NodeContext;
+use crate::log_store::purge;
 use crate::membership;
-use crate::purge;
 use crate::status::{Damage, Role, Status};
 use crate::ticks::ticks;
-use crate::type_config::TypeConfig;
 
 /// Longest interval between two checks.
 const TICK: Duration = Duration::from_millis(100);
@@ -100,7 +100,8 @@ fn stopped(context: &NodeContext) {
 pub(crate) fn current(context: &NodeContext) -> Status {
     let receiver = context.raft().metrics();
     let metrics: &RaftMetrics<TypeConfig> = &receiver.borrow_watched();
-    let index = |log_id: Option<crate::type_config::LogId>| log_id.map_or(0, |id| id.index);
+    let index =
+        |log_id: Option<crate::adapter::type_config::LogId>| log_id.map_or(0, |id| id.index);
     let (voters, learners) = membership::split(metrics.membership_config.membership());
     let leader = metrics
         .current_leader

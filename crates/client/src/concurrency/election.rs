@@ -13,8 +13,8 @@ use super::place::{Leaving, QueuedKey, never};
 use super::session::Session;
 use super::wait;
 use crate::error::{Error, Result};
-use crate::kv::{GetResponse, copied};
-use crate::txn::Compare;
+use crate::services::kv::{GetResponse, copied};
+use crate::services::txn::Compare;
 
 /// A candidate in the election with a name. Several candidates can share a session.
 ///

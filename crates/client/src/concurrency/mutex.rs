@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::ResponseHeader;
 use super::place::{Leaving, QueuedKey, never};
 use super::session::Session;
 use crate::error::{Error, Result};
-use crate::txn::Compare;
+use crate::services::txn::Compare;
 
 /// An owner of the lock with a name. Several owners can share a session.
 ///

@@ -10,7 +10,7 @@ use kvd_api::pb::mvccpb::event::EventType;
 use super::wait;
 use crate::client::Client;
 use crate::error::Result;
-use crate::kv::GetResponse;
+use crate::services::kv::GetResponse;
 use crate::watch::{Watch, WatchOptions};
 
 /// Follows the values that the leaders of an election announce, in order. Values of earlier leaders

@@ -24,9 +24,9 @@ use super::session::{Claim, Session, until_over};
 use super::wait;
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::kv::{DeleteOptions, GetOptions, PutOptions};
 use crate::pause::jittered;
-use crate::txn::{Compare, Op, Txn};
+use crate::services::kv::{DeleteOptions, GetOptions, PutOptions};
+use crate::services::txn::{Compare, Op, Txn};
 use crate::watch::WatchOptions;
 
 /// First and longest pause before the deletion of a key is tried again.

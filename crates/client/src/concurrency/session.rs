@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::lease;
+use crate::services::lease;
 
 /// A lease that is renewed in the background. Clones share it, as do the locks and elections made
 /// with it. When the last of them is dropped, the renewal stops and the lease expires.

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::error::Result;
-use crate::kv::GetOptions;
 use crate::pause::jittered;
+use crate::services::kv::GetOptions;
 use crate::watch::WatchOptions;
 use crate::{SortOrder, SortTarget};
 

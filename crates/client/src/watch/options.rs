@@ -3,7 +3,7 @@
 use kvd_api::pb::etcdserverpb::WatchCreateRequest;
 use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 
-use crate::kv::{Span, copied};
+use crate::services::kv::{Span, copied};
 
 /// Options of a watch. The default delivers the future changes of one key.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -21,7 +21,7 @@ use crate::call::{self, Replies};
 use crate::error::{self, Error};
 use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::member::Member;
-use crate::transcoder::Transcoder;
+use crate::v3::transcoder::Transcoder;
 
 /// Number of tokens at which the cache is emptied.
 const TOKENS_MAX: usize = 4096;

@@ -28,7 +28,7 @@ use super::query::{Query, bad_value};
 use super::read::{RANGE, pair_json};
 use super::session::Session;
 use crate::call::Replies;
-use crate::transcoder::{LONG_BYTES, Transcoder};
+use crate::v3::transcoder::{LONG_BYTES, Transcoder};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// Longest silence. Proxies close connections that are idle for a minute.

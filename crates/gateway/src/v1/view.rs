@@ -16,8 +16,8 @@ use serde_json::json;
 use crate::call::{self, Stage};
 use crate::error::{Error, JSON, Result};
 use crate::login::STATUS;
-use crate::transcoder::{VALUE_BYTES, run_long};
 use crate::v3::Gateway;
+use crate::v3::transcoder::{VALUE_BYTES, run_long};
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -23,7 +23,7 @@ use super::{Api, V2Watching, guard, json};
 use crate::call::{Reserved, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
-use crate::transcoder::{COPIES, LONG_BYTES, SHORT_BYTES, run_long};
+use crate::v3::transcoder::{COPIES, LONG_BYTES, SHORT_BYTES, run_long};
 
 const PREFIX: &str = "/v2/keys";
 const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");

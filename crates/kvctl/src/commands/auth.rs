@@ -15,7 +15,7 @@ use crate::args::{
 use crate::failure::{Failure, Outcome};
 use crate::print::{Done, Streams};
 
-pub(super) async fn auth(
+pub(crate) async fn auth(
     globals: &Globals,
     command: &AuthCommand,
     to: &mut Streams<'_>,
@@ -61,7 +61,7 @@ async fn enable(client: &Client) -> Result<(), Error> {
     }
 }
 
-pub(super) async fn user(
+pub(crate) async fn user(
     globals: &Globals,
     command: &UserCommand,
     to: &mut Streams<'_>,
@@ -162,7 +162,7 @@ async fn user_passwd(globals: &Globals, args: &UserPasswdArgs, to: &mut Streams<
         .done(to, &Done::new("Password updated", answer.header))
 }
 
-pub(super) async fn role(
+pub(crate) async fn role(
     globals: &Globals,
     command: &RoleCommand,
     to: &mut Streams<'_>,

@@ -23,7 +23,7 @@ const DAYS_MAX: u32 = 3650;
 /// The hosts that every member has, for a client on its machine and for a forwarded port.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-pub(super) fn run(command: &CertsCommand, to: &mut Streams<'_>) -> Outcome {
+pub(crate) fn run(command: &CertsCommand, to: &mut Streams<'_>) -> Outcome {
     match command {
         CertsCommand::Member(args) => member(&args.certs, &args.common_name, to),
         CertsCommand::User(args) => user(args, to),

@@ -54,7 +54,7 @@ impl Load {
     }
 }
 
-pub(super) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_>) -> Outcome {
     let load = Load::named(&args.load)?;
     let session = Session::open(globals, to).await?;
     let first = session.client.clone();
@@ -142,7 +142,7 @@ async fn run(clients: Vec<Client>, load: Load, prefix: &str) -> Figures {
     figures
 }
 
-pub(super) fn bar_style() -> ProgressStyle {
+pub(crate) fn bar_style() -> ProgressStyle {
     // A template that does not parse changes the look alone.
     ProgressStyle::with_template("{pos} / {len} [{bar:40}] {percent}% {elapsed}")
         .unwrap_or_else(|_| ProgressStyle::default_bar())
@@ -197,7 +197,7 @@ async fn pace(keys: mpsc::Sender<Vec<u8>>, load: Load, prefix: &str, bar: &Progr
 }
 
 /// Makes a key whose first bytes after the prefix are random.
-pub(super) fn random_key(prefix: &str, bytes: usize) -> Vec<u8> {
+pub(crate) fn random_key(prefix: &str, bytes: usize) -> Vec<u8> {
     let mut key = prefix.as_bytes().to_vec();
     let start = key.len();
     key.resize(start + bytes, 0);
@@ -232,7 +232,7 @@ async fn clean_up(client: &Client, args: &PerfArgs, to: &mut Streams<'_>) -> Out
 }
 
 /// Compacts the history up to `revision`, and waits until it is gone from the disk.
-pub(super) async fn compact(client: &Client, revision: i64, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn compact(client: &Client, revision: i64, to: &mut Streams<'_>) -> Outcome {
     writeln!(to.out, "Compacting with revision {revision}")?;
     let client = client.with_timeout(CLEANUP_TIMEOUT);
     client.compact(revision, true).await?;
@@ -240,7 +240,7 @@ pub(super) async fn compact(client: &Client, revision: i64, to: &mut Streams<'_>
     Ok(())
 }
 
-pub(super) async fn defragment(client: &Client, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn defragment(client: &Client, to: &mut Streams<'_>) -> Outcome {
     let client = client.with_timeout(CLEANUP_TIMEOUT);
     for endpoint in client.endpoints() {
         let quoted = quote(endpoint.as_bytes());

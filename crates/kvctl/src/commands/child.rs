@@ -14,14 +14,14 @@ use crate::go_text::quote::quote;
 
 /// The reason why a command failed, in the words of Go's `os/exec`.
 #[derive(Debug)]
-pub(super) struct ChildError {
-    pub(super) text: String,
+pub(crate) struct ChildError {
+    pub(crate) text: String,
     /// The exit code for kvctl itself.
-    pub(super) code: u8,
+    pub(crate) code: u8,
 }
 
 /// Makes a command that shares stdout and stderr with kvctl.
-pub(super) fn command(words: &[OsString]) -> Command {
+pub(crate) fn command(words: &[OsString]) -> Command {
     let (program, args) = match words {
         [program, args @ ..] => (program.clone(), args),
         [] => (OsString::new(), &[][..]),
@@ -32,12 +32,12 @@ pub(super) fn command(words: &[OsString]) -> Command {
     command
 }
 
-pub(super) async fn run(mut command: Command, words: &[OsString]) -> Result<(), ChildError> {
+pub(crate) async fn run(mut command: Command, words: &[OsString]) -> Result<(), ChildError> {
     check_status(command.status().await, words)
 }
 
 /// Turns the end of a command into a result.
-pub(super) fn check_status(
+pub(crate) fn check_status(
     status: io::Result<ExitStatus>,
     words: &[OsString],
 ) -> Result<(), ChildError> {
@@ -104,20 +104,20 @@ fn signal_name(number: i32) -> String {
 
 /// A request to end kvctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum EndSignal {
+pub(crate) enum EndSignal {
     /// Ctrl-C. The terminal sends it to the child as well.
     Interrupt,
     Terminate,
 }
 
 /// Catches SIGINT and SIGTERM from the time it is made.
-pub(super) struct Signals {
+pub(crate) struct Signals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
 }
 
 impl Signals {
-    pub(super) fn new() -> Result<Self, Failure> {
+    pub(crate) fn new() -> Result<Self, Failure> {
         let listen = |kind| {
             signal(kind).map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))
         };
@@ -127,7 +127,7 @@ impl Signals {
         })
     }
 
-    pub(super) async fn next(&mut self) -> EndSignal {
+    pub(crate) async fn next(&mut self) -> EndSignal {
         tokio::select! {
             _ = self.interrupt.recv() => EndSignal::Interrupt,
             _ = self.terminate.recv() => EndSignal::Terminate,

@@ -24,7 +24,7 @@ const SOURCES: Sources = Sources {
     leases: |globals, _| ask(globals, leases),
 };
 
-pub(super) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
+pub(crate) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
     let [shell] = words else {
         let message = format!("accepts 1 arg(s), received {}", words.len());
         return Err(Failure::error(message).with_details(usage()));

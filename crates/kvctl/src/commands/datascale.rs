@@ -43,7 +43,7 @@ impl Scale {
     }
 }
 
-pub(super) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Streams<'_>) -> Outcome {
     let scale = Scale::named(&args.load)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;

@@ -10,8 +10,8 @@ use kvd_client::{Client, Error};
 use kvd_health::Presence;
 use tokio::task::JoinSet;
 
+use super::cluster::roster::{self, Contact};
 use super::daily::Metrics;
-use super::roster::{self, Contact};
 use super::session::anonymous;
 use crate::args::Globals;
 use crate::failure::{Diagnosis, Failure, Outcome};
@@ -26,7 +26,7 @@ const AFTER: Duration = Duration::from_millis(700);
 
 /// Refuses endpoints of different clusters, because a command would reach any of them. Endpoints that
 /// do not answer in time are not compared.
-pub(super) async fn one_cluster(globals: &Globals) -> Outcome {
+pub(crate) async fn one_cluster(globals: &Globals) -> Outcome {
     let endpoints = globals.endpoints();
     if endpoints.len() < 2 || globals.discovery().is_some() {
         return Ok(());
@@ -54,7 +54,7 @@ pub(super) async fn one_cluster(globals: &Globals) -> Outcome {
 }
 
 /// Explains a failure by the state of the endpoints. Returns nothing if the reason is not known.
-pub(super) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
+pub(crate) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
     let Some(client) = anonymous(globals, AFTER) else {
         return String::new();
     };

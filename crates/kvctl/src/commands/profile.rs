@@ -7,7 +7,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 use crate::profiles::Profiles;
 
-pub(super) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome {
+pub(crate) fn profile(command: &ProfileCommand, to: &mut Streams<'_>) -> Outcome {
     let mut profiles = Profiles::load()?;
     match command {
         ProfileCommand::Add(args) => {

@@ -11,7 +11,7 @@ const TICK: Duration = Duration::from_millis(100);
 const QUICK: Duration = Duration::from_millis(300);
 
 /// Shows how many of `total` bytes are done.
-pub(super) fn of_bytes(total: u64) -> ProgressBar {
+pub(crate) fn of_bytes(total: u64) -> ProgressBar {
     styled(
         ProgressBar::new(total),
         "{bytes} / {total_bytes} [{bar:40}] {percent}% {bytes_per_sec}",
@@ -19,17 +19,17 @@ pub(super) fn of_bytes(total: u64) -> ProgressBar {
 }
 
 /// Shows how many keys are done.
-pub(super) fn of_keys() -> ProgressBar {
+pub(crate) fn of_keys() -> ProgressBar {
     spinner("{spinner} {human_pos} keys, {elapsed}")
 }
 
 /// Shows for how long something is under way.
-pub(super) fn busy(what: String) -> ProgressBar {
+pub(crate) fn busy(what: String) -> ProgressBar {
     spinner("{spinner} {msg} {elapsed}").with_message(what)
 }
 
 /// Shows for how long `work` is under way, if it takes long. It must print nothing.
-pub(super) async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
+pub(crate) async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Ok(done) = timeout(QUICK, &mut work).await {
         return done;

@@ -44,7 +44,7 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
 }
 
 /// Asks twice for a new password, which must not be empty.
-pub(super) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
+pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
     let explain = |failure: Failure| {
         let message = format!("failed to ask password: {}", failure.message);
         match failure.code {
@@ -67,7 +67,7 @@ pub(super) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<Str
 }
 
 /// Returns the first word of standard input; empty if there is none.
-pub(super) fn password_from_stdin() -> String {
+pub(crate) fn password_from_stdin() -> String {
     let mut line = String::new();
     // As in etcdctl, input that cannot be read counts as empty.
     drop(io::stdin().lock().read_line(&mut line));
@@ -119,7 +119,7 @@ impl Drop for Hidden {
 }
 
 /// Splits `name:password`.
-pub(super) fn split(user: &str) -> (&str, Option<&str>) {
+pub(crate) fn split(user: &str) -> (&str, Option<&str>) {
     match user.split_once(':') {
         Some((name, password)) => (name, Some(password)),
         None => (user, None),
@@ -127,7 +127,7 @@ pub(super) fn split(user: &str) -> (&str, Option<&str>) {
 }
 
 /// Returns exactly `N` words. The error has the text `otherwise`.
-pub(super) fn count<const N: usize>(
+pub(crate) fn count<const N: usize>(
     words: &[std::ffi::OsString],
     otherwise: &str,
 ) -> Result<[String; N], Failure> {
@@ -139,6 +139,6 @@ pub(super) fn count<const N: usize>(
 }
 
 /// Refuses any words; see [`count`].
-pub(super) fn none(words: &[std::ffi::OsString], otherwise: &str) -> Outcome {
+pub(crate) fn none(words: &[std::ffi::OsString], otherwise: &str) -> Outcome {
     count::<0>(words, otherwise).map(drop)
 }

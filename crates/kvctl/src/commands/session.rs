@@ -11,15 +11,15 @@ use crate::args::{Files, Globals, MirrorArgs, command, variable};
 use crate::failure::Failure;
 use crate::print::{Printer, Streams, printer};
 
-pub(super) struct Session {
-    pub(super) client: Client,
-    pub(super) printer: Box<dyn Printer>,
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    pub(crate) printer: Box<dyn Printer>,
     identity: Identity,
     tls: Option<TlsOptions>,
 }
 
 impl Session {
-    pub(super) async fn open(globals: &Globals, to: &mut Streams<'_>) -> Result<Self, Failure> {
+    pub(crate) async fn open(globals: &Globals, to: &mut Streams<'_>) -> Result<Self, Failure> {
         let tls = globals.tls()?;
         if globals.debug {
             debug(globals, to)?;
@@ -42,18 +42,18 @@ impl Session {
         })
     }
 
-    pub(super) fn endpoints(&self) -> Vec<String> {
+    pub(crate) fn endpoints(&self) -> Vec<String> {
         self.client.endpoints().map(str::to_owned).collect()
     }
 
     /// Returns a client for requests that may take long. Their only limit is a given `--command-timeout`.
-    pub(super) fn without_default_timeout(&self, globals: &Globals) -> Client {
+    pub(crate) fn without_default_timeout(&self, globals: &Globals) -> Client {
         let limit = globals.given_command_timeout();
         self.client.with_timeout(limit.unwrap_or(NO_LIMIT))
     }
 
     /// Makes a client with connections of its own.
-    pub(super) fn another(
+    pub(crate) fn another(
         &self,
         globals: &Globals,
         endpoints: Vec<String>,
@@ -63,7 +63,7 @@ impl Session {
 }
 
 /// The user, or the token, that a client logs in with.
-pub(super) enum Identity {
+pub(crate) enum Identity {
     Anonymous,
     User { name: String, password: String },
     Token(String),
@@ -82,7 +82,7 @@ impl Identity {
     }
 
     /// Logs in as `user`, which is a name if there is a `password`, else `name` or `name:password`.
-    pub(super) async fn user(
+    pub(crate) async fn user(
         user: &str,
         password: Option<&str>,
         prompt: &str,
@@ -118,7 +118,7 @@ const NO_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Makes a client that gives up after `patience`, for questions beside a command. Returns `None` if
 /// the flags are wrong, or if a password would have to be asked for.
-pub(super) fn without_questions(globals: &Globals, patience: Duration) -> Option<Client> {
+pub(crate) fn without_questions(globals: &Globals, patience: Duration) -> Option<Client> {
     let identity = match (globals.auth_jwt_token(), globals.user()) {
         (Some(token), _) => Identity::Token(token.to_owned()),
         (None, None) => Identity::Anonymous,
@@ -129,7 +129,7 @@ pub(super) fn without_questions(globals: &Globals, patience: Duration) -> Option
 
 /// Makes a client that is not logged in and gives up after `patience`. Returns `None` if the flags are
 /// wrong.
-pub(super) fn anonymous(globals: &Globals, patience: Duration) -> Option<Client> {
+pub(crate) fn anonymous(globals: &Globals, patience: Duration) -> Option<Client> {
     quick(globals, patience, &Identity::Anonymous)
 }
 
@@ -141,7 +141,7 @@ fn quick(globals: &Globals, patience: Duration, identity: &Identity) -> Option<C
 }
 
 /// Makes a client with connections of its own.
-pub(super) fn client(
+pub(crate) fn client(
     globals: &Globals,
     endpoints: Vec<String>,
     identity: &Identity,
@@ -177,7 +177,7 @@ pub(super) fn client(
 }
 
 /// Makes the client for make-mirror's destination.
-pub(super) async fn destination(
+pub(crate) async fn destination(
     globals: &Globals,
     args: &MirrorArgs,
     endpoint: String,
@@ -201,7 +201,7 @@ pub(super) async fn destination(
 }
 
 /// Reads the JSON of a member's report.
-pub(super) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+pub(crate) fn read_report<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_json::from_str(text)
         .map_err(|error| Failure::error(format!("the answer cannot be read: {error}")))
 }

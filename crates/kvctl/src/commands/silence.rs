@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// A time without a server.
 #[derive(Default)]
-pub(super) struct Outage {
+pub(crate) struct Outage {
     since: Option<Instant>,
     reason: String,
     is_told: bool,
@@ -18,12 +18,12 @@ impl Outage {
     /// Time after which a silence is told. Most are shorter, such as a change of leader.
     const LONG: Duration = Duration::from_secs(2);
 
-    pub(super) fn begins(&mut self, reason: impl ToString) {
+    pub(crate) fn begins(&mut self, reason: impl ToString) {
         self.since.get_or_insert_with(Instant::now);
         self.reason = reason.to_string();
     }
 
-    pub(super) fn ends(&mut self) {
+    pub(crate) fn ends(&mut self) {
         if self.is_told {
             notify("Connected: no change was missed.");
         }
@@ -31,7 +31,7 @@ impl Outage {
     }
 
     /// Waits for `request`, and tells a silence that lasts long during it.
-    pub(super) async fn during<T>(&mut self, request: impl Future<Output = T>) -> T {
+    pub(crate) async fn during<T>(&mut self, request: impl Future<Output = T>) -> T {
         let mut request = pin!(request);
         loop {
             tokio::select! {
@@ -42,7 +42,7 @@ impl Outage {
     }
 
     /// Waits until a silence has lasted long, and tells the reason once. Safe to cancel.
-    pub(super) async fn tell(&mut self) {
+    pub(crate) async fn tell(&mut self) {
         match self.since {
             Some(since) if !self.is_told => {
                 sleep_until(since + Self::LONG).await;
@@ -55,7 +55,7 @@ impl Outage {
 }
 
 /// Writes a line to standard error.
-pub(super) fn notify(line: &str) {
+pub(crate) fn notify(line: &str) {
     // Without standard error nobody reads it.
     drop(writeln!(io::stderr(), "{line}"));
 }

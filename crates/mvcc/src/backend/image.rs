@@ -10,9 +10,9 @@ use super::guarded::Guarded;
 use super::memory::Memory;
 use super::redb::{FILE, Redb};
 use super::{Backend, Batch, each_page, read_error, schema};
-use crate::directory::{create_dir, engine_files, io_at};
 use crate::error::{Error, Result};
 use crate::options::{EngineKind, Options};
+use crate::storage::directory::{create_dir, engine_files, io_at};
 
 /// The files of an engine, by their relative paths. They hold no records, so they fit into memory.
 #[derive(PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Image {
             fs::write(&path, bytes).map_err(io_at(&path))?;
         }
         let engine = super::open(options.engine, &dir, options.engine_cache_bytes)?;
-        crate::verify::read_engine(&*engine)?;
+        crate::integrity::engine_check::read_engine(&*engine)?;
         let copy = Memory::default();
         each_page(&*engine, schema::ALL_BOUNDS, |pairs| {
             let mut batch = Batch::default();

@@ -24,8 +24,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::Batch;
-use crate::digest::Digest;
 use crate::error::{Error, Result};
+use crate::integrity::local_digest::Digest;
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 

@@ -29,8 +29,8 @@ use parking_lot::{Mutex, RwLock};
 
 use super::guarded::{panic_text, panicked};
 use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
-use crate::directory::SEGMENTS;
 use crate::error::{Error, Result};
+use crate::storage::directory::SEGMENTS;
 
 /// Number of pairs in a leaf. Files with another fan-out cannot be read.
 const LEAF_FANOUT: usize = 64;

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 
 use super::{Index, KeyRange, SLICE, VisitLimits, Visited, Walk};
 use crate::error::{Error, Result};
-use crate::key_index::KeyState;
-use crate::key_tree::CountLimits;
+use crate::index::key_index::KeyState;
+use crate::index::key_tree::CountLimits;
 use crate::listing::Weight;
 use crate::revision::Revision;
 

@@ -3,9 +3,9 @@
 use super::meters::Meters;
 use super::{KeyRange, Previous, RangeEnd};
 use crate::error::{Error, Result};
-use crate::key_index::{KeyIndex, KeyState};
-use crate::key_tree::{CountLimits, Key, KeySlot, KeyTree};
-use crate::logical::key_change;
+use crate::index::key_index::{KeyIndex, KeyState};
+use crate::index::key_tree::{CountLimits, Key, KeySlot, KeyTree};
+use crate::integrity::logical_digest::key_change;
 use crate::revision::Revision;
 
 /// The index's content.

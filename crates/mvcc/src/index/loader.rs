@@ -1,9 +1,9 @@
 //! Builds the content of an index from changes that arrive in order of key, and then of revision.
 
 use super::IndexContent;
-use crate::key_index::{KeyIndex, KeyState};
-use crate::key_tree::{Key, TreeLoader};
-use crate::logical::key_change;
+use crate::index::key_index::{KeyIndex, KeyState};
+use crate::index::key_tree::{Key, TreeLoader};
+use crate::integrity::logical_digest::key_change;
 use crate::revision::Revision;
 
 /// An index under construction.

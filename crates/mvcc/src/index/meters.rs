@@ -1,4 +1,4 @@
-//! Meters keep the [usage](crate::usage) of prefixes while keys change.
+//! Meters keep the [usage](crate::index::usage) of prefixes while keys change.
 //!
 //! A new meter counts the keys of its prefix in slices, and writes go on between them. It follows the changes
 //! of the keys that it has counted. It finds the changes of the other keys when it reaches them.
@@ -10,9 +10,9 @@ use bytes::Bytes;
 use kvd_api::folders::prefix_end;
 
 use super::{Index, IndexContent, KeyRange, Previous, SLICE};
-use crate::key_index::KeyIndex;
-use crate::key_tree::Key;
-use crate::usage::Usage;
+use crate::index::key_index::KeyIndex;
+use crate::index::key_tree::Key;
+use crate::index::usage::Usage;
 
 /// The meters by prefix.
 #[derive(Debug, Default)]

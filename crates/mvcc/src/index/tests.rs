@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::records::tests::seed;
+use crate::storage::records::tests::seed;
 
 /// An index with `keys` keys of revision 2, of which the first one changes in revision 3.
 fn index(keys: usize) -> Index {

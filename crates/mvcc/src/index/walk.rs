@@ -1,8 +1,8 @@
 //! Passes the first keys of a range to a caller and counts the rest, one slice at a time.
 
 use super::{IndexContent, KeyRange, VisitLimits};
-use crate::key_index::KeyState;
-use crate::key_tree::{CountLimits, Key};
+use crate::index::key_index::KeyState;
+use crate::index::key_tree::{CountLimits, Key};
 use crate::revision::Revision;
 
 /// Inclusive bounds for the revisions of pairs. 0 means no bound.

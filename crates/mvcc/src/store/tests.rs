@@ -13,10 +13,10 @@ use prost::Message;
 use tempfile::TempDir;
 
 use super::*;
+use crate::index::restore::{build_index, resume};
 use crate::jobs::{FINISHED, Job, SCHEDULED, encode_revision};
 use crate::open;
 use crate::options::{CompactionStep, EngineKind, Options};
-use crate::restore::{build_index, resume};
 use crate::write::{WriteTxn, Writer};
 
 const DEADLINE: Duration = Duration::from_secs(30);

@@ -9,13 +9,13 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt;
 
 use super::*;
+use crate::adapter::type_config::{Membership, SnapshotMeta, StoredMembership};
 use crate::disk::{Fault, FaultPoint, SimDisk};
-use crate::type_config::{Membership, SnapshotMeta, StoredMembership};
 
 type Snapshot = openraft::storage::Snapshot<
-    crate::type_config::CommittedLeaderId,
+    crate::adapter::type_config::CommittedLeaderId,
     u64,
-    crate::type_config::PeerNode,
+    crate::adapter::type_config::PeerNode,
     (),
 >;
 
@@ -148,7 +148,7 @@ async fn append(store: &mut LogStore, entries: Vec<Entry>) -> io::Result<()> {
 async fn every_kind_of_entry_and_the_vote_survive_a_restart() {
     let disk = SimDisk::new();
     let mut store = LogStore::open(options(&disk)).expect("a fresh log");
-    let node = crate::type_config::PeerNode {
+    let node = crate::adapter::type_config::PeerNode {
         name: "a".into(),
         peer_urls: vec!["http://a:2380".into(), "http://b:2380".into()],
         learner: false,

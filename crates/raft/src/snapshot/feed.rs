@@ -9,7 +9,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::Status;
 
-use crate::pace::Pace;
+use crate::snapshot::pace::Pace;
 use crate::state_machine::{Fault, SnapshotSource};
 use crate::transport::client::Peer;
 

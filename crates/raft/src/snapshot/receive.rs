@@ -21,13 +21,13 @@ use tonic::{Status, Streaming};
 
 use super::intake::{Intake, room_for};
 use super::{RESUME_WAIT, Snapshot, SnapshotData};
+use crate::adapter::type_config::{SnapshotMeta, Vote};
 use crate::context::NodeContext;
 use crate::error::Error;
 use crate::options::Options;
-use crate::pace::Pace;
+use crate::snapshot::pace::Pace;
 use crate::state_machine::{Fault, Loaded, Loader, Position};
 use crate::transport::codec::{self, PositionEncoder};
-use crate::type_config::{SnapshotMeta, Vote};
 
 /// File name extension of the snapshots that older versions receive.
 const PART: &str = "part";

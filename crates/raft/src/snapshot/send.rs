@@ -16,12 +16,12 @@ use tonic::{Code, Status};
 
 use super::feed::{Feed, cancellation};
 use super::{RESUME_WAIT, Snapshot, SnapshotData};
+use crate::adapter::type_config::{TypeConfig, Vote};
 use crate::limits::Purpose;
 use crate::state_machine::Fault;
 use crate::transport::client::{Peer, unreachable};
 use crate::transport::codec;
 use crate::transport::transfers::Transfer;
-use crate::type_config::{TypeConfig, Vote};
 
 /// Time before each question for the offset.
 const RESUME_PAUSE: Duration = Duration::from_millis(200);

@@ -36,8 +36,8 @@ use tonic::{Status, Streaming};
 use super::client::{Peer, unreachable};
 use super::codec;
 use super::notices::Notices;
+use crate::adapter::type_config::{LogId, TypeConfig};
 use crate::limits::Purpose;
-use crate::type_config::{LogId, TypeConfig};
 
 /// Maximum number of requests in flight on a link.
 const REQUESTS_MAX: usize = 128;

@@ -26,9 +26,9 @@ use super::questions::Questions;
 use super::resolve::Dialer;
 use super::round_trip::{RoundTripChange, RoundTrips};
 use super::transfers::Transfers;
+use crate::adapter::type_config::{PeerNode, TypeConfig};
 use crate::events::Events;
 use crate::limits::{Limits, Purpose};
-use crate::type_config::{PeerNode, TypeConfig};
 
 /// All members that this member has talked to.
 pub(crate) struct Peers {

@@ -12,11 +12,11 @@ use openraft::raft::{
 use openraft::vote::RaftLeaderId;
 use prost::Message;
 
-use crate::commands::Commands;
-use crate::type_config::{
+use crate::adapter::type_config::{
     Entry, EntryPayload, LeaderId, LogId, Membership, PeerNode, SnapshotMeta, StoredMembership,
     TypeConfig, Vote, log_id,
 };
+use crate::proposal::commands::Commands;
 
 /// A message with a missing or contradictory field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

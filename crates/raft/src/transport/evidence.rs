@@ -12,7 +12,7 @@
 //! one could help to elect a leader without committed entries, or vote twice in a term. So it must
 //! stop for good, and a new member takes its place.
 //!
-//! A member that is [in doubt](crate::doubt) knows of its loss, and is caught up instead.
+//! A member that is [in doubt](crate::election::doubt) knows of its loss, and is caught up instead.
 //!
 //! Evidence is kept in memory and lost when the process ends. So members whose disks are all
 //! restored together start as usual.
@@ -21,7 +21,7 @@ use kvd_api::pb::kvdpeerpb as pb;
 use parking_lot::Mutex;
 
 use super::codec;
-use crate::type_config::LogId;
+use crate::adapter::type_config::LogId;
 
 /// Evidence of the data that one peer has had on disk.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl Evidence {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::type_config::log_id;
+    use crate::adapter::type_config::log_id;
 
     #[test]
     fn only_the_newest_term_counts() {

@@ -11,9 +11,9 @@
 //! has a stream of its own ([`questions`]), and so have frequent forwarded requests ([`forwards`]).
 //!
 //! `Peer` in `proto/peer.proto` is the whole protocol. [`codec`] translates it, [`client`] and
-//! [`network`](crate::network) send requests, and [`peer_service`](crate::peer_service) answers them.
-//! Every request names the cluster, the sender and the receiver ([`identity`]), so that a member with
-//! a wrong configuration is refused.
+//! [`network`](crate::adapter::network) send requests, and [`peer_service`](crate::transport::peer_service)
+//! answers them. Every request names the cluster, the sender and the receiver ([`identity`]), so that a
+//! member with a wrong configuration is refused.
 
 /// Maximum size of a message from or to a peer. A larger entry could never be replicated, nor any
 /// entry after it. The server limits commands to far less.
@@ -31,9 +31,12 @@ mod hints;
 pub(crate) mod identity;
 pub mod lookup;
 pub(crate) mod notices;
+pub(crate) mod peer_service;
+pub(crate) mod prober;
 pub(crate) mod questions;
 pub(crate) mod resolve;
 pub(crate) mod round_trip;
+pub(crate) mod sender_check;
 pub(crate) mod transfers;
 
 pub use channel::was_not_sent;

@@ -19,8 +19,8 @@ use tonic::Status;
 
 use super::channel::Route;
 use super::codec;
-use crate::ballot::{Ballot, VoterAnswer};
-use crate::type_config::Vote;
+use crate::adapter::type_config::Vote;
+use crate::election::ballot::{Ballot, VoterAnswer};
 
 /// Maximum number of questions without an answer. A peer that owes so many is not asked again.
 const UNANSWERED_MAX: usize = 256;

@@ -6,9 +6,9 @@
 //! | Gate | Mechanism | Called by |
 //! |---|---|---|
 //! | memory for a long request | [`budget`] | `serve/incoming.rs` |
-//! | the client's rate limit | `state/rate_limits.rs` | `serve/throttle.rs` |
+//! | the client's rate limit | `state/rate_limits.rs` | `serve/rate_limits.rs` |
 //! | a turn to check a password | [`Turns`] | `state/auth/password.rs` |
-//! | memory for a long answer | [`budget`] | `services/reads.rs` |
+//! | memory for a long answer | [`budget`] | `services/answers/reads.rs` |
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
 //! | a turn to write | [`Turns`], sized by `window` | `replica/admit.rs` |
 //! | the quota of a prefix | `state/apply/quotas` | the applier |

@@ -18,9 +18,9 @@ mod operations;
 mod outgoing;
 mod peers;
 mod port;
+mod rate_limits;
 mod rpcs;
 mod streams;
-mod throttle;
 mod unary;
 
 pub use peers::peer_routes;

@@ -1,8 +1,8 @@
 //! Writes the gRPC messages of a stream of replies.
 //!
-//! Short messages that are ready together become one frame. A [long](crate::services::long) one is sent in
-//! pieces, and its stream ends if the client pauses in it while others need the memory. Large ones are
-//! compressed on another thread.
+//! Short messages that are ready together become one frame. A [long](crate::services::answers::long) one is
+//! sent in pieces, and its stream ends if the client pauses in it while others need the memory. Large ones
+//! are compressed on another thread.
 
 use std::io::Write;
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use crate::admission::ClientId;
 use crate::admission::loans::Lender;
 use crate::limits::SHORT_REQUEST_BYTES;
 use crate::replica::off_thread::in_turn;
-use crate::services::long::Answer;
+use crate::services::answers::long::Answer;
 
 /// Size from which a frame takes no more messages.
 const FRAME_BYTES: usize = 32 * 1024;

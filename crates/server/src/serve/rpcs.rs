@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::head::{On, Rpc};
 use super::{streams, unary};
+use crate::services::concurrency::{election, lock};
 use crate::services::{
-    auth, cluster, downgrade, election, health, kv, lease, lock, maintenance, operations, quota,
-    rate_limit, relay, snapshot, watch,
+    auth, cluster, downgrade, health, kv, lease, maintenance, operations, quota, rate_limit, relay,
+    snapshot, watch,
 };
 use crate::state::auth::Rule;
 use crate::telemetry::metrics::Metrics;

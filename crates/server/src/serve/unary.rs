@@ -1,7 +1,7 @@
 //! RPCs with one message each way.
 //!
-//! A short answer is encoded at once, together with its prefix. A [long](crate::services::long) one is sent
-//! in pieces. An answer is compressed if the request names a compression, as in gRPC for Go.
+//! A short answer is encoded at once, together with its prefix. A [long](crate::services::answers::long) one
+//! is sent in pieces. An answer is compressed if the request names a compression, as in gRPC for Go.
 
 use std::future::Future;
 use std::pin::pin;
@@ -27,9 +27,9 @@ use super::{incoming, operations, outgoing};
 use crate::admission::ClientId;
 use crate::admission::budget::{Share, Use};
 use crate::limits;
+use crate::services::answers::long::{Answer, Pieces};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
-use crate::services::long::{Answer, Pieces};
 use crate::telemetry::audit::{About, Describe};
 
 /// The RPC whose message may be much larger in memory than on the wire.

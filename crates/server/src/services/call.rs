@@ -16,7 +16,7 @@ use crate::admission::loans::Lender;
 use crate::error::Result;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
-use crate::replica::throttle::Bill;
+use crate::replica::rate_limiter::Bill;
 use crate::state::auth::{Caller, Credentials, Rule};
 use crate::state::rate_limits::Sender;
 use crate::telemetry::audit::{About, Pending};

@@ -22,12 +22,13 @@ use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{RangeOptions, Store};
 use prost::Message;
 
+use super::answers::layout::Layout;
+use super::answers::long::Answer;
+use super::answers::reads;
+use super::answers::reads::Effect;
 use super::call::Call;
-use super::layout::Layout;
 use super::leader_check::Replies;
-use super::long::Answer;
-use super::reads::Effect;
-use super::{header, range_stream, rate_limit, reads, validate};
+use super::{header, range_stream, rate_limit, validate};
 use crate::admission::budget::Share;
 use crate::error::{Error, Result};
 use crate::limits;

@@ -53,7 +53,7 @@ pub(crate) async fn led(member: &MemberContext) -> Result<(), WireError> {
 }
 
 /// Counts the election timeouts without a leader.
-pub(super) struct LeaderCheck {
+pub(crate) struct LeaderCheck {
     member: Arc<MemberContext>,
     ticks: Interval,
     missed: u32,
@@ -61,7 +61,7 @@ pub(super) struct LeaderCheck {
 
 impl LeaderCheck {
     /// Makes the check for a call. Returns `None` if the client does not want one.
-    pub(super) fn wanted(call: &Call) -> Option<LeaderCheck> {
+    pub(crate) fn wanted(call: &Call) -> Option<LeaderCheck> {
         call.wants_leader.then(|| LeaderCheck {
             member: Arc::clone(&call.member),
             ticks: every(call.member.config.election_timeout),
@@ -70,7 +70,7 @@ impl LeaderCheck {
     }
 
     /// Waits until there has been no leader for too long.
-    pub(super) async fn lost(mut self) {
+    pub(crate) async fn lost(mut self) {
         while self.missed < NO_LEADER_MAX {
             self.ticks.tick().await;
             self.missed = match self.member.leader() {
@@ -88,7 +88,7 @@ pub(crate) type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send
 pub(crate) type End = BoxFuture<'static, Status>;
 
 /// Returns `replies` until `check` fails, and then [`WireError::NoLeader`].
-pub(super) fn guard<T: Send + 'static>(
+pub(crate) fn guard<T: Send + 'static>(
     check: Option<LeaderCheck>,
     replies: Replies<T>,
 ) -> Replies<T> {
@@ -137,7 +137,7 @@ impl<T> Stream for Until<T> {
 }
 
 /// Ticks once in each period. The first tick comes after a whole period.
-pub(super) fn every(period: Duration) -> Interval {
+pub(crate) fn every(period: Duration) -> Interval {
     let period = period.max(Duration::from_millis(1));
     let mut ticks = interval_at(Instant::now() + period, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

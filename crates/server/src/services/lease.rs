@@ -14,10 +14,10 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 use tonic::{Code, Status};
 
+use super::answers::long::Answer;
+use super::answers::reads;
 use super::call::{Call, Requests};
 use super::leader_check::{self, LeaderCheck, Replies};
-use super::long::Answer;
-use super::reads;
 use crate::cluster::lease;
 use crate::error::{Error, Result};
 use crate::limits;

@@ -95,7 +95,7 @@ pub(crate) async fn move_leader(
 }
 
 /// Hands leadership to the member `target`.
-pub(super) async fn hand_over(member: &MemberContext, target: u64) -> Result<()> {
+pub(crate) async fn hand_over(member: &MemberContext, target: u64) -> Result<()> {
     let status = member.status();
     if !member.is_leader() {
         return Err(WireError::NotLeader.into());
@@ -124,7 +124,7 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
 }
 
 /// Returns the unused space of the store to the file system.
-pub(super) async fn defragment_store(member: &MemberContext) -> Result<()> {
+pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let metrics = &member.metrics;
     let (inflight, times) = (
         metrics.defrag_inflight.clone(),

@@ -32,7 +32,7 @@ pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
 }
 
 /// Reports the busiest names. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
-pub(super) fn busiest_names(member: &MemberContext) -> Report {
+pub(crate) fn busiest_names(member: &MemberContext) -> Report {
     let busiest = member.busiest.report();
     report(&json!({
         "seconds": busiest.covered.as_secs_f64(),

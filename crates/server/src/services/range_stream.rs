@@ -36,7 +36,7 @@ const TOO_LONG: usize = 16;
 
 /// Streams the answer to a checked `request`. Ends if the caller loses the permission to read the
 /// range.
-pub(super) fn stream(
+pub(crate) fn stream(
     member: Arc<MemberContext>,
     held: Held,
     client: ClientId,

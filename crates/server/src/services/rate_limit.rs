@@ -17,7 +17,7 @@ use super::leader_check::Replies;
 use crate::admission::ClientId;
 use crate::error::{Error, Result};
 use crate::limits::LIMIT_NAME_BYTES_MAX;
-use crate::replica::throttle::Bill;
+use crate::replica::rate_limiter::Bill;
 use crate::state::apply::Applied;
 use crate::state::rate_limits;
 
@@ -100,7 +100,7 @@ fn canonical(mut limit: RateLimit) -> Result<RateLimit> {
 }
 
 /// Holds back each message of a long answer until the earlier ones fit into the client's rate of bytes.
-pub(super) fn throttle_replies<M: Send + 'static>(
+pub(crate) fn throttle_replies<M: Send + 'static>(
     bill: Option<Arc<Bill>>,
     replies: Replies<M>,
 ) -> Replies<M> {
@@ -119,7 +119,7 @@ pub(super) fn throttle_replies<M: Send + 'static>(
 
 /// Holds back each request for a new watcher until it fits into the client's rates. A refusal would make the
 /// client list again. Existing watchers get their events during the wait.
-pub(super) fn throttle_watchers(
+pub(crate) fn throttle_watchers(
     call: &Call,
     requests: Requests<WatchRequest>,
 ) -> Requests<WatchRequest> {

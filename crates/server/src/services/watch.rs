@@ -35,10 +35,10 @@ use tonic::{Code, Status};
 
 use self::permission::{auth_refusal, go_text, permitted};
 use self::responses::Responses;
+use super::answers::events::LongEvents;
+use super::answers::long::Answer;
 use super::call::{Call, Requests};
-use super::events::LongEvents;
 use super::leader_check::{LeaderCheck, Replies, every};
-use super::long::Answer;
 use super::rate_limit;
 use crate::admission::ClientId;
 use crate::error::Result;

@@ -14,7 +14,7 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// Runs a command, and prints the state as the member knows it afterwards.
-pub(in super::super) async fn backup(
+pub(crate) async fn backup(
     globals: &Globals,
     command: &BackupCommand,
     to: &mut Streams<'_>,

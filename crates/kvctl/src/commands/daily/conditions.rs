@@ -8,8 +8,8 @@ use kvd_client::{Client, Subject};
 use kvd_health::{Figures, WATCH_LAG, fence};
 use serde::Deserialize;
 
-use super::super::roster::Contact;
 use super::metrics::Metrics;
+use crate::commands::cluster::roster::Contact;
 
 /// Age in seconds of a change that is not in the backup, above which the backup of kvd 0.1 does not work.
 const BACKUP_AGE_MAX: f64 = 300.0;
@@ -29,7 +29,7 @@ struct Reported {
 }
 
 /// Returns the conditions of a member that has answered with `status` and `metrics`.
-pub(super) async fn of(
+pub(crate) async fn of(
     client: &Client,
     contact: &Contact,
     members: &[Member],

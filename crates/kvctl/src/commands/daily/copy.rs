@@ -23,7 +23,7 @@ const KEYS_MAX: usize = 126;
 const BYTES_MAX: usize = 512 << 10;
 
 /// Copies or moves keys.
-pub(in super::super) async fn copy(
+pub(crate) async fn copy(
     globals: &Globals,
     args: &CopyArgs,
     is_move: bool,

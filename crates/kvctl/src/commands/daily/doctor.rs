@@ -21,12 +21,12 @@ use kvd_health::{ClusterView, Finding, Judgement, Load, MemberView, Presence, ju
 use serde_json::{Value, json};
 
 use self::copies::Survivor;
-use super::super::receiving::Receiving;
-use super::super::roster::{self, Contact};
 use super::conditions;
 use super::metrics::Metrics;
 use super::{Session, counted, notify, wants_json};
 use crate::args::{DoctorArgs, Globals};
+use crate::commands::cluster::receiving::Receiving;
+use crate::commands::cluster::roster::{self, Contact};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
@@ -54,11 +54,7 @@ struct Examination {
     notes: Vec<String>,
 }
 
-pub(in super::super) async fn doctor(
-    globals: &Globals,
-    args: &DoctorArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);

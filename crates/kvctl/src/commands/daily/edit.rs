@@ -58,11 +58,7 @@ impl Format {
     }
 }
 
-pub(in super::super) async fn edit(
-    globals: &Globals,
-    args: &EditArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn edit(globals: &Globals, args: &EditArgs, to: &mut Streams<'_>) -> Outcome {
     let [key] = &args.words[..] else {
         return Err(Failure::bad_args("edit needs one argument as key"));
     };

@@ -16,11 +16,7 @@ use crate::commands::progress;
 use crate::failure::Outcome;
 use crate::print::Streams;
 
-pub(in super::super) async fn export(
-    globals: &Globals,
-    args: &ExportArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn export(globals: &Globals, args: &ExportArgs, to: &mut Streams<'_>) -> Outcome {
     let prefix = prefix(&args.words)?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, args.rev);

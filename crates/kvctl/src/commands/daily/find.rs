@@ -11,11 +11,7 @@ use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-pub(in super::super) async fn find(
-    globals: &Globals,
-    args: &FindArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_>) -> Outcome {
     let [text, below @ ..] = &args.words[..] else {
         return Err(Failure::bad_args("find needs a text, and takes a prefix"));
     };

@@ -60,11 +60,7 @@ impl Tally {
 /// Requests under way.
 type Running = JoinSet<kvd_client::Result<Written>>;
 
-pub(in super::super) async fn import(
-    globals: &Globals,
-    args: &ImportArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
     let input = Records::new(input(&args.words)?, args.encoding)?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;

@@ -12,7 +12,7 @@ use crate::args::{Globals, LimitCommand, Limited};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-pub(in super::super) async fn limit(
+pub(crate) async fn limit(
     globals: &Globals,
     command: &LimitCommand,
     to: &mut Streams<'_>,
@@ -126,7 +126,7 @@ fn name(limit: &RateLimit) -> String {
 }
 
 /// Returns `user batch: 100 requests and 5.0 MB a second`.
-pub(super) fn describe(limit: &RateLimit) -> String {
+pub(crate) fn describe(limit: &RateLimit) -> String {
     let requests = limit.requests.map(|rate| counted(rate, "request"));
     let rates: Vec<String> = requests
         .into_iter()

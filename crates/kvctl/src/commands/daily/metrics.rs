@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// Metrics in Prometheus' text format.
 #[derive(Clone, Debug, Default)]
-pub(in super::super) struct Metrics(pub(in super::super) String);
+pub(crate) struct Metrics(pub(crate) String);
 
 impl Metrics {
     /// Returns the labels and values of a metric.
@@ -20,13 +20,13 @@ impl Metrics {
     }
 
     /// Returns the sum of a metric over all labels. Returns 0 if there is none.
-    pub(in super::super) fn sum(&self, name: &str) -> f64 {
+    pub(crate) fn sum(&self, name: &str) -> f64 {
         // `sum` begins with -0, which is printed with its sign.
         self.samples(name).fold(0.0, |sum, (_, value)| sum + value)
     }
 
     /// Returns true if a health condition is bad.
-    pub(super) fn is_bad(&self, condition: &str) -> bool {
+    pub(crate) fn is_bad(&self, condition: &str) -> bool {
         self.samples("kvd_health_condition").any(|(labels, value)| {
             value > 0.0
                 && value_of(labels, "condition") == Some(condition)
@@ -35,7 +35,7 @@ impl Metrics {
     }
 
     /// Returns each value of a metric with one of its labels.
-    pub(super) fn each<'m>(
+    pub(crate) fn each<'m>(
         &'m self,
         name: &'m str,
         label: &'m str,
@@ -45,7 +45,7 @@ impl Metrics {
     }
 
     /// Returns the sums of a metric by one of its labels.
-    pub(in super::super) fn by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
+    pub(crate) fn by(&self, name: &str, label: &str) -> BTreeMap<String, f64> {
         let mut sums = BTreeMap::new();
         for (label, value) in self.each(name, label) {
             *sums.entry(label).or_default() += value;
@@ -54,7 +54,7 @@ impl Metrics {
     }
 
     /// Returns the upper bounds of a histogram, each with the number of values up to it over all labels.
-    pub(super) fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
+    pub(crate) fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
         let buckets = self.by(&format!("{name}_bucket"), "le").into_iter();
         buckets
             .filter_map(|(bound, count)| Some((bound.parse().ok()?, count)))

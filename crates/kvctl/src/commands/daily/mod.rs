@@ -5,26 +5,20 @@
 //! and summaries go to standard error.
 
 mod backup;
-mod changes;
 mod conditions;
 mod copy;
 mod doctor;
 mod edit;
 mod export;
 mod find;
-mod from_backup;
-mod history;
-mod hunks;
 mod import;
 mod limit;
 mod metrics;
 mod pages;
+mod past;
 mod playground;
 mod quota;
 mod records;
-mod replay;
-mod revert;
-mod times;
 mod tree;
 mod upgrade;
 
@@ -33,7 +27,7 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-pub(super) use kvd_api::amounts::{counted, size};
+pub(crate) use kvd_api::amounts::{counted, size};
 use kvd_api::escape::is_special;
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
@@ -44,25 +38,25 @@ use crate::failure::{Failure, Outcome};
 use crate::go_text::quote::quote;
 use crate::print::Streams;
 
-pub(super) use backup::backup;
-pub(super) use changes::{diff, write_events};
-pub(super) use copy::copy;
-pub(super) use doctor::doctor;
-pub(super) use edit::edit;
-pub(super) use export::export;
-pub(super) use find::find;
-pub(super) use from_backup::{range_in_backup, with_backup_hint};
-pub(super) use history::history;
-pub(super) use import::import;
-pub(super) use limit::limit;
-pub(super) use metrics::Metrics;
-pub(super) use playground::playground;
-pub(super) use quota::quota;
-pub(super) use revert::revert;
-use times::past_revision;
-pub(super) use times::{EventTimes, is_time, revision, revision_to_compact};
-pub(super) use tree::tree;
-pub(super) use upgrade::upgrade;
+pub(crate) use backup::backup;
+pub(crate) use copy::copy;
+pub(crate) use doctor::doctor;
+pub(crate) use edit::edit;
+pub(crate) use export::export;
+pub(crate) use find::find;
+pub(crate) use import::import;
+pub(crate) use limit::limit;
+pub(crate) use metrics::Metrics;
+pub(crate) use past::changes::{diff, write_events};
+pub(crate) use past::from_backup::{range_in_backup, with_backup_hint};
+pub(crate) use past::history::history;
+pub(crate) use past::revert::revert;
+use past::times::past_revision;
+pub(crate) use past::times::{EventTimes, is_time, revision, revision_to_compact};
+pub(crate) use playground::playground;
+pub(crate) use quota::quota;
+pub(crate) use tree::tree;
+pub(crate) use upgrade::upgrade;
 
 /// Number of characters of a value that a line shows.
 const SHOWN: usize = 60;
@@ -70,7 +64,7 @@ const SHOWN: usize = 60;
 const KEY_SHOWN: usize = 256;
 
 /// Returns true for `--write-out=json`, and false for `simple`.
-pub(super) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
+pub(crate) fn wants_json(globals: &Globals) -> Result<bool, Failure> {
     match &globals.write_out[..] {
         "simple" => Ok(false),
         "json" => Ok(true),
@@ -115,7 +109,7 @@ fn as_json(bytes: &[u8]) -> Value {
 
 /// Returns a key or value for a line of text. What a terminal would act on is quoted, and what is long
 /// is cut.
-pub(super) fn excerpt(bytes: &[u8]) -> String {
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
     excerpt_of(bytes, SHOWN)
 }
 

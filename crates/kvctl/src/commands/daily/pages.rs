@@ -7,19 +7,19 @@ use crate::failure::Failure;
 
 const PAGE: i64 = 2_000;
 
-pub(super) struct Pages {
+pub(crate) struct Pages {
     client: Client,
     /// The first key of the next page, or `None` after the last page.
     next: Option<Bytes>,
     end: Bytes,
     keys_only: bool,
     /// The revision of the first page, which all others have too. 0 before it.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
 }
 
 impl Pages {
     /// Reads at `revision`, or if that is 0 at the current one.
-    pub(super) fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
+    pub(crate) fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
         let (first, end) = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
         Pages {
             client: client.clone(),
@@ -31,13 +31,13 @@ impl Pages {
     }
 
     /// Leaves out the values.
-    pub(super) fn keys_only(mut self) -> Self {
+    pub(crate) fn keys_only(mut self) -> Self {
         self.keys_only = true;
         self
     }
 
     /// Returns the next pairs, in order of key. The result is empty after the last page.
-    pub(super) async fn next(&mut self) -> Result<Vec<KeyValue>, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<KeyValue>, Failure> {
         let Some(first) = self.next.take() else {
             return Ok(Vec::new());
         };

@@ -89,7 +89,7 @@ impl Drop for Members {
     }
 }
 
-pub(in super::super) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> Outcome {
     if !(1..=MEMBERS_MAX).contains(&args.members) {
         return Err(Failure::bad_args(format!(
             "--members is from 1 to {MEMBERS_MAX}"

@@ -10,7 +10,7 @@ use crate::args::{Globals, QuotaCommand};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-pub(in super::super) async fn quota(
+pub(crate) async fn quota(
     globals: &Globals,
     command: &QuotaCommand,
     to: &mut Streams<'_>,
@@ -82,7 +82,7 @@ fn only_prefix(words: &[OsString]) -> Result<Vec<u8>, Failure> {
 }
 
 /// Returns the quotas that the user may see, as the member knows them. An etcd and an older kvd have none.
-pub(super) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
+pub(crate) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
     match client.quota_list(true).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Vec::new()),
         quotas => quotas,
@@ -90,7 +90,7 @@ pub(super) async fn visible(client: &Client) -> Result<Vec<QuotaUsage>, Error> {
 }
 
 /// Explains the error of a member that has no quotas and rate limits.
-pub(super) fn needs_newer(error: Error) -> Failure {
+pub(crate) fn needs_newer(error: Error) -> Failure {
     match error.code() {
         Some(Code::Unimplemented) => {
             Failure::error("this server has no quotas and rate limits: it needs a newer kvd")
@@ -100,7 +100,7 @@ pub(super) fn needs_newer(error: Error) -> Failure {
 }
 
 /// Returns `12 MB of 200 MB, 7 of 10 keys`.
-pub(super) fn describe(quota: &QuotaUsage) -> String {
+pub(crate) fn describe(quota: &QuotaUsage) -> String {
     let levels: Vec<String> = quota.levels().iter().map(ToString::to_string).collect();
     let note = if quota.is_warn_only() {
         " (warn only)"
@@ -110,7 +110,7 @@ pub(super) fn describe(quota: &QuotaUsage) -> String {
     format!("{}{note}", levels.join(", "))
 }
 
-pub(super) fn quota_json(usage: &QuotaUsage) -> Value {
+pub(crate) fn quota_json(usage: &QuotaUsage) -> Value {
     let quota = usage.quota.clone().unwrap_or_default();
     json!({
         "prefix": as_json(&quota.prefix),

@@ -24,17 +24,17 @@ use crate::failure::Failure;
 const BATCH_BYTES: usize = 16 << 20;
 
 /// A key to write.
-pub(super) struct Record {
+pub(crate) struct Record {
     /// The line of the input on which its JSON value begins.
-    pub(super) line: usize,
-    pub(super) key: Vec<u8>,
-    pub(super) value: Vec<u8>,
+    pub(crate) line: usize,
+    pub(crate) key: Vec<u8>,
+    pub(crate) value: Vec<u8>,
     /// The ID of its lease, or 0.
-    pub(super) lease: i64,
+    pub(crate) lease: i64,
     /// The lease's time to live in seconds. etcdctl does not print it.
-    pub(super) ttl: Option<i64>,
+    pub(crate) ttl: Option<i64>,
     /// True if the input names a lease in the form of `export`, but without a time to live.
-    pub(super) has_dropped_lease: bool,
+    pub(crate) has_dropped_lease: bool,
     ambiguity: Option<Ambiguity>,
 }
 
@@ -75,7 +75,7 @@ struct Object {
 }
 
 /// The records of an input.
-pub(super) struct Records {
+pub(crate) struct Records {
     input: Lines,
     /// The encoding that the user has named.
     encoding: Option<Encoding>,
@@ -83,7 +83,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
+    pub(crate) fn new(mut input: Box<dyn BufRead>, encoding: Option<Encoding>) -> io::Result<Self> {
         // PowerShell saves output as UTF-16. UTF-8 never has these bytes.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
@@ -102,7 +102,7 @@ impl Records {
     }
 
     /// Returns the next records, or none at the end of the input.
-    pub(super) fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
+    pub(crate) fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES {
             let first_byte = self.input.skip_white_space();
@@ -140,7 +140,7 @@ impl Records {
     }
 }
 
-pub(super) fn invalid(line: usize, why: impl std::fmt::Display) -> Failure {
+pub(crate) fn invalid(line: usize, why: impl std::fmt::Display) -> Failure {
     Failure::invalid_input(format!("line {line}: {why}"))
 }
 

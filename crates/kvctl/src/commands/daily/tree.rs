@@ -31,11 +31,7 @@ struct Scope<'w> {
     with_sizes: bool,
 }
 
-pub(in super::super) async fn tree(
-    globals: &Globals,
-    args: &TreeArgs,
-    to: &mut Streams<'_>,
-) -> Outcome {
+pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_>) -> Outcome {
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
     let with_sizes = match &args.by[..] {

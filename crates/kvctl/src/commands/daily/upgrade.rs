@@ -10,7 +10,7 @@ use crate::args::{Globals, UpgradeCommand};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
-pub(in super::super) async fn upgrade(
+pub(crate) async fn upgrade(
     globals: &Globals,
     command: &UpgradeCommand,
     to: &mut Streams<'_>,

@@ -9,7 +9,7 @@ mod destination;
 mod save;
 mod status;
 
-pub(super) async fn run(
+pub(crate) async fn run(
     globals: &Globals,
     command: &SnapshotCommand,
     to: &mut Streams<'_>,

@@ -9,7 +9,7 @@ use kvd_health::{Load, Presence};
 use serde::Serialize;
 
 use super::super::daily::Metrics;
-use super::super::roster::{self, Contact};
+use crate::commands::cluster::roster::{self, Contact};
 use crate::failure::Failure;
 
 const STARTED: &str = "grpc_server_started_total";

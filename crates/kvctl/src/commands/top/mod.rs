@@ -15,7 +15,8 @@ use kvd_client::Client;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::json;
 
-use super::{Session, roster};
+use super::Session;
+use super::cluster::roster;
 use crate::args::{Globals, TopArgs};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -24,7 +25,7 @@ use cluster::{Overview, Sample};
 /// Time between the two samples of the first overview.
 const FIRST: Duration = Duration::from_secs(1);
 
-pub(super) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>) -> Outcome {
+pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>) -> Outcome {
     let json = super::daily::wants_json(globals)?;
     let interval = args.interval.max(Duration::from_millis(100));
     let session = Session::open(globals, to).await?;

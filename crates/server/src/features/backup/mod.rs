@@ -36,9 +36,9 @@ mod schedule;
 mod status;
 mod succession;
 mod threads;
-mod throttle;
 mod turns;
 mod upload;
+mod upload_rate;
 mod uploader;
 mod verification;
 

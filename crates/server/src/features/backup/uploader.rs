@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::feature::{Backup, Settings};
 use super::threads::Threads;
-use super::throttle::ThrottledStore;
 use super::upload::{self, FullBackup, Sink};
+use super::upload_rate::ThrottledStore;
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;

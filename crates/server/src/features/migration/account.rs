@@ -41,7 +41,7 @@ impl Account {
     }
 
     /// Makes the clients of `builder` log in.
-    pub(super) fn log_in(&self, builder: Builder) -> Builder {
+    pub(crate) fn log_in(&self, builder: Builder) -> Builder {
         builder.user(self.user.expose(), self.password.lock().expose())
     }
 
@@ -59,7 +59,7 @@ fn password_in(text: &str) -> Secret {
 }
 
 /// Gives the clients the password in the file, if it is another one and the source cluster refuses theirs.
-pub(super) async fn reload_password(source: &SourceCluster, client: &Client) {
+pub(crate) async fn reload_password(source: &SourceCluster, client: &Client) {
     let Some(account) = &source.account else {
         return;
     };
@@ -79,7 +79,7 @@ pub(super) async fn reload_password(source: &SourceCluster, client: &Client) {
 
 /// Returns true if the source cluster says that this cluster is not root there, also with the password in
 /// the file.
-pub(super) async fn is_locked_out(source: &SourceCluster) -> bool {
+pub(crate) async fn is_locked_out(source: &SourceCluster) -> bool {
     is_refused(&source.client).await && {
         reload_password(source, &source.client).await;
         is_refused(&source.client).await
@@ -97,7 +97,7 @@ async fn is_refused(client: &Client) -> bool {
 /// Refuses a change of users after which the source cluster would refuse the account.
 ///
 /// Errors: [`crate::error::Error::Refused`] with the remedy.
-pub(super) fn check_change(source: &SourceCluster, request: &Request) -> Result<()> {
+pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<()> {
     let Some(account) = &source.account else {
         return Ok(());
     };

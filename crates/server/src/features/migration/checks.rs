@@ -37,7 +37,7 @@ use crate::error::{Error, Result};
 const QUOTA_PERCENT: i64 = 95;
 const MOVE_CLIENTS: &str = "move the other clients first";
 /// The remedy of an endpoint that is skipped.
-pub(super) const CORRECT_FOLLOW: &str = "name only members of the source cluster in --follow";
+pub(crate) const CORRECT_FOLLOW: &str = "name only members of the source cluster in --follow";
 
 /// Takes the result of each check. Its error ends the checks.
 type Sink<'a> = &'a mut (dyn FnMut(Condition) -> Result<()> + Send);
@@ -67,7 +67,7 @@ pub(crate) async fn check(
 /// Runs the checks of a cutover. Returns the source cluster's revision at their beginning.
 ///
 /// Errors: the cause and the remedy of the first one that fails.
-pub(super) async fn require(
+pub(crate) async fn require(
     migration: &Migration,
     source: &SourceCluster,
     force: bool,
@@ -84,7 +84,7 @@ pub(super) async fn require(
 /// Repeats the checks that may have turned since the revision `first`.
 ///
 /// Errors: as [`require`].
-pub(super) async fn require_again(
+pub(crate) async fn require_again(
     migration: &Migration,
     source: &SourceCluster,
     first: i64,
@@ -189,7 +189,7 @@ fn diverged(migration: &Migration, name: &str) -> Option<Condition> {
     Some(Condition::bad(name, proof, divergence::REMEDY))
 }
 
-pub(super) fn phase(migration: &Migration) -> Condition {
+pub(crate) fn phase(migration: &Migration) -> Condition {
     let state = migration.following.state();
     let (cause, remedy) = match state.phase() {
         Phase::Following => return Condition::good("phase"),

@@ -16,11 +16,12 @@ use prost::Message;
 use tokio::time::sleep;
 
 use super::Migration;
+use super::copy::{download, snapshot};
+use super::divergence;
+use super::forwarding::notes::Notes;
 use super::histories::{self, History, HistoryMatch};
-use super::notes::Notes;
 use super::source::{SourceCluster, header_of, revision_of};
 use super::steps::failed;
-use super::{divergence, download, snapshot};
 use crate::error::Result;
 use crate::state::apply::key_prefix;
 
@@ -33,7 +34,7 @@ const INTERVAL_MIN: Duration = Duration::from_secs(600);
 const RATE: u64 = 100_000;
 
 /// Compares again and again while this cluster follows. Never returns.
-pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
+pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     let mut pause = FIRST;
     loop {
         sleep(pause).await;
@@ -51,7 +52,7 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
 /// Compares the whole history with that of the source cluster. A difference stays.
 ///
 /// Errors: the revisions that differ, or the reason why nothing can be compared.
-pub(super) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
+pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let client = follower(source).await?;
     // A snapshot of another cluster would differ, but prove nothing.
     divergence::check_answer(migration, &header_of(client).await?, 0).await?;

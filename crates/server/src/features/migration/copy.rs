@@ -3,6 +3,14 @@
 //! A new leader continues at the revision that this cluster's log has. Two leaders do no harm, because each
 //! step names the revision before it and is ignored if the copy has another one.
 
+pub(crate) mod batches;
+pub(crate) mod compaction;
+pub(crate) mod continuity;
+pub(crate) mod download;
+pub(crate) mod lease_copy;
+pub(crate) mod snapshot;
+pub(crate) mod users;
+
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,15 +26,12 @@ use kvd_raft::Role;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
+use self::batches::Batches;
+use self::compaction::{follow_compaction, is_compacted};
 use super::Migration;
-use super::batches::Batches;
-use super::compaction::{follow_compaction, is_compacted};
 use super::source::{SourceCluster, header_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy};
-use super::{
-    account, compare, direct_writes, divergence, download, fence, guard, held_leases, identity,
-    lease_copy, snapshot, users,
-};
+use super::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
 use crate::cluster::members;
 use crate::datadir;
 use crate::error::{Error, Result};

@@ -23,11 +23,12 @@ use kvd_client::Client;
 use tokio::time::timeout;
 
 use super::Migration;
-use super::lease_copy::{self, LEASES_AT_ONCE};
-use super::reads::wait_for_revision;
+use super::copy::lease_copy::{self, LEASES_AT_ONCE};
+use super::copy::users;
+use super::forwarding::reads::wait_for_revision;
 use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole};
-use super::{checks, direct_leases, divergence, fence, users};
+use super::{checks, direct_leases, divergence, fence};
 use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::state::apply;

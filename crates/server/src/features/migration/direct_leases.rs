@@ -17,7 +17,7 @@ use kvd_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::Migration;
-use super::lease_copy::{LEVEL, Sample, sample};
+use super::copy::lease_copy::{LEVEL, Sample, sample};
 use super::steps::failed;
 use crate::cluster::members;
 use crate::error::Result;
@@ -38,7 +38,7 @@ const STRETCH_MAX: f64 = 2.0;
 /// is.
 ///
 /// Errors: the source cluster does not answer, or elects a leader.
-pub(super) async fn wait_quiet(
+pub(crate) async fn wait_quiet(
     migration: &Migration,
     client: &Client,
     quiet_for: Duration,
@@ -108,7 +108,7 @@ fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
 /// election there looks the same.
 ///
 /// Errors: the source cluster does not answer.
-pub(super) async fn renewed_since(
+pub(crate) async fn renewed_since(
     migration: &Migration,
     client: &Client,
     since: Instant,
@@ -137,7 +137,7 @@ pub(super) async fn renewed_since(
 /// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
 ///
 /// Errors: the members cannot be asked.
-pub(super) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> Result<Option<i64>> {
+pub(crate) async fn find_promised(migration: &Migration, ids: HashSet<i64>) -> Result<Option<i64>> {
     if ids.is_empty() {
         return Ok(None);
     }
@@ -168,7 +168,7 @@ fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
 }
 
 /// Names a lease by its ID and the prefix of its first key.
-pub(super) async fn name(client: &Client, id: i64) -> Result<String> {
+pub(crate) async fn name(client: &Client, id: i64) -> Result<String> {
     let keys = client.lease_time_to_live(id, true).await?.keys;
     let of_keys = keys.first().map_or_else(String::new, |key| {
         format!(" of {}", escape::line(&key_prefix(key)))

@@ -19,8 +19,8 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Migration;
-use super::lease_copy::sample;
-use super::notes::FORWARDED_AGE_MAX;
+use super::copy::lease_copy::sample;
+use super::forwarding::notes::FORWARDED_AGE_MAX;
 use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
 use super::steps::failed;
 use crate::cluster::members;
@@ -37,13 +37,13 @@ const CLASSIFY_WAIT: Duration = Duration::from_secs(6);
 /// Number of direct revisions, and of expiries, that are remembered.
 const REMEMBERED_MAX: usize = 1 << 16;
 /// Shortest time for which a cutover looks for direct writes.
-pub(super) const LOOK_MIN: Duration = Duration::from_secs(2);
+pub(crate) const LOOK_MIN: Duration = Duration::from_secs(2);
 /// The owner while revisions are copied one by one.
 const FOLLOWED: Owner = Owner::Source { has_copy: true };
 
 /// The classified revisions.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(crate) struct Ledger {
     /// All revisions up to this one are classified or were missed.
     classified: i64,
     /// The time of the last revision that is direct or was missed. `None` if there is none.
@@ -57,7 +57,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn last(&self) -> Option<DirectWrite> {
+    pub(crate) fn last(&self) -> Option<DirectWrite> {
         self.last
             .as_ref()
             .map(|(revision, time, prefix)| DirectWrite {
@@ -68,12 +68,12 @@ impl Ledger {
     }
 
     /// Returns the time for which there was no direct write, or `None` if there never was one.
-    pub(super) fn quiet_time(&self) -> Option<Duration> {
+    pub(crate) fn quiet_time(&self) -> Option<Duration> {
         self.quiet_since.map(|since| since.elapsed())
     }
 
     /// Counts the writes after the revision `first` up to `last`, and the direct ones among them.
-    pub(super) fn count(&self, first: i64, last: i64) -> (i64, i64) {
+    pub(crate) fn count(&self, first: i64, last: i64) -> (i64, i64) {
         let count = |revisions: &VecDeque<i64>| -> i64 {
             revisions
                 .iter()
@@ -95,7 +95,7 @@ fn remember(revisions: &mut VecDeque<i64>, revision: i64) {
 }
 
 /// Classifies the copied revisions whenever this cluster follows. Never returns.
-pub(super) async fn run(migration: &Migration) {
+pub(crate) async fn run(migration: &Migration) {
     loop {
         migration
             .following
@@ -267,7 +267,7 @@ impl Pending {
 /// Waits until all revisions up to `revision` are classified.
 ///
 /// Errors: that takes too long.
-pub(super) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
+pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
     let mut ledger = migration.notes.ledger.subscribe();
     let classified = ledger.wait_for(|ledger| ledger.classified >= revision);
     match timeout(CLASSIFY_WAIT, classified).await.is_ok() {
@@ -282,7 +282,7 @@ pub(super) async fn wait_classified(migration: &Migration, revision: i64) -> Res
 /// write after the revision `first`.
 ///
 /// Errors: the source cluster does not answer, or the copy is behind.
-pub(super) async fn wait_quiet(
+pub(crate) async fn wait_quiet(
     migration: &Migration,
     source: &SourceCluster,
     first: i64,

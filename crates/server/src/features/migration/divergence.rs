@@ -20,25 +20,25 @@ use kvd_mvcc::{RangeOptions, Store};
 use prost::Message;
 
 use super::Migration;
-use super::compaction::is_compacted;
+use super::copy::compaction::is_compacted;
 use super::source::header_of;
 use super::steps::failed;
 use crate::error::{Error, Result};
 
 /// The end of the text of each divergence.
-pub(super) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
+pub(crate) const REMEDY: &str = "this copy may have writes that the source cluster has lost. To continue \
     with the copy, if it is whole, stop the source cluster and run `kvctl follow take-over \
     --old-cluster-lost --force`. To continue with the source cluster, run `kvctl snapshot save FILE` here, \
     and follow it with new data directories";
 /// The end of the text that older releases have logged.
 const OLDER_REMEDY: &str = "begin again with empty data directories";
 /// The causes of a divergence.
-pub(super) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
+pub(crate) const CAUSES: &str = "it was restored or emptied, or an endpoint of --follow belongs to another cluster with the same ID";
 /// Most keys of a revision that are compared.
 const COMPARED_KEYS_MAX: usize = 1000;
 
 /// Returns the divergence that the log or this member knows, while the source cluster owns the data.
-pub(super) fn known(migration: &Migration) -> Option<String> {
+pub(crate) fn known(migration: &Migration) -> Option<String> {
     if !migration.following.owner().is_source() {
         return None;
     }
@@ -52,12 +52,12 @@ pub(super) fn known(migration: &Migration) -> Option<String> {
 /// Refuses a request after a divergence.
 ///
 /// Errors: [`Error::Refused`] with the proof.
-pub(super) fn check(migration: &Migration) -> Result<()> {
+pub(crate) fn check(migration: &Migration) -> Result<()> {
     known(migration).map_or(Ok(()), |proof| Err(failed(proof)))
 }
 
 /// Returns the revision that the source cluster must have in the answer to a question that is sent now.
-pub(super) fn floor(migration: &Migration) -> i64 {
+pub(crate) fn floor(migration: &Migration) -> i64 {
     let answered = migration.notes.revision.load(Ordering::Acquire);
     migration.member.store.current_revision().max(answered)
 }
@@ -65,7 +65,7 @@ pub(super) fn floor(migration: &Migration) -> i64 {
 /// Checks the header of a linearizable answer against the [`floor`] from before its question.
 ///
 /// Errors: [`Error::Refused`] if it is from another cluster, or proves a divergence.
-pub(super) async fn check_answer(
+pub(crate) async fn check_answer(
     migration: &Migration,
     header: &ResponseHeader,
     floor: i64,
@@ -88,7 +88,7 @@ pub(super) async fn check_answer(
 /// revision.
 ///
 /// Errors: those of [`check_answer`]; a gap is not bridged, so the history may be another one.
-pub(super) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
+pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
     let floor = floor(migration);
     let header = header_of(client).await?;
     check_answer(migration, &header, floor).await?;
@@ -108,7 +108,7 @@ pub(super) async fn confirm(migration: &Migration, client: &Client) -> Result<i6
 /// Checks the source cluster's `events` of a `revision` that is copied already.
 ///
 /// Errors: [`Error::Refused`] if they prove a divergence; the store cannot be read.
-pub(super) async fn check_events(
+pub(crate) async fn check_events(
     migration: &Migration,
     revision: i64,
     events: &[Event],
@@ -153,7 +153,7 @@ fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
 }
 
 /// Records a divergence. Returns the error for the request that has found it.
-pub(super) async fn record(migration: &Migration, proof: &str) -> Error {
+pub(crate) async fn record(migration: &Migration, proof: &str) -> Error {
     let divergence = format!("{proof}; {REMEDY}");
     if known(migration).is_none() && migration.following.owner().is_source() {
         tracing::error!("{divergence}");
@@ -166,7 +166,7 @@ pub(super) async fn record(migration: &Migration, proof: &str) -> Error {
 }
 
 /// Puts the divergence that this member has found into the log, unless that has one.
-pub(super) async fn replicate(migration: &Migration) -> Result<()> {
+pub(crate) async fn replicate(migration: &Migration) -> Result<()> {
     if migration.following.state().divergence.is_empty() {
         let amendment = AmendFollowState {
             divergence: migration.notes.divergence.lock().clone(),

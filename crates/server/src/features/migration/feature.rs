@@ -18,12 +18,11 @@ use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_mvcc::Store;
 use tokio::time::timeout;
 
-use super::notes::Notes;
+use super::copy::users;
+use super::forwarding::notes::Notes;
+use super::forwarding::{leases, reads, tokens, user_changes, writes};
 use super::source::SourceCluster;
-use super::{
-    checks, divergence, fence, guard, held_leases, leases, reads, tokens, user_changes, users,
-    writes,
-};
+use super::{checks, divergence, fence, guard, held_leases};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
@@ -48,8 +47,8 @@ pub struct Migration {
     /// The replicated state.
     pub following: Arc<Following>,
     /// `None` without `--follow`.
-    pub(super) source: Option<SourceCluster>,
-    pub(super) notes: Arc<Notes>,
+    pub(crate) source: Option<SourceCluster>,
+    pub(crate) notes: Arc<Notes>,
 }
 
 impl Migration {
@@ -72,7 +71,7 @@ impl Migration {
     /// Returns the source cluster.
     ///
     /// Errors: [`WireError::FollowIsMissing`].
-    pub(super) fn source(&self) -> Result<&SourceCluster> {
+    pub(crate) fn source(&self) -> Result<&SourceCluster> {
         self.source
             .as_ref()
             .ok_or_else(|| WireError::FollowIsMissing.into())
@@ -127,7 +126,7 @@ impl Migration {
     }
 
     /// Returns the bad condition for an alarm of the source cluster, if it has one.
-    pub(super) fn source_alarm(&self) -> Option<Condition> {
+    pub(crate) fn source_alarm(&self) -> Option<Condition> {
         let is_followed = self.owns_data() && divergence::known(self).is_none();
         let source = self.source.as_ref().filter(|_| is_followed)?;
         let alarm = if self.notes.has_foreign_fence.load(Ordering::Relaxed) {
@@ -158,7 +157,7 @@ impl Migration {
     }
 
     /// Returns a sentence about each endpoint of `--follow` that is skipped while this cluster follows.
-    pub(super) fn skipped_endpoints(&self) -> Vec<String> {
+    pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         let source = self.source.as_ref().filter(|_| self.owns_data());
         source.map_or_else(Vec::new, |source| source.identity.skipped_endpoints())
     }

@@ -21,7 +21,7 @@ use super::steps::failed;
 use crate::error::Result;
 
 /// Time after which a cutover is given up. Writes wait that long, and most clients give them 5 s.
-pub(super) const FENCED_MAX: Duration = Duration::from_secs(3);
+pub(crate) const FENCED_MAX: Duration = Duration::from_secs(3);
 /// Bits of the number in the ID of the alarm.
 const NUMBER: u64 = 0xffff_ffff;
 
@@ -41,17 +41,17 @@ fn alarm(migration: &Migration, number: u64) -> AlarmMember {
 }
 
 /// Returns true if this cluster has raised the alarm.
-pub(super) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
+pub(crate) fn is_own(migration: &Migration, alarm: &AlarmMember) -> bool {
     alarm.alarm() == AlarmType::Corrupt && alarm.member_id & !NUMBER == mark(migration)
 }
 
 /// Returns true if `alarm` is an alarm CORRUPT that this cluster has not raised.
-pub(super) fn is_foreign(migration: &Migration, alarm: &AlarmMember) -> bool {
+pub(crate) fn is_foreign(migration: &Migration, alarm: &AlarmMember) -> bool {
     alarm.alarm() == AlarmType::Corrupt && !is_own(migration, alarm)
 }
 
 /// Returns true if the source cluster has an alarm CORRUPT that this cluster has not raised.
-pub(super) async fn has_foreign(
+pub(crate) async fn has_foreign(
     migration: &Migration,
     client: &Client,
 ) -> kvd_client::Result<bool> {
@@ -60,7 +60,7 @@ pub(super) async fn has_foreign(
 }
 
 /// Notes if the member behind `client` has a foreign fence, or is full.
-pub(super) async fn look_for_foreign(
+pub(crate) async fn look_for_foreign(
     migration: &Migration,
     client: &Client,
 ) -> kvd_client::Result<()> {
@@ -88,7 +88,7 @@ pub(super) async fn look_for_foreign(
 /// Refuses a request while the source cluster has a foreign fence, because its data may be the past.
 ///
 /// Errors: [`crate::error::Error::Refused`], which clients show instead of trying again.
-pub(super) fn check_no_foreign(migration: &Migration) -> Result<()> {
+pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
     match is_fenced && migration.following.owner().is_source() {
         true => Err(failed(
@@ -104,7 +104,7 @@ pub(super) fn check_no_foreign(migration: &Migration) -> Result<()> {
 /// earlier write.
 ///
 /// Errors: the member has not confirmed it. The fence may be there.
-pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
+pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     client.alarm_raise(&alarm(migration, number)).await?;
     // Without a fence, revoking a lease that does not exist fails with another error.
     let refused = client
@@ -120,7 +120,7 @@ pub(super) async fn raise(migration: &Migration, client: &Client, number: u64) -
 }
 
 /// Lifts the fences of all cutovers before `number`.
-pub(super) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
+pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     let active = client.alarm_list().await?;
     let is_over = |alarm: &&AlarmMember| {
         is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER
@@ -134,7 +134,7 @@ pub(super) async fn lift(migration: &Migration, client: &Client, number: u64) ->
 /// Lifts a fence that was raised after its cutover was given up.
 ///
 /// Errors: [`WireError::CorruptCluster`] if the source cluster has such an alarm of its own.
-pub(super) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
+pub(crate) async fn lift_stale(migration: &Migration, client: &Client) -> Result<()> {
     let state = migration.following.state();
     if state.phase() != Phase::Following {
         return Ok(());

@@ -23,7 +23,7 @@ use crate::state::apply::Applied;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Guards the source cluster on the leader. Returns when this cluster is given back.
-pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
+pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     let notes = &migration.notes;
     notes.obstacle.lock().clear();
     migration.member.metrics.follow_behind.set(0);
@@ -104,7 +104,7 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
 }
 
 /// Describes the writes that the source cluster took after the cutover, until the migration is finished.
-pub(super) fn lost_writes(migration: &Migration) -> Option<String> {
+pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
     let noted = migration.notes.slipped_revision.load(Ordering::Relaxed);
     let (first, last) = (last_copied(&state) + 1, state.slipped_revision.max(noted));

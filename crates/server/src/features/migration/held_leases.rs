@@ -23,7 +23,7 @@ const MARGIN: Duration = Duration::from_secs(1);
 
 /// Returns the time at which this member first saw the cutover, or `None` unless it guards the source
 /// cluster.
-pub(super) fn guarded_since(migration: &Migration) -> Option<Instant> {
+pub(crate) fn guarded_since(migration: &Migration) -> Option<Instant> {
     let state = migration.following.state();
     if state.phase() != Phase::Open || !state.keeps_fence {
         return None;
@@ -39,7 +39,7 @@ pub(super) fn guarded_since(migration: &Migration) -> Option<Instant> {
 }
 
 /// Notes the held leases on every member, because each may lead next or be asked to finish. Never returns.
-pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
+pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let count = u32::try_from(migration.member.leases.len()).unwrap_or(u32::MAX);
         let pause = INTERVAL + INTERVAL_PER_LEASE * count;
@@ -65,7 +65,7 @@ pub(super) async fn run(migration: &Migration, source: &SourceCluster) {
 
 /// Returns the time for which a holder at the source cluster may rely on a lease that has run out here, or
 /// `None` if there is no such holder.
-pub(super) async fn time_left(migration: &Migration, id: i64) -> Option<Duration> {
+pub(crate) async fn time_left(migration: &Migration, id: i64) -> Option<Duration> {
     let source = migration.source.as_ref()?;
     let notes = &migration.notes;
     if guarded_since(migration).is_some() && !notes.is_source_silent.load(Ordering::Relaxed) {
@@ -83,7 +83,7 @@ pub(super) async fn time_left(migration: &Migration, id: i64) -> Option<Duration
 /// Describes a held lease with its remedy, if there is one.
 ///
 /// Errors: the source cluster does not answer.
-pub(super) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
+pub(crate) async fn describe(migration: &Migration, client: &Client) -> Result<Option<String>> {
     let Some(since) = guarded_since(migration) else {
         return Ok(None);
     };

@@ -20,14 +20,14 @@ use crate::error::Result;
 type Record = (RevKey, Bytes);
 
 /// The records of a store. Its last compaction need not be finished.
-pub(super) struct History<'a> {
-    pub(super) compacted: i64,
+pub(crate) struct History<'a> {
+    pub(crate) compacted: i64,
     /// Returns the records in order, and then `None`.
-    pub(super) next_record: &'a mut dyn FnMut() -> Result<Option<Record>>,
+    pub(crate) next_record: &'a mut dyn FnMut() -> Result<Option<Record>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum HistoryMatch {
+pub(crate) enum HistoryMatch {
     Equal,
     /// The first difference is in these revisions.
     Differ {
@@ -39,7 +39,7 @@ pub(super) enum HistoryMatch {
 }
 
 /// Returns the key of the pair in a record.
-pub(super) fn key_of((place, pair): &Record) -> Result<Bytes> {
+pub(crate) fn key_of((place, pair): &Record) -> Result<Bytes> {
     let pair = KeyValue::decode(pair.clone());
     Ok(pair
         .map_err(|error| failed(format!("the record of {place:?}: {error}")))?
@@ -77,7 +77,7 @@ impl History<'_> {
 }
 
 /// Compares the revisions that both histories have.
-pub(super) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
+pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
     let (compacted, hasher) = (one.compacted.max(other.compacted), RandomState::new());
     let beginnings = (
         one.read_up_to(compacted, &hasher)?,

@@ -40,7 +40,7 @@ const LOOP: &str =
 
 /// The identity that connections must have, and the endpoints that have another one.
 #[derive(Debug, Default)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     /// `None` until the member is open.
     states: Mutex<Option<watch::Receiver<FollowState>>>,
     /// The reasons, by endpoint.
@@ -49,13 +49,13 @@ pub(super) struct Identity {
 
 impl Identity {
     /// Takes the IDs from the replicated state.
-    pub(super) fn bind(&self, states: watch::Receiver<FollowState>) {
+    pub(crate) fn bind(&self, states: watch::Receiver<FollowState>) {
         *self.states.lock() = Some(states);
     }
 
     /// Makes the clients of `builder` verify their connections and mark their requests. Without `witnesses`,
     /// a client of each endpoint, they only compare the cluster's ID.
-    pub(super) fn guard(
+    pub(crate) fn guard(
         self: &Arc<Self>,
         builder: Builder,
         witnesses: Option<Arc<[Client]>>,
@@ -70,7 +70,7 @@ impl Identity {
     }
 
     /// Returns a sentence about each endpoint that does not lead to the source cluster.
-    pub(super) fn skipped_endpoints(&self) -> Vec<String> {
+    pub(crate) fn skipped_endpoints(&self) -> Vec<String> {
         let skipped = self.skipped.lock();
         let sentences = skipped
             .iter()
@@ -176,7 +176,7 @@ impl Identity {
 }
 
 /// Returns true if a server refuses a request without a token in this way.
-pub(super) fn needs_login(code: Code) -> bool {
+pub(crate) fn needs_login(code: Code) -> bool {
     use Code::{InvalidArgument, PermissionDenied, Unauthenticated};
     matches!(code, InvalidArgument | PermissionDenied | Unauthenticated)
 }
@@ -201,7 +201,7 @@ impl Migration {
 /// Returns the ID of the cluster to follow: the one that most endpoints belong to, or the first of them.
 ///
 /// Errors: no endpoint answers.
-pub(super) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
+pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     let answers = join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
     let votes = |id: &&u64| ids.iter().filter(|other| other == id).count();

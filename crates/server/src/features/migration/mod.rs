@@ -8,46 +8,34 @@
 //!                  └── records, with their revisions ◄──────────┘ snapshot, then a watch
 //! ```
 //!
-//! The leader copies ([`copy`], [`snapshot`]): each record goes through this cluster's log, as it is. Every
-//! member forwards the writes of its clients ([`writes`]) and answers [`reads`] from the copy, once that has
-//! the revision of the source cluster at the time of the call. [`take_over()`] fences the source cluster
-//! and opens this one, if the [`checks`] pass.
+//! The leader copies ([`copy`], [`copy::snapshot`]): each record goes through this cluster's log, as it is.
+//! Every member forwards the writes of its clients ([`forwarding::writes`]) and answers [`forwarding::reads`]
+//! from the copy, once that has the revision of the source cluster at the time of the call. [`take_over()`]
+//! fences the source cluster and opens this one, if the [`checks`] pass.
 //!
 //! The log decides who takes writes: see `state/apply/follow.rs`. A member that has missed the cutover
 //! cannot do harm, because the fence refuses its writes, and because it asks a majority of this cluster
 //! after each answer about a read.
 
 mod account;
-mod batches;
 mod checks;
-mod compaction;
 mod compare;
-mod continuity;
 mod copy;
 mod cutover;
 mod direct_leases;
 mod direct_writes;
 mod divergence;
-mod download;
 mod feature;
 mod fence;
+mod forwarding;
 mod guard;
 mod held_leases;
 mod histories;
 mod identity;
-mod lease_copy;
-mod leases;
-mod notes;
-mod reads;
-mod snapshot;
 mod source;
 mod status;
 mod steps;
-mod tokens;
 mod twins;
-mod user_changes;
-mod users;
-mod writes;
 
 pub use account::Account;
 pub(crate) use checks::check;

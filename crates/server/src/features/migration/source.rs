@@ -18,24 +18,24 @@ use crate::limits;
 use crate::replica::upstream::Routed;
 
 /// Time for a member of the source cluster to tell its revision. After it, another one is asked.
-pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(2);
 
 /// The cluster that this one follows (`--follow`).
 #[derive(Clone, Debug)]
 pub struct SourceCluster {
     /// A client of all its members, for the requests of clients.
-    pub(super) client: Client,
+    pub(crate) client: Client,
     /// A client of each member, with connections of its own. A large copy would delay the requests.
-    pub(super) members: Vec<Client>,
+    pub(crate) members: Vec<Client>,
     /// A client of each endpoint that does not verify its connections. They choose the cluster to follow.
-    pub(super) unverified: Vec<Client>,
+    pub(crate) unverified: Vec<Client>,
     /// A client of each endpoint that verifies only the cluster's ID. They find [twins](super::twins).
     witnesses: Arc<[Client]>,
     /// Refuses the writes of clients instead of forwarding them.
-    pub(super) is_read_only: bool,
+    pub(crate) is_read_only: bool,
     /// The account with a password, if there is one.
-    pub(super) account: Option<Arc<Account>>,
-    pub(super) identity: Arc<Identity>,
+    pub(crate) account: Option<Arc<Account>>,
+    pub(crate) identity: Arc<Identity>,
 }
 
 impl SourceCluster {
@@ -72,7 +72,7 @@ impl SourceCluster {
     }
 
     /// Returns all clients.
-    pub(super) fn clients(&self) -> impl Iterator<Item = &Client> {
+    pub(crate) fn clients(&self) -> impl Iterator<Item = &Client> {
         self.members
             .iter()
             .chain(&self.unverified)
@@ -83,7 +83,7 @@ impl SourceCluster {
     /// Refuses a request if no endpoint leads to the source cluster, because trying again would not help.
     ///
     /// Errors: [`Error::Refused`] with the endpoints.
-    pub(super) fn check_endpoints(&self) -> Result<()> {
+    pub(crate) fn check_endpoints(&self) -> Result<()> {
         let skipped = self.identity.skipped_endpoints();
         match skipped.len() < self.members.len() {
             true => Ok(()),
@@ -97,7 +97,7 @@ impl SourceCluster {
     /// Returns the first member that answers with the consent of a majority, and the header of its answer.
     ///
     /// Errors: the refusal of this cluster's account if a member has sent one, or else the last failure.
-    pub(super) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
+    pub(crate) async fn nearest_member(&self) -> kvd_client::Result<(&Client, ResponseHeader)> {
         let mut questions = FuturesUnordered::new();
         for client in &self.members {
             questions.push(async move { header_of(client).await.map(|header| (client, header)) });
@@ -115,7 +115,7 @@ impl SourceCluster {
 }
 
 /// Returns true if the source cluster runs, but refuses this cluster's account.
-pub(super) fn refuses_account(error: &kvd_client::Error) -> bool {
+pub(crate) fn refuses_account(error: &kvd_client::Error) -> bool {
     error.is_permission_denied()
         || error.wire() == Some(WireError::AuthFailed)
         || matches!(error, kvd_client::Error::Login(_)) && !error.is_temporary()
@@ -130,7 +130,7 @@ fn one_by_one(client: &Client) -> kvd_client::Result<Vec<Client>> {
 }
 
 /// Returns the ID and the current revision of the cluster behind `client`, confirmed by its majority.
-pub(super) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
+pub(crate) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHeader> {
     let answer = client
         .with_timeout(ANSWER_WAIT)
         .get(b"\0", GetOptions::new().keys_only())
@@ -139,12 +139,12 @@ pub(super) async fn header_of(client: &Client) -> kvd_client::Result<ResponseHea
 }
 
 /// Returns the current revision of the cluster behind `client`, confirmed by its majority.
-pub(super) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
+pub(crate) async fn revision_of(client: &Client) -> kvd_client::Result<i64> {
     Ok(header_of(client).await?.revision)
 }
 
 /// Drops an answer of the source cluster if this one has taken over since.
-pub(super) async fn unless_cut_over<T>(
+pub(crate) async fn unless_cut_over<T>(
     migration: &Migration,
     answer: kvd_client::Result<T>,
 ) -> Result<Routed<T>> {
@@ -156,7 +156,7 @@ pub(super) async fn unless_cut_over<T>(
 }
 
 /// Returns the error for a client whose request failed at the source cluster.
-pub(super) fn refusal(error: kvd_client::Error) -> Error {
+pub(crate) fn refusal(error: kvd_client::Error) -> Error {
     if let Some(wire) = error.wire() {
         return wire.into();
     }

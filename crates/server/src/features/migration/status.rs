@@ -8,10 +8,11 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
 use tokio::time::{sleep, timeout};
 
-use super::reads::wait_for_revision;
+use super::copy::users;
+use super::forwarding::reads::wait_for_revision;
 use super::source::revision_of;
 use super::steps::last_copied;
-use super::{Migration, direct_writes, divergence, held_leases, users};
+use super::{Migration, direct_writes, divergence, held_leases};
 use crate::cluster::members;
 use crate::error::Result;
 
@@ -84,7 +85,7 @@ pub(crate) async fn status(migration: &Migration) -> Result<Status> {
 }
 
 /// Returns true if the copy reaches `revision` soon enough for a cutover.
-pub(super) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
+pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
     matches!(
         timeout(CLOSE_WAIT, wait_for_revision(migration, revision)).await,
         Ok(Ok(()))

@@ -18,7 +18,7 @@ const TRIES: usize = 10;
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Makes the error of an attempt to follow.
-pub(super) fn failed(reason: impl Into<String>) -> Error {
+pub(crate) fn failed(reason: impl Into<String>) -> Error {
     Error::Refused(reason.into())
 }
 
@@ -36,12 +36,12 @@ impl From<kvd_client::Error> for Error {
 }
 
 /// Returns the last revision of the source cluster in a cluster that has taken over.
-pub(super) fn last_copied(state: &FollowState) -> i64 {
+pub(crate) fn last_copied(state: &FollowState) -> i64 {
     state.revision - state.skipped_revisions
 }
 
 /// Proposes a step. Returns false if it came too late.
-pub(super) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
+pub(crate) async fn propose_step(migration: &Migration, step: Step) -> Result<bool> {
     let step = Some(step);
     propose_whole(
         migration,
@@ -55,7 +55,7 @@ pub(super) async fn propose_step(migration: &Migration, step: Step) -> Result<bo
 
 /// Proposes a batch of the copy until it is there. This may repeat it, because it names the revision before
 /// it. Returns false if the copy has another revision, because another member copies, too.
-pub(super) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Result<bool> {
+pub(crate) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Result<bool> {
     let last = match copy.records.last() {
         Some(record) => RevKey::decode(&record.key)?.revision().main,
         None => copy.after,
@@ -75,7 +75,7 @@ pub(super) async fn propose_copy(migration: &Migration, copy: &FollowCopy) -> Re
 }
 
 /// As [`propose_step`], with leases.
-pub(super) async fn propose_whole(migration: &Migration, follow: Follow) -> Result<bool> {
+pub(crate) async fn propose_whole(migration: &Migration, follow: Follow) -> Result<bool> {
     let reply = migration
         .member
         .propose_as(None, Request::Follow(follow))
@@ -89,7 +89,7 @@ pub(super) async fn propose_whole(migration: &Migration, follow: Follow) -> Resu
 }
 
 /// Goes from `state` to the next phase. Returns false if another member was faster.
-pub(super) async fn advance_phase(
+pub(crate) async fn advance_phase(
     migration: &Migration,
     state: FollowState,
     phase: Phase,
@@ -103,7 +103,7 @@ pub(super) async fn advance_phase(
 }
 
 /// Compacts the copy as the source cluster was.
-pub(super) async fn compact(migration: &Migration, compacted: i64) -> Result<()> {
+pub(crate) async fn compact(migration: &Migration, compacted: i64) -> Result<()> {
     let copy = FollowCopy {
         compacted,
         ..FollowCopy::default()
@@ -112,7 +112,7 @@ pub(super) async fn compact(migration: &Migration, compacted: i64) -> Result<()>
 }
 
 /// Gives up the cutover that `state` belongs to, unless it has ended.
-pub(super) async fn give_up(
+pub(crate) async fn give_up(
     migration: &Migration,
     state: FollowState,
     failure: &str,

@@ -27,7 +27,7 @@ const ANSWER_WAIT: Duration = Duration::from_millis(500);
 
 /// The cluster that an endpoint belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kin {
+pub(crate) enum Kin {
     /// The source cluster, as far as the endpoints that answer can tell.
     Source,
     Twin,
@@ -36,7 +36,7 @@ pub(super) enum Kin {
 }
 
 /// Compares `endpoint` with the others. `clients` has a client of each endpoint.
-pub(super) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
+pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
     let is_own = |client: &Client| client.endpoints().any(|it| it == endpoint);
     let Some(own) = clients.iter().position(is_own) else {
         return Kin::Source;

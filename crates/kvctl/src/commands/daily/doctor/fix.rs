@@ -10,8 +10,8 @@ use kvd_health::fence;
 
 use super::{Examination, MemberReport};
 use crate::args::Globals;
+use crate::commands::cluster::roster::{self, Contact};
 use crate::commands::daily::{confirm, notify};
-use crate::commands::roster::{self, Contact};
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kvd_client::Endpoint;
 use kvd_health::Finding;
 
-use crate::commands::roster::{Contact, PATIENCE};
+use crate::commands::cluster::roster::{Contact, PATIENCE};
 
 /// Looks up the hosts of the members that do not run.
 pub(super) async fn of_names(contacts: &[Contact], findings: &mut Vec<Finding>) {

@@ -13,7 +13,7 @@ use kvd_health::{Finding, repair_remedy};
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
 use super::{BACKUP_POLL, BACKUP_WAIT};
-use crate::commands::roster::ACTIVE_PEERS;
+use crate::commands::cluster::roster::ACTIVE_PEERS;
 use crate::failure::{Diagnosis, Failure};
 
 const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";

@@ -1,0 +1,402 @@
+//! Buckets of S3, Google Cloud Storage and Azure as the destination of a backup.
+//!
+//! Credentials come from where the tools of these clouds look: variables, files, and the identity of the
+//! workload. The answer of a store may repeat a key ID or a signature, so errors have its code and message
+//! alone.
+
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::path::Path;
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+
+use crate::destination::objects::{ListedObject, Objects};
+use crate::destination::profile;
+use crate::error::{Error, Result};
+
+/// Time limit of a request that reads. A chunk is some MiB, so this allows for 100 KB/s.
+const REQUEST: Duration = Duration::from_secs(120);
+const CONNECT: Duration = Duration::from_secs(10);
+/// Time limit of a write or removal with all its tries, so that a store that works again is used soon.
+const ANSWER: Duration = Duration::from_secs(10);
+/// Bytes a second that a write has in addition.
+const WRITE_RATE: u64 = 100_000;
+/// The removal of an object has the time of a write of this size.
+const DELETE_BYTES: usize = 10_000;
+/// Number of tries after the first, and the time for all of them. The caller tries again later anyway.
+const RETRIES: usize = 3;
+const RETRY_FOR: Duration = Duration::from_secs(30);
+
+/// A bucket, and the path of the backup in it.
+pub(crate) struct Cloud {
+    /// `None` after a failed request, so that the next one reads the credentials again.
+    client: Mutex<Option<Arc<dyn ObjectStore>>>,
+    root: Path,
+    url: String,
+}
+
+/// Shows the URL alone. The client has credentials.
+impl fmt::Debug for Cloud {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+impl Cloud {
+    /// Opens the bucket of an `s3://`, `gs://` or `az://` URL. Makes no request.
+    ///
+    /// Errors: [`Error::Store`] if settings or credentials are missing or cannot be read.
+    pub(crate) fn open(url: &str, path: &str) -> Result<Cloud> {
+        let root = Path::parse(path.trim_matches('/'));
+        Ok(Cloud {
+            client: Mutex::new(Some(Cloud::new_client(url)?)),
+            root: root.map_err(|error| unusable(url, describe(&error.into())))?,
+            url: url.to_owned(),
+        })
+    }
+
+    fn new_client(url: &str) -> Result<Arc<dyn ObjectStore>> {
+        let wrong = |error| unusable(url, describe(&error));
+        let retry = RetryConfig {
+            max_retries: RETRIES,
+            retry_timeout: RETRY_FOR,
+            ..RetryConfig::default()
+        };
+        let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
+            let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+            let options = with_ca_bundle(client_options("AWS_", &endpoint), url)?;
+            let mut builder = profile::apply(AmazonS3Builder::from_env())
+                .map_err(|error| unusable(url, error.to_string()))?;
+            // A bucket with Object Lock refuses puts without a checksum.
+            if builder
+                .get_config_value(&AmazonS3ConfigKey::Checksum)
+                .is_none()
+            {
+                builder = builder.with_checksum_algorithm(Checksum::SHA256);
+            }
+            let builder = builder
+                .with_client_options(options)
+                .with_retry(retry)
+                .with_url(url);
+            Box::new(builder.build().map_err(wrong)?)
+        } else if url.starts_with("gs://") {
+            let builder = GoogleCloudStorageBuilder::from_env()
+                .with_client_options(client_options("GOOGLE_", &["GOOGLE_BASE_URL"]))
+                .with_retry(retry)
+                .with_url(url);
+            Box::new(builder.build().map_err(wrong)?)
+        } else {
+            let endpoint = ["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"];
+            let builder = MicrosoftAzureBuilder::from_env()
+                .with_client_options(client_options("AZURE_", &endpoint))
+                .with_retry(retry)
+                .with_url(url);
+            Box::new(builder.build().map_err(wrong)?)
+        };
+        Ok(store.into())
+    }
+
+    fn client_slot(&self) -> MutexGuard<'_, Option<Arc<dyn ObjectStore>>> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn client(&self) -> Result<Arc<dyn ObjectStore>> {
+        let mut slot = self.client_slot();
+        let client = slot
+            .take()
+            .map_or_else(|| Cloud::new_client(&self.url), Ok)?;
+        Ok(Arc::clone(slot.insert(client)))
+    }
+
+    fn path(&self, name: &str) -> Path {
+        name.split('/')
+            .filter(|part| !part.is_empty())
+            .fold(self.root.clone(), |path, part| path.join(part))
+    }
+
+    /// Returns the name of an object below the URL.
+    fn name(&self, location: &Path) -> String {
+        let name = location.as_ref().strip_prefix(self.root.as_ref());
+        name.unwrap_or(location.as_ref())
+            .trim_start_matches('/')
+            .to_owned()
+    }
+
+    /// Waits for the answer to a request with a body of so many bytes.
+    async fn within<T>(
+        &self,
+        action: String,
+        bytes: usize,
+        request: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T> {
+        let limit = ANSWER + Duration::from_secs(bytes as u64 / WRITE_RATE);
+        match tokio::time::timeout(limit, caught(request)).await {
+            Ok(done) => done.map_err(|error| self.fail(action, &error)),
+            Err(_) => Err(Error::Store {
+                destination: self.url.clone(),
+                action,
+                problem: format!("no answer within {} s", limit.as_secs()),
+            }),
+        }
+    }
+
+    /// Describes a failure, and drops the client. Stores refuse old credentials with many different codes.
+    fn fail(&self, action: String, error: &object_store::Error) -> Error {
+        *self.client_slot() = None;
+        Error::Store {
+            destination: self.url.clone(),
+            action,
+            problem: with_remedy(&self.url, describe(error)),
+        }
+    }
+}
+
+impl Objects for Cloud {
+    fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
+        async move {
+            let client = self.client()?;
+            let (path, bytes) = (self.path(name), body.len());
+            let put = client.put(&path, body.into());
+            let done = self.within(format!("write {name}"), bytes, put).await;
+            done.map(drop)
+        }
+        .boxed()
+    }
+
+    fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
+        async move {
+            let client = self.client()?;
+            let read = async { client.get(&self.path(name)).await?.bytes().await };
+            caught(read).await.map_err(|error| match error {
+                object_store::Error::NotFound { .. } => Error::Missing(name.to_owned()),
+                error => self.fail(format!("read {name}"), &error),
+            })
+        }
+        .boxed()
+    }
+
+    fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        async move {
+            let client = self.client()?;
+            let prefix = self.path(folder);
+            let listing = client.list(Some(&prefix)).map_ok(|object| ListedObject {
+                name: self.name(&object.location),
+                size: object.size,
+                written: object.last_modified.timestamp(),
+            });
+            let mut objects: Vec<_> = caught(listing.try_collect())
+                .await
+                .map_err(|error| self.fail(format!("list {folder}"), &error))?;
+            objects.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(objects)
+        }
+        .boxed()
+    }
+
+    fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
+        async move {
+            let client = self.client()?;
+            let root = Some(&self.root).filter(|root| !root.as_ref().is_empty());
+            let listing = client.list_with_delimiter(root);
+            let action = "list the histories".to_owned();
+            let listed = self.within(action, 0, listing).await?;
+            let names = listed.common_prefixes.iter().map(|path| self.name(path));
+            Ok(names.collect())
+        }
+        .boxed()
+    }
+
+    fn delete<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        async move {
+            let client = self.client()?;
+            let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+            let delete = async {
+                let mut answers = client.delete_stream(stream::iter(paths).boxed());
+                let mut outcome = Ok(());
+                while let Some(answer) = answers.next().await {
+                    match answer {
+                        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                        Err(error) => outcome = Err(error),
+                    }
+                }
+                outcome
+            };
+            let action = "delete objects".to_owned();
+            self.within(action, names.len() * DELETE_BYTES, delete)
+                .await
+        }
+        .boxed()
+    }
+}
+
+fn unusable(url: &str, problem: String) -> Error {
+    Error::Store {
+        destination: url.to_owned(),
+        action: "use the settings in the environment".to_owned(),
+        problem,
+    }
+}
+
+/// Returns kvd's defaults with the library's own variables, such as `AWS_PROXY_URL`. A builder forgets those
+/// when it gets options. `endpoint` are the variables that name the server.
+fn client_options(prefix: &str, endpoint: &[&str]) -> ClientOptions {
+    let defaults = ClientOptions::new()
+        .with_timeout(REQUEST)
+        .with_connect_timeout(CONNECT)
+        // Otherwise the library refuses a system without CAs, even for HTTP.
+        .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
+        .with_allow_http(is_plain(endpoint));
+    let settings = std::env::vars_os().filter_map(|(name, value)| {
+        let key = name
+            .to_str()?
+            .strip_prefix(prefix)?
+            .to_ascii_lowercase()
+            .parse()
+            .ok()?;
+        Some((
+            key,
+            value.into_string().ok().filter(|value| !value.is_empty())?,
+        ))
+    });
+    settings.fold(defaults, |options, (key, value)| {
+        options.with_config(key, value)
+    })
+}
+
+/// Adds the CAs in the file `AWS_CA_BUNDLE` to those of the system.
+fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
+    let Some(path) = std::env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else {
+        return Ok(options);
+    };
+    let wrong = |problem: String| Error::Store {
+        destination: url.to_owned(),
+        action: format!("use AWS_CA_BUNDLE {path:?}"),
+        problem,
+    };
+    let pem = kvd_api::text_file::load(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
+    let certificates =
+        Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| wrong(describe(&error)))?;
+    if certificates.is_empty() {
+        return Err(wrong("it has no certificate in PEM format".to_owned()));
+    }
+    Ok(certificates
+        .into_iter()
+        .fold(options, ClientOptions::with_root_certificate))
+}
+
+/// Returns true if the first of these variables that is set names an endpoint without TLS, which the user has
+/// chosen by its scheme.
+fn is_plain(variables: &[&str]) -> bool {
+    let endpoint = variables.iter().find_map(|name| std::env::var(name).ok());
+    endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
+}
+
+/// Waits for a request. The client library panics if a credential does not fit into a header.
+async fn caught<T>(
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<T> {
+    let done = AssertUnwindSafe(request).catch_unwind().await;
+    done.unwrap_or_else(|_| {
+        Err(object_store::Error::Generic {
+            store: "client",
+            source:
+                "the credentials do not fit into a request: a token file may end with a line break"
+                    .into(),
+        })
+    })
+}
+
+/// Describes an error with its causes, and without what the store repeats of the request.
+fn describe(error: &object_store::Error) -> String {
+    if let Some(text) = kvd_tls::explain_within(error) {
+        return text;
+    }
+    let mut text = error.to_string();
+    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
+    for cause in causes.map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    let (before, body) = text.split_once('<').unwrap_or((&text, ""));
+    // The URL of an endpoint may have a password, and that of a request a signature.
+    let before = kvd_api::secret::hide_credentials_in(before);
+    let field = |name: &str| {
+        let (_, rest) = body.split_once(&format!("{name}>"))?;
+        Some(rest.split_once('<')?.0.to_owned())
+    };
+    let before = before.trim_end_matches([' ', ':']);
+    let details: Vec<String> = ["Code", "Message"].into_iter().filter_map(field).collect();
+    match details.is_empty() {
+        true => before.to_owned(),
+        false => format!("{before}: {}", details.join(": ")),
+    }
+}
+
+/// Adds a remedy for an unknown CA, and if the library has asked the machine for its identity, which is its
+/// last resort.
+fn with_remedy(url: &str, problem: String) -> String {
+    if problem.contains("unknown authority") {
+        let variable = if url.starts_with("s3://") {
+            "AWS_CA_BUNDLE"
+        } else {
+            "SSL_CERT_FILE"
+        };
+        return format!("{problem}; name the file with the server's CA in {variable}");
+    }
+    let is_last_resort = ["//169.254.169.254/", "//metadata.google.internal/"]
+        .iter()
+        .any(|host| problem.contains(host));
+    let variables = match url.split_once("://") {
+        _ if !is_last_resort => return problem,
+        Some(("s3", _)) => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        Some(("gs", _)) => "GOOGLE_APPLICATION_CREDENTIALS",
+        _ => "AZURE_STORAGE_ACCOUNT_KEY",
+    };
+    format!("there are no credentials: set {variables}, or give the machine a role ({problem})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_of_the_client_library_is_an_error() {
+        let request = async { panic!("InvalidHeaderValue") };
+        let error = caught::<()>(request).await.unwrap_err();
+        assert!(describe(&error).contains("line break"), "{error}");
+    }
+
+    #[test]
+    fn missing_credentials_are_named() {
+        let problem = "Error performing PUT http://169.254.169.254/latest/api/token";
+        let text = with_remedy("s3://b", problem.to_owned());
+        assert!(
+            text.contains("set AWS_ACCESS_KEY_ID") && text.contains(problem),
+            "{text}"
+        );
+        assert_eq!(with_remedy("s3://b", "status 503".to_owned()), "status 503");
+    }
+
+    #[test]
+    fn an_error_repeats_nothing_of_the_request() {
+        let body = "status 403 Forbidden: <?xml version=\"1.0\"?><Error><Code>InvalidAccessKeyId</Code>\
+                    <Message>The key does not exist.</Message><AWSAccessKeyId>AKIA1</AWSAccessKeyId></Error>";
+        let error = object_store::Error::Generic {
+            store: "S3",
+            source: body.into(),
+        };
+        assert_eq!(
+            describe(&error),
+            "Generic S3 error: status 403 Forbidden: InvalidAccessKeyId: The key does not exist."
+        );
+    }
+}

@@ -1,0 +1,289 @@
+//! A chosen history of a destination, ready to restore from.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use crate::catalog::Catalog;
+use crate::chunk::Entry;
+use crate::dates::time;
+use crate::error::{Error, Result};
+use crate::reader::Pages;
+use crate::repository::Repository;
+use crate::restore::planner::{Chain, Link, Plan, Planner};
+use crate::restore::replay::Tables;
+use crate::restore::timeline;
+use crate::stored::StoredSegment;
+
+/// The point to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The newest state.
+    Newest,
+    /// The state at a revision.
+    Revision(i64),
+    /// The state at a time, in seconds since 1970.
+    Time(i64),
+}
+
+/// The user's choice among histories and branches.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Choice<'a> {
+    /// The name of a history.
+    pub history: Option<&'a str>,
+    /// The ID of a segment on a branch, in hexadecimal.
+    pub branch: Option<&'a str>,
+    /// The text before `history` and `branch` in the names of the program's flags, such as `backup-`.
+    pub flag_prefix: &'a str,
+}
+
+/// A history, with the segments that it had when it was opened.
+#[derive(Clone, Debug)]
+pub struct History {
+    /// The destination.
+    pub repository: Repository,
+    /// The name.
+    pub name: String,
+    /// The planner of the chosen branch.
+    pub planner: Planner,
+}
+
+/// The outcome of [`History::restore`].
+#[derive(Debug)]
+pub struct Restored<T> {
+    /// The result of the caller's function.
+    pub output: T,
+    /// The restored revision.
+    pub revision: i64,
+    /// The log index of the last segment that was read. See [`Planner::up_to`].
+    pub index: u64,
+    /// Sentences that the user must see.
+    pub warnings: Vec<String>,
+}
+
+impl History {
+    /// Opens the only history of a destination, or the chosen one.
+    ///
+    /// Errors: [`Error::Unreachable`] if there is none, or a choice is missing. The text lists what there is.
+    pub async fn open(repository: &Repository, choice: Choice<'_>) -> Result<History> {
+        let names = repository.histories().await?;
+        let name = match (choice.history, &names[..]) {
+            (_, []) => {
+                return Err(Error::Unreachable(
+                    "there is no backup in this destination".to_owned(),
+                ));
+            }
+            (None, [only]) => only.clone(),
+            (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
+            _ => return Err(ask_for_history(repository, &names, choice.flag_prefix).await),
+        };
+        let catalog = Catalog::read(repository, &name).await?;
+        let flag = format!("--{}branch", choice.flag_prefix);
+        let find = |text: &str| {
+            let id = u64::from_str_radix(text, 16).ok();
+            let id = id.filter(|id| {
+                catalog
+                    .segments
+                    .iter()
+                    .any(|stored| stored.segment.id == *id)
+            });
+            id.ok_or_else(|| {
+                Error::Unreachable(format!("{flag} {text:?} is no branch of history {name}"))
+            })
+        };
+        let planner = Planner::new(&catalog, choice.branch.map(find).transpose()?);
+        let others = planner
+            .branches()
+            .iter()
+            .filter(|branch| branch.is_candidate);
+        let ends = planner
+            .lineage
+            .head
+            .iter()
+            .chain(others.map(|branch| &branch.end));
+        let describe = |end: &Arc<StoredSegment>| {
+            let end = end.segment;
+            format!(
+                "{flag} {:016x} with revision {} of {}",
+                end.id,
+                end.revision,
+                time(end.seconds)
+            )
+        };
+        let ends: Vec<String> = ends.map(describe).collect();
+        if ends.len() > 1 {
+            return Err(Error::Unreachable(format!(
+                "two clusters have written to history {name}, because one was copied with its data. Choose an end: {}",
+                ends.join(", or ")
+            )));
+        }
+        Ok(History {
+            repository: repository.clone(),
+            name,
+            planner,
+        })
+    }
+
+    /// Plans a point and passes the plan to `restore`. If that fails on an object, it plans again without the
+    /// object's segment. `cause` returns the backup's error within one of the caller. Blocks.
+    ///
+    /// Errors: [`Error::Unreachable`], which names the unusable objects and what can be restored; other
+    /// errors of `restore`.
+    pub fn restore<T, E: From<Error>>(
+        &self,
+        target: Target,
+        runtime: &Handle,
+        cause: impl Fn(&E) -> Option<&Error>,
+        mut restore: impl FnMut(Plan) -> Result<T, E>,
+    ) -> Result<Restored<T>, E> {
+        let mut planner = self.planner.clone();
+        let mut skipped: Vec<String> = Vec::new();
+        loop {
+            let error = match self.plan(&planner, target, runtime) {
+                Ok((plan, mut warnings)) => {
+                    let revision = plan.revision;
+                    let index = plan.segments.last().map_or(0, |last| last.segment.index);
+                    warnings.extend(
+                        skipped
+                            .iter()
+                            .map(|error| format!("{error}. Other objects were used instead")),
+                    );
+                    match restore(plan) {
+                        Ok(output) => {
+                            return Ok(Restored {
+                                output,
+                                revision,
+                                index,
+                                warnings,
+                            });
+                        }
+                        Err(error) => error,
+                    }
+                }
+                Err(Error::Unreachable(reason)) => {
+                    skipped.push(reason);
+                    return Err(Error::Unreachable(skipped.join("\n")).into());
+                }
+                Err(error) => error.into(),
+            };
+            let Some((unusable, id)) =
+                cause(&error).and_then(|cause| Some((cause, cause.segment()?.id)))
+            else {
+                return Err(error);
+            };
+            skipped.push(unusable.to_string());
+            planner = planner.without([id]);
+        }
+    }
+
+    /// Returns the plan of a point, and warnings. It avoids keys that the user has not given if it can.
+    /// Otherwise reading the plan fails, and names the key.
+    fn plan(
+        &self,
+        planner: &Planner,
+        target: Target,
+        runtime: &Handle,
+    ) -> Result<(Plan, Vec<String>)> {
+        let readable = planner.clone().with_keys(self.repository.keys());
+        let (revision, warning) = match target {
+            Target::Newest => (None, None),
+            Target::Revision(revision) => (Some(revision), None),
+            Target::Time(seconds) => {
+                let mut read = |stored: &Arc<StoredSegment>| self.times(stored, runtime);
+                let (revision, warning) = timeline::revision_at(planner, seconds, &mut read)?;
+                (Some(revision), warning)
+            }
+        };
+        let plan = readable
+            .plan(revision)
+            .or_else(|_| planner.plan(revision))?;
+        let mut warnings = Vec::from_iter(warning);
+        if plan.may_lack_edits {
+            let revision = plan
+                .segments
+                .first()
+                .map_or(0, |full| full.segment.revision);
+            warnings.push(format!(
+                "the delta that ends at revision {revision} is gone. All keys are there, but a change of leases, \
+                 users or roles right after that revision may be missing"
+            ));
+        }
+        Ok((plan, warnings))
+    }
+
+    /// Returns the times in a segment, by revision.
+    fn times(&self, stored: &Arc<StoredSegment>, runtime: &Handle) -> Result<Vec<(i64, i64)>> {
+        let mut pages = Pages::new(&self.repository, &self.name, vec![Arc::clone(stored)]);
+        let mut times = Vec::new();
+        while let Some(entries) = runtime.block_on(pages.next())? {
+            times.extend(entries.iter().filter_map(timeline::time_in));
+        }
+        times.sort_unstable();
+        Ok(times)
+    }
+}
+
+/// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only
+/// the last chunks.
+///
+/// Errors: those of [`Pages::next`].
+pub async fn newest_tables(
+    repository: &Repository,
+    history: &str,
+    planner: &Planner,
+) -> Result<Tables> {
+    let mut tables = Tables::new();
+    let Some(Chain { full, .. }) = planner.chains(Link::Exact).next_back() else {
+        return Ok(tables);
+    };
+    for chunk in full.chunks.iter().rev() {
+        let stored = StoredSegment {
+            chunks: vec![*chunk],
+            ..StoredSegment::clone(full)
+        };
+        let entries = Pages::new(repository, history, vec![Arc::new(stored)])
+            .next()
+            .await?;
+        for entry in entries.into_iter().flatten().rev() {
+            match entry {
+                Entry::Edit {
+                    table,
+                    key,
+                    value: Some(value),
+                    ..
+                } => drop(tables.insert((table, key), value)),
+                Entry::AllTables { .. } => return Ok(tables),
+                _ => {}
+            }
+        }
+    }
+    Ok(tables)
+}
+
+/// Describes a history in a line: its name, and its newest revision.
+///
+/// Errors: [`Error::Store`].
+pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
+    let planner = Planner::new(&Catalog::read(repository, name).await?, None);
+    Ok(match planner.ranges().last() {
+        Some(range) => format!(
+            "{name}  up to revision {} of {}",
+            range.last,
+            time(range.until)
+        ),
+        None => format!("{name}  without a complete full backup"),
+    })
+}
+
+async fn ask_for_history(repository: &Repository, names: &[String], flag_prefix: &str) -> Error {
+    let mut text = format!(
+        "each cluster begins a history of its own. Choose one of these with --{flag_prefix}history:"
+    );
+    for name in names {
+        match describe(repository, name).await {
+            Ok(line) => text += &format!("\n  {line}"),
+            Err(error) => return error,
+        }
+    }
+    Error::Unreachable(text)
+}

@@ -1,0 +1,142 @@
+//! Writes the replies of a stream as lines of JSON.
+//!
+//! A long reply arrives in [pieces](PIECES_MARK). Each is converted when the client has room for it, and the
+//! texts are joined into one line. So a watcher holds one piece, however large the revision is.
+//!
+//! ```text
+//!   mark        {"header":…}    {"events":[a,b]}   {"events":[c]}   mark
+//!   {"result":  {"header":…     ,"events":[a,b     ,c               ]}}
+//! ```
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, TryStreamExt};
+use kvd_api::call::PIECES_MARK;
+use prost_reflect::MessageDescriptor;
+
+use crate::call::{Messages, Replies};
+use crate::error::{Error, Result};
+use crate::v3::transcoder::{LONG_BYTES, Transcoder};
+
+/// The texts before and after the JSON of a reply.
+const LINE: [&str; 2] = ["{\"result\":", "}\n"];
+
+/// The kind of message that comes next.
+#[derive(Clone, Copy)]
+enum Expected {
+    Reply,
+    Head,
+    FirstItems,
+    MoreItems,
+}
+
+struct Lines {
+    transcoder: Transcoder,
+    output: MessageDescriptor,
+    first: Option<Bytes>,
+    replies: Replies,
+    expected: Expected,
+    /// The rest of the last text.
+    unsent: Option<Messages>,
+    /// True if a line has begun and not ended.
+    is_in_line: bool,
+}
+
+/// Returns the text of the replies `first` and `replies`, of type `output`. An error is the last line.
+pub(crate) fn lines(
+    transcoder: Transcoder,
+    output: MessageDescriptor,
+    first: Bytes,
+    replies: Replies,
+) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    let lines = Lines {
+        transcoder,
+        output,
+        first: Some(first),
+        replies,
+        expected: Expected::Reply,
+        unsent: None,
+        is_in_line: false,
+    };
+    stream::unfold(Some(lines), |lines| async move {
+        let mut lines = lines?;
+        match lines.next().await.transpose()? {
+            Ok(text) => {
+                lines.is_in_line = !text.ends_with(b"\n");
+                Some((Ok(text), Some(lines)))
+            }
+            Err(error) => {
+                let line_break = if lines.is_in_line { "\n" } else { "" };
+                let line = format!("{line_break}{}", error.to_stream_line());
+                Some((Ok(line.into()), None))
+            }
+        }
+    })
+}
+
+impl Lines {
+    /// Returns the next part of the text, or `None` at its end.
+    async fn next(&mut self) -> Result<Option<Bytes>> {
+        loop {
+            if let Some(unsent) = &mut self.unsent
+                && let Some(text) = unsent.try_next().await?
+            {
+                return Ok(Some(text));
+            }
+            self.unsent = None;
+            let message = match self.first.take() {
+                Some(first) => Some(first),
+                None => self.replies.next().await?,
+            };
+            let Some(message) = message else {
+                return Ok(None);
+            };
+            let (before, text) = self.convert(message).await?;
+            if before.is_empty() && text.len() <= LONG_BYTES {
+                return Ok(Some(text));
+            }
+            let Transcoder { rpcs, peer, .. } = &self.transcoder;
+            self.unsent = Some(rpcs.lend(peer, text));
+            if !before.is_empty() {
+                return Ok(Some(before.into()));
+            }
+        }
+    }
+
+    /// Returns the text for a message, in two parts.
+    async fn convert(&mut self, message: Bytes) -> Result<(&'static str, Bytes)> {
+        let expected = self.expected;
+        if message == PIECES_MARK {
+            let (next, text) = match expected {
+                Expected::Reply => (Expected::Head, LINE[0]),
+                _ => (Expected::Reply, "]}}\n"),
+            };
+            self.expected = next;
+            return Ok(("", text.into()));
+        }
+        let around = match expected {
+            Expected::Reply => LINE,
+            _ => ["", ""],
+        };
+        let text = self
+            .transcoder
+            .encode(&self.output, message, around)
+            .await?;
+        let (next, before, part) = match expected {
+            Expected::Reply => return Ok(("", text)),
+            Expected::Head => (Expected::FirstItems, "", text.strip_suffix(b"}")),
+            Expected::FirstItems => (Expected::MoreItems, ",", items_after(&text, b'{')),
+            Expected::MoreItems => (Expected::MoreItems, ",", items_after(&text, b'[')),
+        };
+        self.expected = next;
+        let part = part.ok_or_else(|| Error::BadReply("a piece of a reply has no items".into()))?;
+        Ok((before, text.slice_ref(part)))
+    }
+}
+
+/// Returns the text of a piece from its first `bracket` to its last item.
+fn items_after(text: &[u8], bracket: u8) -> Option<&[u8]> {
+    let start = text.iter().position(|byte| *byte == bracket)? + 1;
+    text[start..].strip_suffix(b"]}")
+}

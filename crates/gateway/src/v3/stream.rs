@@ -1,0 +1,216 @@
+//! RPCs with streams, through the JSON gateway.
+//!
+//! Requests are JSON objects, one after the other in the POST body. They are sent on as they
+//! arrive. Each reply is a line: `{"result":{...}}`. If the call fails, the last line is
+//! `{"error":{...}}`. If it fails before the first reply, the HTTP status shows the error, too. For
+//! that reason the gateway sends nothing, not even headers, before the first reply.
+//!
+//! When a client leaves, its body is dropped, which ends the call.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::response::Response;
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{self, StreamExt};
+use http::{HeaderName, HeaderValue, header};
+use http_body_util::BodyExt;
+use kvd_api::error::unknown;
+use kvd_api::unread::keeping;
+use prost_reflect::MessageDescriptor;
+use tokio::time::timeout;
+
+use crate::call::{Messages, Replies, Reserved};
+use crate::error::{Error, JSON, Result};
+use crate::json::ObjectScanner;
+use crate::v3::lines::lines;
+use crate::v3::transcoder::{SHORT_BYTES, Transcoder};
+
+/// Name that grpc-gateway gives to the header with the RPC's content type.
+const GRPC_CONTENT_TYPE: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
+
+/// Longest time for which a refused body is read.
+const DISCARD_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The JSON objects in a request's body.
+pub(crate) struct Requests {
+    body: Body,
+    buffer: BytesMut,
+    scanner: ObjectScanner,
+    transcoder: Transcoder,
+    max_bytes: usize,
+    /// Size of the whole body, if the client has named it.
+    length: Option<usize>,
+    /// The memory for a long object that is being read.
+    reserved: Option<Reserved>,
+}
+
+impl Requests {
+    /// Reads the objects in `body`, each of at most `max_bytes`.
+    pub(crate) fn new(
+        body: Body,
+        transcoder: Transcoder,
+        max_bytes: usize,
+        length: Option<usize>,
+    ) -> Requests {
+        Requests {
+            body,
+            buffer: BytesMut::new(),
+            scanner: ObjectScanner::default(),
+            transcoder,
+            max_bytes,
+            length,
+            reserved: None,
+        }
+    }
+
+    /// Returns the whole body.
+    ///
+    /// Errors: those of [`Requests::read`].
+    pub(crate) async fn whole(mut self) -> Result<Bytes> {
+        while self.read().await? {}
+        Ok(self.take(self.buffer.len()))
+    }
+
+    /// As [`Requests::whole`], but discards the rest of a body that is too large. Over HTTP/2, curl 7 drops
+    /// an answer that arrives while it sends.
+    pub(crate) async fn whole_or_discarded(mut self) -> Result<Bytes> {
+        let refusal = loop {
+            match self.read().await {
+                Ok(true) => {}
+                Ok(false) => return Ok(self.take(self.buffer.len())),
+                Err(refusal @ Error::BodyTooLarge { .. }) => break refusal,
+                Err(error) => return Err(error),
+            }
+        };
+        let mut body = std::mem::take(&mut self.body);
+        drop(self);
+        let discarding = async { while let Some(Ok(_)) = body.frame().await {} };
+        let _unfinished = timeout(DISCARD_TIME_MAX, discarding).await;
+        Err(refusal)
+    }
+
+    /// Returns the next object as an encoded message of type `input`, or `None` at the end of the body.
+    ///
+    /// Errors: [`Error::BadJson`] if it is incomplete or not an object; those of [`Requests::read`] and
+    /// [`Transcoder::decode`].
+    pub(crate) async fn message(&mut self, input: &MessageDescriptor) -> Result<Option<Bytes>> {
+        loop {
+            if let Some(end) = self.scanner.next_end(&self.buffer)? {
+                let object = self.take(end);
+                return self.transcoder.decode(input, object).await.map(Some);
+            }
+            if !self.read().await? {
+                return match self.buffer.iter().all(u8::is_ascii_whitespace) {
+                    true => Ok(None),
+                    false => Err(Error::BadJson("unexpected EOF".into())),
+                };
+            }
+        }
+    }
+
+    /// Takes bytes from the buffer. They keep the memory that was reserved for them.
+    fn take(&mut self, length: usize) -> Bytes {
+        let taken = self.buffer.split_to(length).freeze();
+        let Some(reserved) = self.reserved.take() else {
+            return taken;
+        };
+        // The rest must not keep the long buffer.
+        self.buffer = BytesMut::from(&self.buffer[..]);
+        keeping(taken, reserved)
+    }
+
+    /// Adds the next piece of the body to the buffer. Returns false at its end.
+    ///
+    /// Errors: [`Error::BodyTooLarge`], [`Error::Body`], and those of [`Transcoder::reserve`].
+    async fn read(&mut self) -> Result<bool> {
+        let max = self.max_bytes;
+        if self.buffer.len() > max {
+            return Err(Error::BodyTooLarge { max });
+        }
+        if self.buffer.len() > SHORT_BYTES && self.reserved.is_none() {
+            let bytes = self.length.map_or(max, |length| length.min(max));
+            self.reserved = Some(self.transcoder.reserve(bytes).await?);
+        }
+        let Transcoder { rpcs, peer, .. } = &self.transcoder;
+        let frame = match self.reserved {
+            Some(_) => tokio::select! {
+                biased;
+                frame = self.body.frame() => frame,
+                error = rpcs.recalled(peer, self.length.unwrap_or(max).min(max)) => return Err(error.into()),
+            },
+            None => self.body.frame().await,
+        };
+        match frame {
+            Some(Ok(frame)) => self
+                .buffer
+                .extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Err(error)) => return Err(Error::Body(error.to_string())),
+            None => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// Returns the messages of a call: `first`, then the objects of `requests`, each as a message of type
+/// `input`.
+///
+/// As in etcd, an invalid request after the first ends the stream of requests but not the call.
+/// Earlier requests are still answered. If the body itself breaks off, the client is gone and the
+/// call must fail. Without replies to write there is no other sign of that, and a watch would stay
+/// open forever.
+pub(crate) fn messages(
+    input: MessageDescriptor,
+    first: Option<Bytes>,
+    requests: Requests,
+) -> Messages {
+    let state = (input, first, requests);
+    let messages = stream::unfold(state, |(input, first, mut requests)| async move {
+        let message = match first {
+            Some(first) => Ok(first),
+            None => match requests.message(&input).await {
+                Ok(next) => Ok(next?),
+                Err(Error::Body(cause)) => Err(unknown(cause)),
+                Err(error) => {
+                    tracing::debug!(%error, "an invalid request ended its stream");
+                    return None;
+                }
+            },
+        };
+        Some((message, (input, None, requests)))
+    });
+    messages.boxed()
+}
+
+/// Answers with the replies of a call, each as a line with a message of type `output`.
+pub(crate) async fn respond(
+    transcoder: Transcoder,
+    output: MessageDescriptor,
+    replies: Result<Replies>,
+) -> Response {
+    let mut replies = match replies {
+        Ok(replies) => replies,
+        Err(error) => return error.into_stream_response(),
+    };
+    let first = match replies.next().await {
+        Ok(first) => first,
+        Err(error) => return error.into_stream_response(),
+    };
+    let Some(first) = first else {
+        return Response::new(Body::empty());
+    };
+    let lines = lines(transcoder, output, first, replies);
+    let mut response = Response::new(Body::from_stream(lines));
+    set_headers(&mut response);
+    response
+}
+
+/// Sets the headers of an answer that came from an RPC.
+pub(crate) fn set_headers(response: &mut Response) {
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, JSON);
+    headers.insert(
+        GRPC_CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
+}

@@ -1,0 +1,182 @@
+//! The JSON gateway over websocket: `ws://HOST/v3/watch` and every other path of the gateway.
+//!
+//! Each message from the client is a JSON request. Each message back is a line of the answer. An
+//! RPC with a single request gets only the first message. The call ends when the client leaves.
+//!
+//! Differs from etcd: an `Authorization` header is passed on, a cookie named `token` is not.
+//!
+//! Source: github.com/tmc/grpc-websocket-proxy, which etcd puts before its gateway.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
+use axum::extract::{FromRequestParts, Request};
+use axum::response::{IntoResponse, Response};
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{self, SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
+use http::request::Parts;
+use http::{HeaderValue, Method, header};
+use http_body_util::BodyExt;
+use kvd_api::call::PeerInfo;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::call::{Rpcs, Stage};
+use crate::error::Error;
+use crate::v3::transcoder::LONG_BYTES;
+use crate::v3::{self, Gateway};
+
+/// The subprotocol with which a web page sends a token, because it cannot set headers: `Bearer,
+/// TOKEN`.
+const BEARER: &str = "Bearer";
+/// Size of a line above which its rest needs a share of the memory, because a message must be whole.
+const UNRESERVED_BYTES: usize = 4 << 20;
+/// Time for a client to take the end of a websocket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns true if the client asks for a websocket.
+pub(crate) fn is_wanted(request: &Request) -> bool {
+    request
+        .headers()
+        .get(header::UPGRADE)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+/// Switches to websocket and lets `gateway` answer the messages.
+pub(crate) async fn serve(gateway: Arc<Gateway>, request: Request) -> Response {
+    let (mut parts, _) = request.into_parts();
+    let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
+        Ok(upgrade) => upgrade,
+        Err(refusal) => return refusal.into_response(),
+    };
+    let most = gateway.max_body_bytes();
+    upgrade
+        .protocols([BEARER])
+        .max_message_size(most)
+        .max_frame_size(most)
+        .on_upgrade(move |socket| talk(gateway, call_of(parts), socket))
+}
+
+/// Returns the head of the call for the websocket.
+fn call_of(mut parts: Parts) -> Parts {
+    parts.method = Method::POST;
+    let token = parts
+        .headers
+        .get(header::SEC_WEBSOCKET_PROTOCOL)
+        .and_then(|value| value.to_str().ok()?.strip_prefix(BEARER)?.strip_prefix(','))
+        .and_then(|token| HeaderValue::from_str(&format!("{BEARER} {}", token.trim())).ok());
+    if let Some(token) = token {
+        parts.headers.insert(header::AUTHORIZATION, token);
+    }
+    parts
+}
+
+async fn talk(gateway: Arc<Gateway>, parts: Parts, socket: WebSocket) {
+    let (mut to_client, from_client) = socket.split();
+    let (objects, mut taken) = mpsc::channel(1);
+    let is_stream = gateway.takes_stream(parts.uri.path());
+    let body = stream::poll_fn(move |context| taken.poll_recv(context));
+    let request = Request::from_parts(parts, Body::from_stream(body.map(Ok::<_, Infallible>)));
+    tokio::select! {
+        () = pass_on(from_client, objects, is_stream) => {}
+        () = answer(gateway, request, &mut to_client) => {}
+    }
+    // An error means that the client has gone.
+    let _gone = timeout(CLOSE_TIMEOUT, to_client.close()).await;
+}
+
+/// Passes on the client's messages until it leaves. Without `is_stream`, only the first message
+/// counts.
+async fn pass_on(
+    mut from_client: SplitStream<WebSocket>,
+    objects: mpsc::Sender<Bytes>,
+    is_stream: bool,
+) {
+    let mut objects = Some(objects);
+    while let Some(Ok(message)) = from_client.next().await {
+        let mut object = match message {
+            Message::Text(text) => BytesMut::from(text.as_bytes()),
+            Message::Binary(bytes) => BytesMut::from(bytes),
+            Message::Ping(_) | Message::Pong(_) => continue,
+            Message::Close(_) => return,
+        };
+        object.extend_from_slice(b"\n");
+        if let Some(open) = &objects {
+            // The call may have ended. `answer` notices that.
+            let _ended = open.send(object.freeze()).await;
+        }
+        if !is_stream {
+            objects = None;
+        }
+    }
+}
+
+/// Sends the answer, each line as a message.
+async fn answer(
+    gateway: Arc<Gateway>,
+    request: Request,
+    to_client: &mut SplitSink<WebSocket, Message>,
+) {
+    let peer = request
+        .extensions()
+        .get::<PeerInfo>()
+        .cloned()
+        .unwrap_or_default();
+    let rpcs = gateway.rpcs();
+    let mut body = v3::answer(gateway, request).await.into_body();
+    let (mut line, mut reserved) = (BytesMut::new(), Vec::new());
+    while let Some(Ok(frame)) = body.frame().await {
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        if line.len() > UNRESERVED_BYTES {
+            // The socket copies the line.
+            match rpcs
+                .reserve(&peer, Stage::Decoding, 2 * data.len() as u64)
+                .await
+            {
+                Ok(share) => reserved.push(share),
+                Err(refusal) => {
+                    line = BytesMut::from(Error::from(refusal).to_stream_line().trim_end());
+                    break;
+                }
+            }
+        }
+        // The only reply of a call has no line break.
+        let end = data.strip_suffix(b"\n");
+        line.extend_from_slice(end.unwrap_or(&data));
+        if end.is_some() {
+            if !send(&*rpcs, &peer, to_client, std::mem::take(&mut line).freeze()).await {
+                return;
+            }
+            reserved.clear();
+        }
+    }
+    if !line.is_empty() {
+        send(&*rpcs, &peer, to_client, line.freeze()).await;
+    }
+}
+
+/// Sends a message. Returns false if the client has gone, or does not take a long one while others need its
+/// memory.
+async fn send(
+    rpcs: &dyn Rpcs,
+    peer: &PeerInfo,
+    to_client: &mut SplitSink<WebSocket, Message>,
+    line: Bytes,
+) -> bool {
+    let length = line.len();
+    // JSON is always UTF-8.
+    let Ok(text) = line.try_into() else {
+        return false;
+    };
+    tokio::select! {
+        biased;
+        sent = to_client.send(Message::Text(text)) => sent.is_ok(),
+        _ = rpcs.recalled(peer, length), if length > LONG_BYTES => false,
+    }
+}

@@ -1,0 +1,59 @@
+//! autopilot status: the state of the members, and the next steps of autopilot.
+
+use kvd_autopilot::status::Status;
+use kvd_client::Client;
+use serde_json::Value;
+
+use crate::args::Globals;
+use crate::commands::Session;
+use crate::failure::{self, Failure, Outcome};
+use crate::print::Streams;
+
+const PATH: &str = "/v1/autopilot";
+
+/// Prints the answer of the first endpoint that gives one.
+pub(crate) async fn status(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
+    let session = Session::open(globals, to).await?;
+    let mut refusals = Vec::new();
+    for endpoint in session.endpoints() {
+        match fetch(&session.client, &endpoint).await {
+            Ok((200, body)) => {
+                if let Some(is_healthy) = health_alone(&body) {
+                    match globals.write_out.as_str() {
+                        "json" => writeln!(to.out, "{{\"healthy\":{is_healthy}}}")?,
+                        _ => writeln!(to.out, "healthy: {is_healthy}")?,
+                    }
+                    writeln!(to.err, "Authentication is on: for details, ask a member with --user.")?;
+                    return Ok(());
+                }
+                let status: Status = serde_json::from_slice(&body).map_err(|error| {
+                    Failure::error(format!("the answer of {endpoint} cannot be read: {error}"))
+                })?;
+                return session.printer.autopilot(to, &status);
+            }
+            Ok((code, _)) => refusals.push(format!(
+                "{endpoint} answered HTTP {code}: it does not support autopilot, or serves HTTP on another \
+                 port (--listen-client-http-urls)"
+            )),
+            Err(error) => refusals.push(format!("{endpoint}: {}", failure::text(&error))),
+        }
+    }
+    Err(Failure::error(refusals.join("; ")))
+}
+
+/// Fetches the status. Logs in only if that is needed, because a login needs a quorum.
+async fn fetch(client: &Client, endpoint: &str) -> kvd_client::Result<(u16, Vec<u8>)> {
+    let (mut code, mut body) = client.page(endpoint, PATH).await?;
+    if health_alone(&body).is_some() {
+        (code, body) = client.only(endpoint)?.user_page(PATH).await?;
+    }
+    Ok((code.as_u16(), body))
+}
+
+/// Returns the health if the answer has nothing else, as for a caller without a login.
+fn health_alone(body: &[u8]) -> Option<bool> {
+    let answer: Value = serde_json::from_slice(body).ok()?;
+    answer["healthy"]
+        .as_bool()
+        .filter(|_| answer["phase"].is_null())
+}

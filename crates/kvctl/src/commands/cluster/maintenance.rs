@@ -1,0 +1,135 @@
+//! defrag, move-leader, downgrade.
+//!
+//! Source: etcd `etcdctl/ctlv3/command/{defrag,move_leader,downgrade}_command.go`.
+
+use std::ffi::OsString;
+use std::time::Instant;
+
+use kvd_api::go::format_duration;
+use kvd_client::{DowngradeAction, Error};
+
+use super::endpoint::targets;
+use super::member;
+use super::roster::{self, Contact};
+use crate::args::{DefragArgs, DowngradeCommand, Globals};
+use crate::commands::{Session, progress};
+use crate::failure::{self, Failure, Outcome};
+use crate::go_text::number;
+use crate::print::{Done, Streams};
+
+pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Streams<'_>) -> Outcome {
+    let session = Session::open(globals, to).await?;
+    let without_default_timeout = session.without_default_timeout(globals);
+    let mut has_failed = false;
+    // With `--cluster` this needs a quorum, as in etcdctl.
+    for (endpoint, contact) in targets(&session, args.cluster, true).await? {
+        let started = Instant::now();
+        let bar = progress::busy(format!("defragmenting {endpoint}"));
+        let answer = match contact.as_ref().filter(|it| it.status().is_some()) {
+            Some(contact) => contact.defragment(&without_default_timeout).await,
+            // The limit for a connection is that of all commands.
+            None => match session.client.status(&endpoint).await {
+                Err(err @ Error::NoConnection { .. }) => Err(err),
+                _ => without_default_timeout
+                    .defragment(&endpoint)
+                    .await
+                    .map(drop),
+            },
+        };
+        drop(bar);
+        let took = format_duration(started.elapsed());
+        match answer {
+            Ok(()) => {
+                let text = format!("Finished defragmenting etcd member[{endpoint}]. took {took}");
+                writeln!(to.out, "{text}")?;
+                to.out.flush()?;
+            }
+            Err(err) if failure::is_refused_login(&err) => return Err(err.into()),
+            Err(err) => {
+                has_failed = true;
+                let why = failure::text(&err);
+                let text = format!("Failed to defragment etcd member[{endpoint}]. took {took}.");
+                writeln!(to.err, "{text} ({why})")?;
+                let advice = contact.as_ref().and_then(Contact::absence);
+                let advice = advice.unwrap_or_else(|| failure::advice(&err));
+                to.err.write_all(advice.as_bytes())?;
+            }
+        }
+    }
+    if has_failed {
+        return Err(Failure::silent(failure::ERROR));
+    }
+    Ok(())
+}
+
+pub(crate) async fn move_leader(
+    globals: &Globals,
+    words: &[OsString],
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let [word] = words else {
+        return Err(Failure::bad_args("move-leader command needs 1 argument"));
+    };
+    let word = word.to_string_lossy();
+    let session = Session::open(globals, to).await?;
+    let target = member::member_id(&session.client, &word).await?;
+    let moved = |from: u64, header| {
+        let line = format!("Leadership transferred from {from:x} to {target:x}");
+        Done::without_fields(line, header)
+    };
+    // With an ID, an endpoint must lead, as in etcdctl.
+    if number::parse_uint(&word, 16) != Ok(target) {
+        let contacts = roster::contacts(&session.client).await?;
+        if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
+            leader.move_leader(&session.client, target).await?;
+            return session.printer.done(to, &moved(leader.member.id, None));
+        }
+    }
+    let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
+    for endpoint in &endpoints {
+        let status = session.client.status(endpoint).await?;
+        let member = status.header.map_or(0, |header| header.member_id);
+        if member != status.leader {
+            continue;
+        }
+        let leader = session.client.only(endpoint)?;
+        let answer = leader.move_leader(target).await?;
+        return session.printer.done(to, &moved(member, answer.header));
+    }
+    let endpoints = endpoints.join(" ");
+    Err(Failure::bad_args(format!(
+        "no leader endpoint given at [{endpoints}]"
+    )))
+}
+
+pub(crate) async fn downgrade(
+    globals: &Globals,
+    command: &DowngradeCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let (action, name, version) = match command {
+        DowngradeCommand::Validate(args) => {
+            (DowngradeAction::Validate, "validate", version(&args.words)?)
+        }
+        DowngradeCommand::Enable(args) => {
+            (DowngradeAction::Enable, "enable", version(&args.words)?)
+        }
+        DowngradeCommand::Cancel(_) => (DowngradeAction::Cancel, "cancel", String::new()),
+    };
+    let session = Session::open(globals, to).await?;
+    let answer = session.client.downgrade(action, &version).await?;
+    let now = &answer.version;
+    let line = format!("Downgrade {name} success, cluster version {now}");
+    let mut done = Done::without_fields(line, answer.header);
+    done.version = answer.version;
+    session.printer.done(to, &done)
+}
+
+fn version(words: &[OsString]) -> Result<String, Failure> {
+    match words {
+        [] => Err(Failure::bad_args("TARGET_VERSION not provided")),
+        [word] if word.is_empty() => Err(Failure::bad_args("target version not provided")),
+        [word] => Ok(word.to_string_lossy().into_owned()),
+        _ => Err(Failure::bad_args("too many arguments")),
+    }
+}

@@ -1,0 +1,312 @@
+//! follow status, follow check, follow take-over, follow give-back, follow finish.
+
+use std::fmt;
+use std::pin::pin;
+use std::time::Duration;
+
+use kvd_api::escape;
+use kvd_api::follow::{Status, millis};
+use kvd_api::health::{Condition, State};
+use kvd_client::{Client, Code, Error, Subject};
+use serde_json::{Value, json};
+
+use crate::args::{FollowCommand, Globals, TakeOverArgs};
+use crate::commands::session::read_report;
+use crate::commands::{Session, progress};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+pub(crate) async fn run(
+    globals: &Globals,
+    command: &FollowCommand,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let session = Session::open(globals, to).await?;
+    let client = session.without_default_timeout(globals);
+    match command {
+        FollowCommand::Status(_) => {
+            let sign = progress::busy("counting the writes of both clusters".to_owned());
+            let report = status(&client).await.map_err(refusal)?;
+            drop(sign);
+            match globals.write_out == "json" {
+                true => write!(to.out, "{}", escape::json(&report))?,
+                false => writeln!(to.out, "{}", Described(read_report(&report)?))?,
+            }
+        }
+        FollowCommand::Check(args) => check(&client, globals, args.quiet_for, to).await?,
+        FollowCommand::TakeOver(args) => take_over(&client, args, to).await?,
+        FollowCommand::Finish(_) => {
+            client.finish_follow().await.map_err(refusal)?;
+            writeln!(
+                to.out,
+                "The migration is finished: this cluster leaves the source cluster alone."
+            )?;
+        }
+        FollowCommand::GiveBack(_) => {
+            client.give_back().await.map_err(refusal)?;
+            writeln!(
+                to.out,
+                "The source cluster continues, and this one follows it."
+            )?;
+        }
+    }
+    Ok(())
+}
+
+/// Asks without a login first, because a cluster that does not know its users takes none.
+async fn status(client: &Client) -> Result<String, Error> {
+    match client.with_token(None).report(Subject::Follow).await {
+        Err(error) if error.is_permission_denied() => client.report(Subject::Follow).await,
+        report => report,
+    }
+}
+
+async fn check(
+    client: &Client,
+    globals: &Globals,
+    quiet_for: Duration,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let checking = client.check_follow(quiet_for);
+    let mut conditions =
+        show_wait(client, quiet_for, "checking both clusters", checking, to).await?;
+    // The slow checks end in any order.
+    conditions.sort_by(|a, b| a.name.cmp(&b.name));
+    if globals.write_out == "json" {
+        let fields = conditions.iter().map(|it| Value::from_iter(it.fields()));
+        let report = json!({ "conditions": Value::from_iter(fields) }).to_string();
+        writeln!(to.out, "{}", escape::json(&report))?;
+    } else {
+        for condition in &conditions {
+            writeln!(to.out, "{}", escape::line(&check_line(condition)))?;
+        }
+    }
+    match conditions.iter().all(|it| it.state() == State::Good) {
+        true => Ok(()),
+        false => Err(Failure::error("a cutover would be refused")),
+    }
+}
+
+fn check_line(condition: &Condition) -> String {
+    let Condition {
+        name,
+        cause,
+        remedy,
+        ..
+    } = condition;
+    match condition.state() {
+        State::Good => format!("ok      {name}"),
+        State::Bad => format!("FAILED  {name}: {cause}: {remedy}"),
+        State::Unknown => format!("UNKNOWN {name}: {cause}"),
+    }
+}
+
+/// Runs a request that waits for `quiet_for`, and says for how long.
+async fn show_wait<T>(
+    client: &Client,
+    quiet_for: Duration,
+    what: &str,
+    request: impl Future<Output = Result<T, Error>>,
+    to: &mut Streams<'_>,
+) -> Result<T, Failure> {
+    let sign = progress::busy(what.to_owned());
+    let mut request = pin!(request);
+    let report = tokio::select! {
+        answer = &mut request => return answer.map_err(refusal),
+        report = status(client) => report,
+    };
+    // The request itself reports a cluster that does not answer.
+    let status = report.ok().and_then(|report| read_report(&report).ok());
+    if let Some(notice) = status.and_then(|status| wait_notice(&status, quiet_for)) {
+        sign.suspend(|| writeln!(to.err, "{notice}").and_then(|()| to.err.flush()))?;
+    }
+    request.await.map_err(refusal)
+}
+
+/// Returns the reason for which a request still waits, or `None` if the status does not tell one.
+fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
+    let (wanted, quiet) = (millis(quiet_for), status.quiet_ms.unwrap_or(u64::MAX));
+    let wanted_text = kvd_api::go::format_duration(quiet_for);
+    let left = wanted.saturating_sub(quiet).div_ceil(1000);
+    match &status.last_direct_write {
+        _ if wanted == 0 || status.phase != "following" => None,
+        _ if left == 0 => Some(format!(
+            "Comparing the histories, and waiting for leases that were not renewed through this cluster \
+             (--quiet-for={wanted_text}, but 5s at least)."
+        )),
+        Some(last) if last.ago_ms < wanted => Some(format!(
+            "Waiting {left} s, until the last direct write (to {}) is {wanted_text} old (--quiet-for).",
+            escape::line(&last.prefix)
+        )),
+        _ => Some(format!(
+            "Waiting {left} s, until this member has seen no direct write for {wanted_text} (--quiet-for)."
+        )),
+    }
+}
+
+async fn take_over(client: &Client, args: &TakeOverArgs, to: &mut Streams<'_>) -> Outcome {
+    let TakeOverArgs {
+        force,
+        old_cluster_lost,
+        quiet,
+    } = args;
+    let what = "checking both clusters, then taking over";
+    let revision = if *force || *old_cluster_lost {
+        let _sign = progress::busy(what.to_owned());
+        client
+            .take_over(*force, *old_cluster_lost)
+            .await
+            .map_err(refusal)?
+    } else {
+        let taking = client.take_over_after(quiet.quiet_for);
+        show_wait(client, quiet.quiet_for, what, taking, to).await?
+    };
+    writeln!(
+        to.out,
+        "This cluster has taken over at revision {revision}."
+    )?;
+    if !old_cluster_lost {
+        writeln!(to.out, "Stop the old members now.")?;
+    }
+    Ok(())
+}
+
+/// Returns the reason alone if the cluster has refused.
+fn refusal(error: Error) -> Failure {
+    match error {
+        Error::Etcd {
+            code: Code::FailedPrecondition,
+            message,
+        } => Failure::error(message),
+        other => other.into(),
+    }
+}
+
+/// A status in words.
+struct Described(Status);
+
+impl fmt::Display for Described {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Described(status) = self;
+        let revision = status.revision;
+        match (
+            status.phase.as_str(),
+            status.taken_over_at,
+            status.old_revision,
+        ) {
+            ("none", ..) if status.trouble.is_empty() => {
+                write!(f, "This cluster follows no other one.")?;
+            }
+            ("none", ..) => write!(f, "This cluster has copied nothing of the other one.")?,
+            (_, Some(at), old) => {
+                write!(f, "This cluster has taken over at revision {at}.")?;
+                if status.can_give_back {
+                    write!(f, " It has changed nothing since, so it can be given back.")?;
+                }
+                if let Some(old) = old.filter(|old| *old > at) {
+                    write!(
+                        f,
+                        "\nThe source cluster went on to revision {old}. Its changes are not here: stop its members."
+                    )?;
+                }
+            }
+            (phase, _, Some(old)) => {
+                write!(f, "{phase}: revision {revision} of {old}")?;
+                match status.behind_ms {
+                    Some(behind) => write!(f, ", {behind} ms behind")?,
+                    None if old < revision => {}
+                    None => write!(f, ", too far behind to take over")?,
+                }
+            }
+            (phase, ..) => write!(
+                f,
+                "{phase}: revision {revision}; the source cluster does not answer, or refuses this one"
+            )?,
+        }
+        self.write_details(f)
+    }
+}
+
+impl Described {
+    /// Writes the lines after the first.
+    fn write_details(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Described(status) = self;
+        if !status.source_alarm.is_empty() {
+            write!(f, "\nWarning: {}", escape::line(&status.source_alarm))?;
+        }
+        if !status.trouble.is_empty() {
+            match status.taken_over_at {
+                Some(_) => write!(f, "\nWarning: {}", status.trouble)?,
+                None => write!(f, "\nIt cannot be copied: {}", status.trouble)?,
+            }
+        }
+        for skipped in &status.skipped_endpoints {
+            write!(
+                f,
+                "\nAn endpoint of --follow is skipped: {}",
+                escape::line(skipped)
+            )?;
+        }
+        if status.direct_writes > 0 {
+            let (direct, writes) = (status.direct_writes, status.writes);
+            write!(
+                f,
+                "\n{direct} of {writes} changes in 2 s did not come through this cluster."
+            )?;
+        }
+        if let Some(last) = &status.last_direct_write {
+            let (ago, prefix) = (last.ago_ms / 1000, escape::line(&last.prefix));
+            write!(
+                f,
+                "\nThe last direct write was {ago} s ago, to {prefix} (revision {}).",
+                last.revision
+            )?;
+        }
+        if !status.failure.is_empty() {
+            write!(f, "\nThe last cutover was given up: {}", status.failure)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(body: &str) -> Result<String, Failure> {
+        read_report(body).map(|status| Described(status).to_string())
+    }
+
+    #[test]
+    fn the_state_is_told_in_a_line() {
+        let text = answer(
+            r#"{"phase":"following","revision":7,"old_revision":9,"behind_ms":12,"trouble":"","writes":10,
+                "direct_writes":2,"taken_over_at":null,"can_give_back":false,"failure":""}"#,
+        );
+        assert_eq!(
+            text.expect("a status"),
+            "following: revision 7 of 9, 12 ms behind\n2 of 10 changes in 2 s did not come through this cluster."
+        );
+        let text = answer(
+            r#"{"phase":"open","revision":9,"old_revision":11,"behind_ms":null,"trouble":"","writes":0,
+                "direct_writes":0,"taken_over_at":9,"can_give_back":true,"failure":""}"#,
+        );
+        assert_eq!(
+            text.expect("a status"),
+            "This cluster has taken over at revision 9. It has changed nothing since, so it can be given back.\n\
+             The source cluster went on to revision 11. Its changes are not here: stop its members."
+        );
+    }
+
+    #[test]
+    fn a_refusal_is_the_reason_alone() {
+        let error = Error::Etcd {
+            code: Code::FailedPrecondition,
+            message: "the copy is 4 revisions behind".to_owned(),
+        };
+        assert_eq!(
+            refusal(error).report(),
+            "Error: the copy is 4 revisions behind\n"
+        );
+    }
+}

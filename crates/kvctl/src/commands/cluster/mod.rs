@@ -1,0 +1,11 @@
+//! The commands for members and their maintenance.
+
+pub(crate) mod alarm;
+pub(crate) mod autopilot;
+pub(crate) mod endpoint;
+pub(crate) mod maintenance;
+pub(crate) mod member;
+pub(crate) mod migration;
+pub(crate) mod receiving;
+pub(crate) mod replace;
+pub(crate) mod roster;

@@ -1,0 +1,65 @@
+//! Members that receive the whole store, because they are new or were away for long.
+
+use kvd_client::Client;
+use serde::Deserialize;
+
+/// The answer of `/v1/members`.
+#[derive(Deserialize)]
+struct MembersPage {
+    members: Vec<MemberProgress>,
+}
+
+#[derive(Deserialize)]
+struct MemberProgress {
+    id: String,
+    received_percent: Option<u32>,
+}
+
+/// A member, and the part of the store that it has.
+pub(crate) struct Receiving {
+    pub(crate) id: u64,
+    pub(crate) percent: u32,
+}
+
+impl std::fmt::Display for Receiving {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Receiving { id, percent } = self;
+        write!(f, "member {id:x} receives the store: {percent} %")
+    }
+}
+
+/// Returns the members that receive the store. An etcd does not know them.
+pub(crate) async fn receiving(client: &Client) -> Vec<Receiving> {
+    match client.user_page("/v1/members").await {
+        Ok((_, body)) => read(&body),
+        Err(_) => Vec::new(),
+    }
+}
+
+fn read(body: &[u8]) -> Vec<Receiving> {
+    let standings = serde_json::from_slice(body).map(|standings: MembersPage| standings.members);
+    let members = standings.unwrap_or_default().into_iter();
+    let receiving = members.filter_map(|member| {
+        Some(Receiving {
+            id: u64::from_str_radix(&member.id, 16).ok()?,
+            percent: member.received_percent?,
+        })
+    });
+    receiving.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_that_receive_the_store_are_named_with_their_part() {
+        let body = r#"{"members":[{"id":"a1","name":"m0"},{"id":"b2","received_percent":43}]}"#;
+        let lines: Vec<String> = read(body.as_bytes())
+            .iter()
+            .map(Receiving::to_string)
+            .collect();
+        assert_eq!(lines, ["member b2 receives the store: 43 %"]);
+        assert!(read(b"404 page not found").is_empty());
+    }
+}

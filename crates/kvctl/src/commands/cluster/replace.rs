@@ -1,0 +1,160 @@
+//! member replace: gives a member whose data is lost or damaged a new identity.
+//!
+//! It removes the member, adds one with the same URLs, and prints the flags for its start. It touches no
+//! files.
+
+use std::time::Duration;
+
+use kvd_api::escape::shell_word;
+use kvd_client::pb::{AlarmType, Member};
+use kvd_client::{Client, Error, WireError};
+use kvd_health::initial_cluster;
+use tokio::time::{Instant, sleep};
+
+use super::member::{id_among, member_word, urls};
+use super::roster::{self, Contact};
+use crate::args::{Globals, MemberReplaceArgs};
+use crate::commands::{Session, progress};
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// Time for which a refused change is repeated. Members must have been connected for 5 s before one.
+const PATIENCE: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(250);
+const UNSTARTED: &str =
+    "A replaced member has no name until it starts. `kvctl doctor` prints its flags again.\n";
+
+pub(crate) async fn replace(
+    globals: &Globals,
+    args: &MemberReplaceArgs,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let word = member_word(&args.words)?;
+    let new_urls = args.peer_urls.as_deref().map(urls).transpose()?;
+    let session = Session::open(globals, to).await?;
+    let contacts = roster::contacts(&session.client).await?;
+    let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
+    let has_unstarted = members.iter().any(|member| member.name.is_empty());
+    let id = id_among(&members, &word).map_err(|failure| match has_unstarted {
+        true => failure.with_more(UNSTARTED),
+        false => failure,
+    })?;
+    let old = members.iter().find(|member| member.id == id);
+    let old = old.ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
+    let peer_urls = new_urls.unwrap_or_else(|| old.peer_ur_ls.clone());
+    let client = session.another(globals, other_endpoints(&contacts, old, &peer_urls)?)?;
+    let name = shell_word(&old.name);
+    repeat(|| client.member_remove(id)).await?;
+    writeln!(to.err, "Removed {name}, which had the ID {id:x}.")?;
+    let urls = shell_word(peer_urls.join(","));
+    let added = repeat(|| client.member_add(peer_urls.clone(), old.is_learner)).await;
+    let added = added.map_err(|error| {
+        let learner = if old.is_learner { " --learner" } else { "" };
+        Failure::because(&format!("{name} was removed, but not added again"), &error).with_more(
+            &format!("Add it with `kvctl member add{learner} --peer-urls={urls} -- {name}`.\n"),
+        )
+    })?;
+    let new_id = added.member.map_or(0, |member| member.id);
+    writeln!(
+        to.err,
+        "Added it with the ID {new_id:x}. Stop it if it runs, move its data directory away, and its \
+         --wal-dir if it has one. Then start it with its other flags and these:"
+    )?;
+    let cluster = initial_cluster(&added.members, new_id, &old.name);
+    let settings = [
+        ("name", &old.name[..]),
+        ("initial-cluster", &cluster),
+        ("initial-advertise-peer-urls", &peer_urls.join(",")),
+        ("initial-cluster-state", "existing"),
+    ];
+    let flags = settings.map(|(name, value)| format!("--{name}={}", shell_word(value)));
+    writeln!(to.out, "{}", flags.join(" "))?;
+    to.out.flush()?;
+    writeln!(
+        to.err,
+        "A member with a config file ignores flags. Set these keys in the file instead:"
+    )?;
+    for (key, value) in settings {
+        writeln!(to.err, "{key}: {}", serde_json::Value::from(value))?;
+    }
+    disarm(&client, id, to).await
+}
+
+/// Checks that the cluster can do without `old`, and returns the URLs at which the other voters answer.
+fn other_endpoints(
+    contacts: &[Contact],
+    old: &Member,
+    peer_urls: &[String],
+) -> Result<Vec<String>, Failure> {
+    let refuse = |why: String| Err(Failure::error(format!("{why}; nothing was changed")));
+    if old.name.is_empty() {
+        return refuse(format!(
+            "member {:x} was never started: start it, or remove it",
+            old.id
+        ));
+    }
+    let others = || contacts.iter().filter(|it| it.member.id != old.id);
+    let uses_url = |it: &&Contact| {
+        it.member
+            .peer_ur_ls
+            .iter()
+            .any(|url| peer_urls.contains(url))
+    };
+    if let Some(other) = others().find(uses_url) {
+        return refuse(format!("{} has that peer URL", other.name()));
+    }
+    let voters = || others().filter(|it| !it.lacks_vote);
+    let running = voters().filter(|it| it.is_running()).count();
+    let all = contacts.iter().filter(|it| !it.lacks_vote).count();
+    // Of two voters that run, one can go on alone.
+    let is_pair = all == 2 && contacts.iter().all(Contact::is_running);
+    if running <= all / 2 && !is_pair {
+        return refuse(format!(
+            "without {}, {running} of {all} voting members run, which is no quorum: see `kvctl doctor`",
+            old.name
+        ));
+    }
+    let endpoints: Vec<String> = voters().filter_map(|it| it.url.clone()).collect();
+    match endpoints.is_empty() {
+        true => refuse(format!(
+            "only {} is reachable from here, and it exits when it is removed: name another member with \
+             --endpoints, or forward that one's port",
+            old.name
+        )),
+        false => Ok(endpoints),
+    }
+}
+
+/// Makes a change of the members, again while the cluster refuses it for the moment.
+async fn repeat<T, F: Future<Output = Result<T, Error>>>(
+    change: impl Fn() -> F,
+) -> Result<T, Error> {
+    let deadline = Instant::now() + PATIENCE;
+    let is_early = |error: &Error| {
+        matches!(
+            error.wire(),
+            Some(WireError::UnhealthyCluster | WireError::NoLeader)
+        )
+    };
+    let attempts = async {
+        loop {
+            match change().await {
+                Err(error) if is_early(&error) && Instant::now() < deadline => sleep(PAUSE).await,
+                outcome => return outcome,
+            }
+        }
+    };
+    progress::during("changing the members", attempts).await
+}
+
+/// Disarms the alarm about the data of a member that was removed, because it stops all writes.
+async fn disarm(client: &Client, id: u64, to: &mut Streams<'_>) -> Outcome {
+    for alarm in client.alarm_list().await?.alarms {
+        if alarm.member_id == id && alarm.alarm() == AlarmType::Corrupt {
+            client.alarm_disarm(&alarm).await?;
+            to.out.flush()?;
+            writeln!(to.err, "Disarmed the alarm CORRUPT of the removed member.")?;
+        }
+    }
+    Ok(())
+}

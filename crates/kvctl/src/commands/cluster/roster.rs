@@ -1,0 +1,233 @@
+//! Finds all members and a way to each, also if only one can be reached, as through a forwarded port.
+//!
+//! ```text
+//!            ┌─ an endpoint, or its advertised URL ──────────► member
+//!   kvctl ───┤
+//!            └─ an endpoint ─► Inspect, Relay ─► peer port ──► member
+//! ```
+//!
+//! A URL counts only if the right member answers there, because it may mean another server on this machine.
+//! A member that kvctl cannot reach is [down](Presence::Down) only if another member says so. An etcd relays
+//! nothing, but its metrics tell to which members it is connected.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvd_api::health::member_name;
+use kvd_api::pb::kvdpb::ReportRequest;
+use kvd_client::pb::{
+    DefragmentRequest, Member, MemberListResponse, MoveLeaderRequest, StatusResponse,
+};
+use kvd_client::{Client, Error, Inspection, Subject, Task};
+use kvd_health::{Load, Presence};
+use tokio::time::timeout;
+
+use crate::commands::daily::{Metrics, excerpt};
+use crate::failure::{self, Failure};
+
+/// Time limit of each question. A member waits 2 s for another one.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
+/// Time that a member's URL has after the member has answered through another one.
+const GRACE: Duration = Duration::from_millis(500);
+pub(crate) const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+
+/// A member, and the ways to it.
+#[derive(Clone)]
+pub(crate) struct Contact {
+    pub(crate) member: Member,
+    pub(crate) presence: Presence,
+    /// The URL at which it has answered.
+    pub(crate) url: Option<String>,
+    /// True if it is a learner, or a new voter that waits for its vote.
+    pub(crate) lacks_vote: bool,
+    /// Its answer through the endpoints.
+    pub(crate) inspection: Option<Inspection>,
+}
+
+/// An endpoint or URL, with its answer.
+type Probe = (String, Result<StatusResponse, Error>);
+
+/// Lists the members, and asks each for its status. It needs no leader.
+pub(crate) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
+    Ok(contacts_of(client, client.member_list(false).await?).await)
+}
+
+/// Asks each of the listed members for its status.
+pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> Vec<Contact> {
+    let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
+    let endpoints = join_all(client.endpoints().map(|url| probe(client, url))).await;
+    let locate = |member| locate(client, member, cluster_id, &endpoints);
+    let mut contacts = join_all(listed.members.into_iter().map(locate)).await;
+    if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
+        add_connections(client, &mut contacts).await;
+    }
+    contacts
+}
+
+/// Asks the members for their load. A member begins to count at the first question. An etcd adds nothing,
+/// nor does any member for a user without the role root.
+pub(crate) async fn load(client: &Client, contacts: &[Contact]) -> Load {
+    let answering = contacts.iter().filter(|it| it.status().is_some());
+    let answers = join_all(answering.map(|it| it.busiest(client))).await;
+    Load::sum(answers.into_iter().flatten(), excerpt)
+}
+
+async fn probe(client: &Client, url: &str) -> Probe {
+    (url.to_owned(), client.status(url).await)
+}
+
+async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[Probe]) -> Contact {
+    let (direct, inspection) = {
+        let mut direct = pin!(find_url(client, &member, cluster_id, endpoints));
+        let mut inspecting = pin!(client.inspect(member.id));
+        tokio::select! {
+            direct = &mut direct => (direct, inspecting.await.ok()),
+            inspection = &mut inspecting => match inspection.ok() {
+                Some(inspection) if inspection.status.is_some() => {
+                    let direct = timeout(GRACE, direct).await;
+                    (direct.unwrap_or_else(|late| Err(late.to_string())), Some(inspection))
+                }
+                failed => (direct.await, failed),
+            },
+        }
+    };
+    let relayed = inspection.as_ref().and_then(|it| it.status.clone());
+    let url = direct.as_ref().ok().map(|(url, _)| url.clone());
+    let presence = match (relayed, direct, &inspection) {
+        (Some(status), ..) | (None, Ok((_, status)), _) => Presence::Answers(Box::new(status)),
+        _ if member.client_ur_ls.is_empty() => Presence::Unstarted,
+        (None, Err(_), Some(inspection)) => Presence::Down(inspection.failure.clone()),
+        (None, Err(reason), None) => Presence::Unknown(reason),
+    };
+    Contact {
+        presence,
+        url,
+        lacks_vote: member.is_learner || inspection.as_ref().is_some_and(|it| it.lacks_vote),
+        member,
+        inspection: inspection.filter(|it| it.status.is_some()),
+    }
+}
+
+/// Returns an endpoint or advertised URL at which `member` answers, with its status, or the reason why there
+/// is none.
+async fn find_url(
+    client: &Client,
+    member: &Member,
+    cluster_id: u64,
+    endpoints: &[Probe],
+) -> Result<(String, StatusResponse), String> {
+    let check = |(url, answer): &Probe| {
+        let status = answer.as_ref().map_err(failure::reason)?;
+        let header = status.header.unwrap_or_default();
+        match (header.cluster_id, header.member_id) == (cluster_id, member.id) {
+            true => Ok((url.clone(), status.clone())),
+            false => Err("another server answers there".to_owned()),
+        }
+    };
+    if let Some(answer) = endpoints.iter().find_map(|it| check(it).ok()) {
+        return Ok(answer);
+    }
+    let url = member.client_ur_ls.first().ok_or("it has no URL")?;
+    match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
+        Some(endpoint) => check(endpoint),
+        None => check(&probe(client, url).await),
+    }
+}
+
+/// Judges the members that kvctl cannot reach by the connections of those that it can.
+async fn add_connections(client: &Client, contacts: &mut [Contact]) {
+    let metrics = join_all(contacts.iter().map(|it| it.metrics(client))).await;
+    let views: Vec<_> = (metrics.iter().map(|it| it.by(ACTIVE_PEERS, "Remote"))).collect();
+    for contact in contacts {
+        let Presence::Unknown(reason) = &contact.presence else {
+            continue;
+        };
+        let id = format!("{:x}", contact.member.id);
+        let connections = views.iter().filter_map(|view| view.get(&id).copied());
+        match connections.reduce(f64::max) {
+            Some(0.0) => contact.presence = Presence::Down(reason.clone()),
+            Some(_) => contact.presence = Presence::Connected,
+            None => {}
+        }
+    }
+}
+
+impl Contact {
+    pub(crate) fn name(&self) -> String {
+        member_name(&self.member)
+    }
+
+    pub(crate) fn status(&self) -> Option<&StatusResponse> {
+        self.presence.status()
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.presence.is_running()
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.status().is_some_and(|it| it.leader == self.member.id)
+    }
+
+    /// Returns true if it has answered at a URL that it advertises.
+    pub(crate) fn answers_as_advertised(&self) -> bool {
+        (self.url.as_ref()).is_some_and(|url| self.member.client_ur_ls.contains(url))
+    }
+
+    /// Explains why it was not reached. Returns `None` if it answers, or if no other member tells of it.
+    pub(crate) fn absence(&self) -> Option<String> {
+        let name = self.name();
+        match &self.presence {
+            Presence::Down(reason) => Some(format!(
+                "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
+            )),
+            Presence::Connected => Some(format!(
+                "{name} runs, but is not reachable from here: forward its port, and name that with --endpoints.\n"
+            )),
+            Presence::Answers(_) | Presence::Unknown(_) | Presence::Unstarted => None,
+        }
+    }
+
+    /// Returns the URL to ask it at, or `None` to ask through the endpoints. That way is preferred, because
+    /// it also finds the right member behind a load balancer.
+    fn direct_url(&self) -> Option<&str> {
+        // The versions that report their metrics also take tasks.
+        let takes_tasks = (self.inspection.as_ref()).is_some_and(|it| !it.metrics.is_empty());
+        self.url.as_deref().filter(|_| !takes_tasks)
+    }
+
+    /// Returns its metrics. They are empty if it shows none.
+    pub(crate) async fn metrics(&self, client: &Client) -> Metrics {
+        Metrics(match (self.direct_url(), &self.inspection) {
+            (Some(url), _) => client.metrics(url).await.unwrap_or_default(),
+            (None, Some(inspection)) => inspection.metrics.clone(),
+            (None, None) => String::new(),
+        })
+    }
+
+    /// Returns its report of the busiest names.
+    async fn busiest(&self, client: &Client) -> Result<String, Error> {
+        match self.direct_url() {
+            Some(url) => client.only(url)?.report(Subject::Busiest).await,
+            None => (client.relay(self.member.id, Task::Busiest(ReportRequest {}))).await,
+        }
+    }
+
+    pub(crate) async fn defragment(&self, client: &Client) -> Result<(), Error> {
+        let task = Task::Defragment(DefragmentRequest {});
+        match self.direct_url() {
+            Some(url) => client.defragment(url).await.map(drop),
+            None => client.relay(self.member.id, task).await.map(drop),
+        }
+    }
+
+    /// Makes it hand its leadership to another member.
+    pub(crate) async fn move_leader(&self, client: &Client, target_id: u64) -> Result<(), Error> {
+        let task = Task::MoveLeader(MoveLeaderRequest { target_id });
+        match self.direct_url() {
+            Some(url) => client.only(url)?.move_leader(target_id).await.map(drop),
+            None => client.relay(self.member.id, task).await.map(drop),
+        }
+    }
+}

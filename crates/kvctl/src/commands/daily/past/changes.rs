@@ -1,0 +1,438 @@
+//! The differences between two revisions, and diff, which prints them.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
+use kvd_viewer::Viewer;
+use serde_json::json;
+use similar::TextDiff;
+
+use super::from_backup::{BACKUP_HINT, Backup, Cluster};
+use super::hunks::hunks;
+use super::times::past_or_oldest_revision;
+use crate::args::{DiffArgs, Globals};
+use crate::commands::daily::pages::Pages;
+use crate::commands::daily::{
+    EventTimes, Session, as_json, counted, excerpt, is_short, key_text, notify, prefix, revision,
+    wants_json,
+};
+use crate::commands::progress;
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// Number of keys whose values are read at the same time.
+const READS_AT_ONCE: usize = 32;
+
+/// A key that differs between two revisions. At least one of the two is there.
+pub(crate) struct Change {
+    pub(crate) key: Bytes,
+    /// The pair at the older revision. It has its value after [`Differences::with_values`].
+    pub(crate) before: Option<KeyValue>,
+    /// The same for the newer revision.
+    pub(crate) after: Option<KeyValue>,
+}
+
+/// The differences, and the revisions that were compared.
+pub(crate) struct Differences {
+    pub(crate) changes: Vec<Change>,
+    pub(crate) from: i64,
+    pub(crate) to: i64,
+}
+
+/// Pages of keys that are taken one by one.
+struct Keys {
+    pages: Pages,
+    page: std::vec::IntoIter<KeyValue>,
+}
+
+impl Keys {
+    fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
+        Keys {
+            pages: Pages::new(client, prefix, revision).keys_only(),
+            page: Vec::new().into_iter(),
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
+        if self.page.len() == 0 {
+            self.page = self.pages.next().await?.into_iter();
+        }
+        Ok(self.page.next())
+    }
+}
+
+/// Compares the keys below a prefix at two revisions.
+pub(crate) async fn compare(
+    client: &Client,
+    prefix: &[u8],
+    from: i64,
+    to: i64,
+    with_values: bool,
+) -> Result<Differences, Failure> {
+    let comparing = async {
+        let differences = between(client, prefix, from, to).await?;
+        match with_values {
+            true => differences.with_values(client).await,
+            false => Ok(differences),
+        }
+    };
+    progress::during("comparing", comparing).await
+}
+
+/// The pairs of a range at one revision.
+pub(crate) struct State {
+    pub(crate) pairs: BTreeMap<Bytes, KeyValue>,
+    pub(crate) revision: i64,
+}
+
+/// Compares the keys below a prefix at a point of a backup with the current ones.
+pub(crate) async fn since_backup(
+    client: &Client,
+    backup: &Backup,
+    prefix: &[u8],
+    point: &str,
+    to: &mut Streams<'_>,
+) -> Result<Differences, Failure> {
+    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
+    let older = backup.state(point, bounds, to).await?;
+    let (mut pages, mut pairs) = (Pages::new(client, prefix, 0), BTreeMap::new());
+    loop {
+        let page = pages.next().await?;
+        if page.is_empty() {
+            let revision = pages.revision;
+            return Ok(Differences::of(older, State { pairs, revision }));
+        }
+        pairs.extend(page.into_iter().map(|kv| (kv.key.clone(), kv)));
+    }
+}
+
+/// Returns the changes that one revision has made below a prefix.
+pub(crate) async fn of_revision(
+    client: &Client,
+    backup: Option<&Backup>,
+    prefix: &[u8],
+    revision: i64,
+    to: &mut Streams<'_>,
+) -> Result<Differences, Failure> {
+    let Some(backup) = backup else {
+        return compare(client, prefix, revision - 1, revision, true).await;
+    };
+    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
+    let older = backup
+        .state(&(revision - 1).to_string(), bounds.clone(), to)
+        .await?;
+    Ok(Differences::of(
+        older,
+        backup.state(&revision.to_string(), bounds, to).await?,
+    ))
+}
+
+/// Reads no values: pairs with the same revision are the same.
+async fn between(
+    client: &Client,
+    prefix: &[u8],
+    from: i64,
+    to: i64,
+) -> Result<Differences, Failure> {
+    let (mut old, mut new) = (
+        Keys::new(client, prefix, from),
+        Keys::new(client, prefix, to),
+    );
+    let (mut before, mut after) = (old.next().await?, new.next().await?);
+    let mut changes = Vec::new();
+    loop {
+        let (is_old, is_new) = match (&before, &after) {
+            (None, None) => break,
+            (Some(_), None) => (true, false),
+            (None, Some(_)) => (false, true),
+            (Some(before), Some(after)) => (before.key <= after.key, after.key <= before.key),
+        };
+        let pair = (before.take_if(|_| is_old), after.take_if(|_| is_new));
+        if is_old {
+            before = old.next().await?;
+        }
+        if is_new {
+            after = new.next().await?;
+        }
+        let key = match &pair {
+            (Some(before), Some(after)) if before.mod_revision == after.mod_revision => continue,
+            (Some(kv), _) | (None, Some(kv)) => kv.key.clone(),
+            (None, None) => continue,
+        };
+        let (before, after) = pair;
+        changes.push(Change { key, before, after });
+    }
+    Ok(Differences {
+        changes,
+        from: old.pages.revision,
+        to: new.pages.revision,
+    })
+}
+
+impl Differences {
+    /// Compares values. Revisions tell nothing, because a backup may be that of another cluster.
+    fn of(older: State, mut newer: State) -> Differences {
+        let mut changes = Vec::new();
+        for (key, before) in older.pairs {
+            let after = newer.pairs.remove(&key);
+            if after
+                .as_ref()
+                .is_none_or(|after| after.value != before.value)
+            {
+                let before = Some(before);
+                changes.push(Change { key, before, after });
+            }
+        }
+        changes.extend(newer.pairs.into_iter().map(|(key, after)| Change {
+            key,
+            before: None,
+            after: Some(after),
+        }));
+        changes.sort_by(|a, b| a.key.cmp(&b.key));
+        Differences {
+            changes,
+            from: older.revision,
+            to: newer.revision,
+        }
+    }
+
+    /// Makes the current pairs the newer ones. Removes and returns the changes whose keys have another value
+    /// by now.
+    pub(crate) async fn take_superseded(
+        &mut self,
+        client: &Client,
+    ) -> Result<Vec<Change>, Failure> {
+        let reads = stream::iter(std::mem::take(&mut self.changes)).map(|change| async move {
+            let current = client.get(&change.key, GetOptions::new()).await?.kvs.pop();
+            Ok::<_, Failure>((change, current))
+        });
+        let mut reads = reads.buffered(READS_AT_ONCE);
+        let mut superseded = Vec::new();
+        while let Some((change, after)) = reads.try_next().await? {
+            if after.as_ref().map(|kv| &kv.value) == change.after.as_ref().map(|kv| &kv.value) {
+                self.changes.push(Change { after, ..change });
+            } else {
+                superseded.push(change);
+            }
+        }
+        Ok(superseded)
+    }
+
+    /// Reads the values, and drops the keys that have the same one at both revisions.
+    async fn with_values(mut self, client: &Client) -> Result<Self, Failure> {
+        let reads = stream::iter(self.changes).map(|mut change| async move {
+            if change.before.is_some() {
+                change.before = Some(value_at(client, &change.key, self.from).await?);
+            }
+            if change.after.is_some() {
+                change.after = Some(value_at(client, &change.key, self.to).await?);
+            }
+            Ok::<_, Failure>(change)
+        });
+        self.changes = reads.buffered(READS_AT_ONCE).try_collect().await?;
+        let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
+        self.changes
+            .retain(|change| value(&change.before) != value(&change.after));
+        Ok(self)
+    }
+}
+
+/// Reads the value of a key at a revision.
+async fn value_at(client: &Client, key: &Bytes, at: i64) -> Result<KeyValue, Failure> {
+    let response = client.get(key, GetOptions::new().revision(at)).await?;
+    let kv = response.kvs.into_iter().next();
+    kv.ok_or_else(|| Failure::error(format!("{} is not there at revision {at}", excerpt(key))))
+}
+
+pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {
+    if args.from.is_empty() {
+        return Err(Failure::bad_args(
+            "diff needs --from=REVISION or --from=TIME, such as 10m",
+        ));
+    }
+    let json = wants_json(globals)?;
+    let prefix = prefix(&args.words)?;
+    let (viewer, with_values) = (args.view.viewer()?, !args.keys_only);
+    let client = &Session::open(globals, to).await?.client;
+    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    if let Some(backup) = &backup {
+        backup.warn(client, to).await?;
+    }
+    let mut remark = None;
+    let difference = match backup {
+        Some(backup) if !matches!(&args.to[..], "0" | "now") => {
+            let bounds = Span::Prefix.bounds(prefix.into());
+            let older = backup.state(&args.from, bounds.clone(), to).await?;
+            Differences::of(older, backup.state(&args.to, bounds, to).await?)
+        }
+        Some(backup) => since_backup(client, &backup, &prefix, &args.from, to).await?,
+        None => {
+            let from;
+            (from, remark) = past_or_oldest_revision(client, &prefix, &args.from).await?;
+            let until = revision(client, &prefix, &args.to).await?;
+            compare(client, &prefix, from, until, with_values).await?
+        }
+    };
+    for change in &difference.changes {
+        if json {
+            let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| as_json(&kv.value));
+            let mut line = json!({ "key": as_json(&change.key), "change": name(change) });
+            if with_values {
+                line["before"] = json!(value(&change.before));
+                line["after"] = json!(value(&change.after));
+            }
+            writeln!(to.out, "{line}")?;
+            continue;
+        }
+        write_change(change, with_values.then_some(&viewer), to)?;
+    }
+    if let Some(remark) = remark {
+        notify(to, &format!("{remark}\n{}", BACKUP_HINT.trim_end()))?;
+    }
+    let summary = summary(&difference.changes);
+    notify(
+        to,
+        &format!(
+            "{summary} from revision {} to {}",
+            difference.from, difference.to
+        ),
+    )
+}
+
+/// Returns what happened to the key: `added`, `removed` or `changed`.
+fn name(change: &Change) -> &'static str {
+    match (&change.before, &change.after) {
+        (None, _) => "added",
+        (_, None) => "removed",
+        _ => "changed",
+    }
+}
+
+/// Returns the number of keys for each kind of change.
+fn summary(changes: &[Change]) -> String {
+    let count = |kind| changes.iter().filter(|change| name(change) == kind).count() as u64;
+    let (added, removed, changed) = (count("added"), count("removed"), count("changed"));
+    format!(
+        "{} added, {removed} removed, {changed} changed",
+        counted(added, "key")
+    )
+}
+
+/// Colours a part of a line by its sign, on a terminal whose user has not set `NO_COLOR`.
+fn coloured(sign: char, text: &str) -> String {
+    let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    match (has_colour, sign) {
+        (true, '+') => format!("\x1b[32m{text}\x1b[0m"),
+        (true, '-') => format!("\x1b[31m{text}\x1b[0m"),
+        _ => text.to_owned(),
+    }
+}
+
+/// Prints a change, and with a `viewer` its values.
+fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) -> Outcome {
+    let key = key_text(&change.key);
+    let (sign, kv) = match (&change.before, &change.after) {
+        (Some(before), Some(after)) => {
+            writeln!(to.out, "~ {key}")?;
+            return viewer.map_or(Ok(()), |it| {
+                write_difference(&it.text(&before.value), &it.text(&after.value), to)
+            });
+        }
+        (Some(before), None) => ('-', before),
+        (None, Some(after)) => ('+', after),
+        (None, None) => return Ok(()),
+    };
+    let value = viewer.map(|viewer| format!(" = {}", excerpt(&viewer.title(&kv.value))));
+    writeln!(
+        to.out,
+        "{}",
+        coloured(sign, &format!("{sign} {key}{}", value.unwrap_or_default()))
+    )?;
+    // An encrypted value has only its title.
+    match viewer.and_then(|viewer| viewer.yaml(&kv.value)) {
+        Some(yaml) if yaml.lines().count() > 1 => write_indented(&yaml, to),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn write_indented(text: &str, to: &mut Streams<'_>) -> Outcome {
+    for line in text.lines() {
+        writeln!(to.out, "  {}", kvd_api::escape::json(line))?;
+    }
+    Ok(())
+}
+
+/// Prints one line for each event, with the time on this machine. The changed lines of a Kubernetes object
+/// follow it.
+pub(crate) fn write_events(
+    events: &[Event],
+    times: &EventTimes,
+    viewer: &Viewer,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    for event in events {
+        let kv = event.kv.clone().unwrap_or_default();
+        let (time, key) = (times.of(kv.mod_revision), key_text(&kv.key));
+        let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
+        let whole = |sign, value| {
+            coloured(
+                sign,
+                &format!("{sign} {key} = {}", excerpt(&viewer.title(value))),
+            )
+        };
+        let line = match (event.r#type(), before) {
+            (EventType::Put, Some(before)) => {
+                let before = viewer.text(before);
+                if let Some(yaml) = viewer.yaml(&kv.value) {
+                    writeln!(to.out, "{time} ~ {key}")?;
+                    write_difference(&before, yaml.as_bytes(), to)?;
+                    continue;
+                }
+                format!("~ {key}: {}", arrows(&before, &kv.value).join("; "))
+            }
+            (EventType::Put, None) => whole('+', &kv.value),
+            (EventType::Delete, before) => whole('-', before.unwrap_or_default()),
+        };
+        writeln!(to.out, "{time} {line}")?;
+    }
+    Ok(())
+}
+
+/// Returns `old -> new` for each part in which two values differ.
+fn arrows(before: &[u8], after: &[u8]) -> Vec<String> {
+    let arrow = |(old, new): (String, String)| {
+        format!("{} -> {}", coloured('-', &old), coloured('+', &new))
+    };
+    hunks(before, after).into_iter().map(arrow).collect()
+}
+
+/// Prints the changed lines of a text, or the changed parts of a single line or of other bytes.
+pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
+    // A long line is still one if it ends with a line break.
+    let has_lines = |text: &str| match is_short(text.as_bytes()) {
+        true => text.contains('\n'),
+        false => text.trim_end().contains('\n'),
+    };
+    let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
+        (Ok(old), Ok(new)) if has_lines(old) || has_lines(new) => (old, new),
+        _ => {
+            return Ok(writeln!(
+                to.out,
+                "  {}",
+                arrows(before, after).join("\n  ")
+            )?);
+        }
+    };
+    for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {
+        for change in hunk.iter_changes() {
+            let line = change.value().trim_end_matches('\n');
+            let line = format!("{}{}", change.tag(), kvd_api::escape::json(line));
+            let sign = line.chars().next().unwrap_or(' ');
+            writeln!(to.out, "  {}", coloured(sign, &line))?;
+        }
+    }
+    Ok(())
+}

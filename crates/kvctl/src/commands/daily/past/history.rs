@@ -1,0 +1,251 @@
+//! history: every change of a key or folder that is not compacted, newest first.
+
+use std::collections::HashMap;
+
+use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
+use kvd_viewer::Viewer;
+use serde_json::json;
+
+use super::changes::{write_difference, write_indented};
+use super::from_backup::{self, Backup, Changes, Cluster};
+use super::replay::{replay, span};
+use super::times::Times;
+use crate::args::{Globals, HistoryArgs};
+use crate::commands::daily::{
+    Session, as_json, bytes, excerpt, folder_hint, key_text, name_keys, notify, size, wants_json,
+};
+use crate::commands::progress;
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// A change, with the pair before it.
+struct PastEvent {
+    /// The time when it was written, if the server knows it.
+    time: Option<String>,
+    event: Event,
+    before: Option<KeyValue>,
+}
+
+pub(crate) async fn history(
+    globals: &Globals,
+    args: &HistoryArgs,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let [key] = &args.words[..] else {
+        return Err(Failure::bad_args("history needs one argument as key"));
+    };
+    let json = wants_json(globals)?;
+    let (key, viewer) = (bytes(key), args.view.viewer()?);
+    let is_folder = key.ends_with(b"/");
+    let Changes {
+        events,
+        compacted,
+        times,
+    } = match Backup::open(&args.backup, Cluster::Unopened(globals), to).await? {
+        Some(backup) => {
+            let is_wanted =
+                |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
+            from_backup::changes(&backup, is_wanted, to).await?
+        }
+        None => from_server(&Session::open(globals, to).await?.client, &key).await?,
+    };
+    let count = usize::try_from(args.limit)
+        .ok()
+        .filter(|limit| *limit > 0)
+        .unwrap_or(usize::MAX);
+    if args.deleted {
+        show_deletions(&events, &times, count, json, to)?;
+        notify_of_compaction(compacted, to)?;
+        if compacted.is_some() && args.backup.from_backup.is_none() {
+            notify(to, from_backup::BACKUP_HINT.trim_end())?;
+        }
+        return Ok(());
+    }
+    // The values of the keys so far.
+    let mut values = HashMap::new();
+    let mut changes = Vec::with_capacity(events.len());
+    for event in events {
+        let kv = event.kv.clone().unwrap_or_default();
+        let time = times.at(kv.mod_revision);
+        let before = match event.r#type() {
+            EventType::Put => values.insert(kv.key.clone(), kv),
+            EventType::Delete => values.remove(&kv.key),
+        };
+        changes.push(PastEvent {
+            time,
+            event,
+            before,
+        });
+    }
+    if changes.is_empty() {
+        return Err(no_changes(&key, compacted));
+    }
+    for change in changes.iter().rev().take(count) {
+        match json {
+            true => writeln!(to.out, "{}", to_json(change, is_folder))?,
+            false => show(change, is_folder, args.diff, &viewer, to)?,
+        }
+    }
+    notify_of_compaction(compacted, to)
+}
+
+/// Prints a line for each of the last `count` revisions that have deleted keys.
+fn show_deletions(
+    events: &[Event],
+    times: &Times,
+    count: usize,
+    json: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let deletions = events
+        .iter()
+        .filter(|event| event.r#type() == EventType::Delete);
+    let pairs: Vec<&KeyValue> = deletions.filter_map(|event| event.kv.as_ref()).collect();
+    if pairs.is_empty() {
+        return notify(to, "Nothing was deleted.");
+    }
+    for deleted in pairs
+        .chunk_by(|a, b| a.mod_revision == b.mod_revision)
+        .rev()
+        .take(count)
+    {
+        let revision = deleted[0].mod_revision;
+        let time = times.at(revision);
+        let keys = Vec::from_iter(deleted.iter().map(|kv| &kv.key));
+        if json {
+            let keys = Vec::from_iter(keys.iter().map(|key| as_json(key)));
+            writeln!(
+                to.out,
+                "{}",
+                json!({ "revision": revision, "time": time, "keys": keys })
+            )?;
+        } else {
+            let time = time.map_or_else(String::new, |time| format!(" at {time}"));
+            writeln!(
+                to.out,
+                "revision {revision}{time}: {}",
+                name_keys(&keys, "deleted")
+            )?;
+        }
+    }
+    notify(
+        to,
+        "`kvctl revert PREFIX --undo=REVISION` undoes one of them.",
+    )
+}
+
+fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome {
+    match compacted {
+        Some(at) => notify(to, &format!("Changes before revision {at} are compacted.")),
+        None => Ok(()),
+    }
+}
+
+fn no_changes(key: &[u8], compacted: Option<i64>) -> Failure {
+    let since = compacted.map_or_else(String::new, |at| format!(" since revision {at}"));
+    Failure::error(format!("{}: no changes{since}", excerpt(key)))
+}
+
+async fn from_server(client: &Client, key: &[u8]) -> Result<Changes, Failure> {
+    let (events, compacted) = progress::during("reading the history", events(client, key)).await?;
+    if events.is_empty() {
+        let failure = no_changes(key, compacted).with_details(folder_hint(client, key).await);
+        return Err(failure.with_more(compacted.map_or("", |_| from_backup::BACKUP_HINT)));
+    }
+    Ok(Changes {
+        events,
+        compacted,
+        times: Times::of(client).await,
+    })
+}
+
+/// Returns the events of a key or folder in order, and the compacted revision. The first events may be
+/// the state that compaction has left.
+async fn events(client: &Client, key: &[u8]) -> Result<(Vec<Event>, Option<i64>), Failure> {
+    let at = match replay(client, key, 1).await {
+        Err(Error::WatchCanceled {
+            compact_revision: at,
+            ..
+        }) if at > 0 => at,
+        replayed => return Ok((replayed?, None)),
+    };
+    let all = GetOptions::new().span(span(key)).revision(at);
+    let mut left = client.get(key, all).await?.kvs;
+    left.sort_by_key(|kv| kv.mod_revision);
+    let mut events: Vec<Event> = left
+        .into_iter()
+        .map(|kv| Event {
+            kv: Some(kv),
+            ..Event::default()
+        })
+        .collect();
+    // The state has the puts of that revision, but not its deletions.
+    let later = replay(client, key, at).await?.into_iter();
+    events.extend(later.filter(|event| {
+        event.r#type() == EventType::Delete
+            || event.kv.as_ref().is_some_and(|kv| kv.mod_revision > at)
+    }));
+    Ok((events, Some(at)))
+}
+
+fn show(
+    change: &PastEvent,
+    is_folder: bool,
+    diff: bool,
+    viewer: &Viewer,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let Some(kv) = &change.event.kv else {
+        return Ok(());
+    };
+    let time = change
+        .time
+        .as_ref()
+        .map_or_else(String::new, |time| format!(" at {time}"));
+    let key = match is_folder {
+        true => format!("{} ", key_text(&kv.key)),
+        false => String::new(),
+    };
+    if change.event.r#type() == EventType::Delete {
+        writeln!(to.out, "revision {}{time}: {key}deleted", kv.mod_revision)?;
+        return Ok(());
+    }
+    let size = size(kv.value.len() as u64);
+    write!(
+        to.out,
+        "revision {}{time}: {key}version {}, {size}",
+        kv.mod_revision, kv.version
+    )?;
+    if kv.lease != 0 {
+        write!(to.out, ", lease {:x}", kv.lease)?;
+    }
+    writeln!(to.out)?;
+    let before = change.before.as_ref().filter(|_| diff);
+    match before {
+        Some(before) => write_difference(&viewer.text(&before.value), &viewer.text(&kv.value), to),
+        None => write_indented(
+            &viewer
+                .yaml(&kv.value)
+                .unwrap_or_else(|| excerpt(&kv.value) + "\n"),
+            to,
+        ),
+    }
+}
+
+fn to_json(PastEvent { time, event, .. }: &PastEvent, is_folder: bool) -> serde_json::Value {
+    let kv = event.kv.clone().unwrap_or_default();
+    let mut line = match event.r#type() {
+        EventType::Delete => json!({ "revision": kv.mod_revision, "time": time, "deleted": true }),
+        EventType::Put => json!({
+            "revision": kv.mod_revision,
+            "time": time,
+            "version": kv.version,
+            "lease": kv.lease,
+            "value": as_json(&kv.value),
+        }),
+    };
+    if is_folder {
+        line["key"] = as_json(&kv.key);
+    }
+    line
+}

@@ -1,0 +1,119 @@
+//! Finds the parts in which two long values differ, so that a line can show them.
+//!
+//! ```text
+//! …"port":5432,"mode":"before"}} -> …"port":5432,"mode":"after"}}
+//! ```
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
+
+use crate::commands::daily::{excerpt, excerpt_of, is_short, size};
+
+/// Number of equal bytes that are shown before and after a difference.
+const CONTEXT: usize = 24;
+/// Number of characters that one side of a hunk shows.
+const HUNK_CHARACTERS: usize = 200;
+/// Number of hunks that are shown.
+const HUNKS_MAX: usize = 10;
+/// Time after which the comparison settles for larger hunks.
+const PATIENCE: Duration = Duration::from_millis(200);
+
+/// Returns the two sides of each difference. Short values are one hunk.
+pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
+    if before == after || is_short(before) && is_short(after) {
+        return vec![(excerpt(before), excerpt(after))];
+    }
+    let ranges = differing(before, after);
+    let sides =
+        |(old, new): &(Range<usize>, Range<usize>)| (around(before, old), around(after, new));
+    let mut hunks: Vec<_> = ranges.iter().take(HUNKS_MAX).map(sides).collect();
+    if let Some(more @ 1..) = ranges.len().checked_sub(HUNKS_MAX) {
+        let rest = |value: &[u8]| format!("… ({more} more in {})", size(value.len() as u64));
+        hunks.push((rest(before), rest(after)));
+    }
+    hunks
+}
+
+/// Returns the ranges of bytes that differ. Those that are near each other are joined while they fit a hunk.
+fn differing(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
+    let (old, new) = (words(before), words(after));
+    let deadline = Some(Instant::now() + PATIENCE);
+    let length = |words: &[&[u8]]| words.iter().map(|word| word.len()).sum::<usize>();
+    let (mut ranges, mut old_at, mut new_at) = (Vec::<(Range<usize>, Range<usize>)>::new(), 0, 0);
+    for operation in capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline) {
+        let (tag, old_words, new_words) = operation.as_tag_tuple();
+        let old_range = old_at..old_at + length(&old[old_words]);
+        let new_range = new_at..new_at + length(&new[new_words]);
+        (old_at, new_at) = (old_range.end, new_range.end);
+        match ranges.last_mut() {
+            _ if tag == DiffTag::Equal => {}
+            Some((old, new))
+                if old_range.start - old.end <= 2 * CONTEXT
+                    && (old_at - old.start).max(new_at - new.start) + 2 * CONTEXT
+                        <= HUNK_CHARACTERS =>
+            {
+                (old.end, new.end) = (old_at, new_at);
+            }
+            _ => ranges.push((old_range, new_range)),
+        }
+    }
+    ranges
+}
+
+/// Splits a value into runs of letters and digits, and single other bytes. Long runs are cut.
+fn words(value: &[u8]) -> Vec<&[u8]> {
+    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
+    let runs = value.chunk_by(|left, right| is_letter(left) && is_letter(right));
+    runs.flat_map(|run| run.chunks(CONTEXT)).collect()
+}
+
+/// Returns a part of a value with its context.
+fn around(value: &[u8], part: &Range<usize>) -> String {
+    let mut start = part.start.saturating_sub(CONTEXT);
+    let mut end = (part.end + CONTEXT).min(value.len());
+    if let Ok(text) = std::str::from_utf8(value) {
+        start = (0..=start)
+            .rfind(|at| text.is_char_boundary(*at))
+            .unwrap_or(0);
+        end = (end..value.len())
+            .find(|at| text.is_char_boundary(*at))
+            .unwrap_or(value.len());
+    }
+    let dots = |is_cut| if is_cut { "…" } else { "" };
+    let text = excerpt_of(&value[start..end], HUNK_CHARACTERS);
+    format!("{}{text}{}", dots(start > 0), dots(end < value.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_difference_of_a_long_line_is_shown() {
+        let gap = "ü ".repeat(100);
+        let value = |first, second| format!("{gap}a={first},{gap}b={second}");
+        let hunks = hunks(value("1", "old").as_bytes(), value("2", "new").as_bytes());
+        assert_eq!(hunks.len(), 2, "{hunks:?}");
+        assert!(
+            hunks[0].0.contains("ü a=1,ü") && hunks[0].1.contains("ü a=2,ü"),
+            "{hunks:?}"
+        );
+        assert!(
+            hunks[1].0.ends_with("b=old") && hunks[1].1.ends_with("b=new"),
+            "{hunks:?}"
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_sides_of_a_changed_value_differ(value: Vec<u8>, at: usize, padding in 0..2000usize) {
+            let before = [vec![b'x'; padding], value, vec![0]].concat();
+            let mut after = before.clone();
+            after[at % before.len()] ^= 1;
+            let hunks = hunks(&before, &after);
+            proptest::prop_assert!(hunks.iter().any(|(old, new)| old != new), "{hunks:?}");
+        }
+    }
+}

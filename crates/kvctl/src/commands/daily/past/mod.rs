@@ -1,0 +1,9 @@
+//! The commands that read or bring back earlier revisions.
+
+pub(crate) mod changes;
+pub(crate) mod from_backup;
+pub(crate) mod history;
+pub(crate) mod hunks;
+pub(crate) mod replay;
+pub(crate) mod revert;
+pub(crate) mod times;

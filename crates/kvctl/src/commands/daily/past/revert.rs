@@ -1,0 +1,272 @@
+//! revert: writes the keys and values of an earlier revision again, or undoes one revision.
+//!
+//! Each key is written only if it has not changed since it was compared. A key with a lease belongs to a
+//! running program, such as the holder of a lock. Without its lease it would stay for ever, and deleting it
+//! would release the lock. So such keys are left out.
+
+use std::collections::hash_map::{Entry, HashMap};
+
+use kvd_client::{Client, Compare, DeleteOptions, KeyValue, Op, PutOptions, Txn};
+use kvd_viewer::Viewer;
+
+use super::changes::{Change, compare, of_revision, since_backup};
+use super::from_backup::{Backup, Cluster};
+use super::hunks::hunks;
+use super::times::Point;
+use crate::args::{Globals, RevertArgs};
+use crate::commands::daily::{Session, confirm, counted, excerpt, key_text, past_revision, prefix};
+use crate::commands::progress;
+use crate::failure::{Failure, Outcome};
+use crate::print::Streams;
+
+/// Maximum number of keys in a transaction. The usual limit of a server is 128 operations.
+const KEYS_MAX: usize = 100;
+/// Maximum number of bytes of values in a transaction with several keys.
+const BYTES_MAX: usize = 512 << 10;
+/// Number of keys of each kind that are listed before the question.
+const LISTED: usize = 20;
+
+/// The changes to undo, by what will happen to their keys.
+#[derive(Default)]
+struct Plan {
+    deleted: Vec<Change>,
+    overwritten: Vec<Change>,
+    restored: Vec<Change>,
+    /// Keys that stay as they are because of a lease, with the reason.
+    left_out: Vec<(Change, &'static str)>,
+}
+
+pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Streams<'_>) -> Outcome {
+    check_target(args)?;
+    let prefix = prefix(&args.words)?;
+    let viewer = args.view.viewer()?;
+    let session = Session::open(globals, to).await?;
+    let client = &session.client;
+    let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
+    let mut difference = match (args.undo, &backup) {
+        (Some(revision), _) => of_revision(client, backup.as_ref(), &prefix, revision, to).await?,
+        (None, Some(backup)) => since_backup(client, backup, &prefix, &args.to, to).await?,
+        (None, None) => {
+            let then = past_revision(client, &prefix, &args.to).await?;
+            compare(client, &prefix, then, 0, true).await?
+        }
+    };
+    let then = difference.from;
+    let mut remarks = Vec::new();
+    let (period, action) = match args.undo {
+        Some(revision) => (
+            format!("at revision {revision}"),
+            format!("Undoing revision {revision}"),
+        ),
+        None => {
+            remarks.extend(Point::of(&args.to)?.explain(&args.to, then));
+            (
+                format!("since revision {then}"),
+                format!("Going back to revision {then}"),
+            )
+        }
+    };
+    if let Some(backup) = &backup {
+        remarks.extend(backup.origin(client).await);
+    }
+    let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
+    if args.only_deleted {
+        difference.changes.retain(|change| change.after.is_none());
+    }
+    if difference.changes.is_empty() {
+        let what = if args.only_deleted {
+            "was deleted"
+        } else {
+            "has changed"
+        };
+        return Ok(writeln!(to.err, "{remarks}Nothing {what} {period}.")?);
+    }
+    if args.undo.is_some() {
+        let superseded = difference.take_superseded(client).await?;
+        list(to, "leave out", &superseded, |it| {
+            format!("{}: a later revision has changed it", key_text(&it.key))
+        })?;
+    }
+    let plan = Plan::new(client, difference.changes, args.with_leases).await?;
+    plan.show(&action, &viewer, to)?;
+    write!(to.err, "{remarks}")?;
+    confirm_and_write(client, plan, globals, args.yes, to).await
+}
+
+fn check_target(args: &RevertArgs) -> Outcome {
+    Err(Failure::bad_args(match (args.undo, args.to.is_empty()) {
+        (None, true) => {
+            "revert needs --to=REVISION or --to=TIME, such as 10m, or --undo=REVISION; `kvctl history KEY` \
+             lists both"
+        }
+        (Some(_), false) => {
+            "--to goes back to a revision, and --undo undoes one: choose one of them"
+        }
+        (Some(..2), _) => "--undo needs the revision of a write; `kvctl history KEY` lists them",
+        _ => return Ok(()),
+    }))
+}
+
+async fn confirm_and_write(
+    client: &Client,
+    plan: Plan,
+    globals: &Globals,
+    is_confirmed: bool,
+    to: &mut Streams<'_>,
+) -> Outcome {
+    let changes: Vec<Change> = [plan.deleted, plan.overwritten, plan.restored]
+        .into_iter()
+        .flatten()
+        .collect();
+    let keys = counted(changes.len() as u64, "key");
+    let question = globals.with_profile(&format!("Revert {keys}?"));
+    if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
+        return Err(Failure::error(
+            "nothing was written; --yes answers the question",
+        ));
+    }
+    progress::during("writing the keys", write(client, &changes)).await?;
+    Ok(writeln!(to.out, "reverted {keys}")?)
+}
+
+fn lease_of(kv: &Option<KeyValue>) -> i64 {
+    kv.as_ref().map_or(0, |kv| kv.lease)
+}
+
+fn value_of(kv: &Option<KeyValue>) -> &[u8] {
+    kv.as_ref().map_or(&[], |kv| &kv.value)
+}
+
+impl Plan {
+    async fn new(
+        client: &Client,
+        changes: Vec<Change>,
+        with_leases: bool,
+    ) -> Result<Plan, Failure> {
+        let (mut plan, mut is_alive) = (Plan::default(), HashMap::from([(0, true)]));
+        for change in changes {
+            let (then, now) = (lease_of(&change.before), lease_of(&change.after));
+            if let Entry::Vacant(unknown) = is_alive.entry(then) {
+                unknown.insert(client.lease_time_to_live(then, false).await?.ttl >= 0);
+            }
+            let reason = match (&change.before, now) {
+                _ if !is_alive[&then] => Some("its lease has ended"),
+                (None, _) if now != 0 => Some("it is new and has a lease, which will remove it"),
+                _ if with_leases || (then, now) == (0, 0) => None,
+                _ => Some("it has a lease; --with-leases brings it back as it was"),
+            };
+            match (reason, &change.before, &change.after) {
+                (Some(reason), ..) => plan.left_out.push((change, reason)),
+                (_, None, _) => plan.deleted.push(change),
+                (_, _, None) => plan.restored.push(change),
+                _ => plan.overwritten.push(change),
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Lists what will happen. What loses data comes first.
+    fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
+        let lease = |change: &Change| match (lease_of(&change.before), lease_of(&change.after)) {
+            (0, 0) => String::new(),
+            (0, _) => ", without its lease".to_owned(),
+            (lease, _) => format!(", with lease {lease:x}"),
+        };
+        list(to, "delete", &self.deleted, |it| {
+            format!(
+                "{} = {}",
+                key_text(&it.key),
+                excerpt(&viewer.title(value_of(&it.after)))
+            )
+        })?;
+        list(to, "overwrite", &self.overwritten, |it| {
+            let hunks = hunks(
+                &viewer.text(value_of(&it.after)),
+                &viewer.text(value_of(&it.before)),
+            );
+            let arrows: Vec<String> = hunks
+                .iter()
+                .map(|(now, then)| format!("{now} -> {then}"))
+                .collect();
+            format!("{}: {}{}", key_text(&it.key), arrows.join("; "), lease(it))
+        })?;
+        list(to, "restore", &self.restored, |it| {
+            format!(
+                "{} = {}{}",
+                key_text(&it.key),
+                excerpt(&viewer.title(value_of(&it.before))),
+                lease(it)
+            )
+        })?;
+        list(to, "leave out", &self.left_out, |(it, reason)| {
+            format!("{}: {reason}", key_text(&it.key))
+        })?;
+        let left_out = match self.left_out.len() {
+            0 => String::new(),
+            count => format!(
+                " It leaves out {} with a lease.",
+                counted(count as u64, "key")
+            ),
+        };
+        Ok(writeln!(
+            to.err,
+            "{action} deletes {}, overwrites {} and restores {}.{left_out}",
+            counted(self.deleted.len() as u64, "key"),
+            self.overwritten.len(),
+            self.restored.len()
+        )?)
+    }
+}
+
+fn list<T>(to: &mut Streams<'_>, verb: &str, items: &[T], text: impl Fn(&T) -> String) -> Outcome {
+    for item in items.iter().take(LISTED) {
+        writeln!(to.err, "{verb} {}", text(item))?;
+    }
+    if let Some(more @ 1..) = items.len().checked_sub(LISTED) {
+        writeln!(to.err, "… and {verb} {more} more")?;
+    }
+    Ok(())
+}
+
+/// Undoes all changes, in as few transactions as the limits allow.
+async fn write(client: &Client, changes: &[Change]) -> Outcome {
+    let mut written = 0;
+    while written < changes.len() {
+        let mut bytes = 0;
+        let fitting = changes[written..]
+            .iter()
+            .take(KEYS_MAX)
+            .take_while(|change| {
+                bytes += 2 * change.key.len() + value_of(&change.before).len();
+                bytes <= BYTES_MAX
+            });
+        let part = &changes[written..written + fitting.count().max(1)];
+        let is_unchanged = |change: &Change| {
+            let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
+            Compare::mod_revision(&change.key).equal(revision)
+        };
+        let txn = Txn::new().when(part.iter().map(is_unchanged));
+        let done = format!("{written} of {} keys were written", changes.len());
+        let answer = client.txn(txn.and_then(part.iter().map(undo))).await;
+        let stopped = |error| Failure::from(error).with_more(&format!("Before that, {done}.\n"));
+        if !answer.map_err(stopped)?.succeeded {
+            return Err(Failure::error(format!(
+                "a key was changed meanwhile; {done}: run it again"
+            )));
+        }
+        written += part.len();
+    }
+    Ok(())
+}
+
+/// Returns the operation that undoes a change.
+fn undo(change: &Change) -> Op {
+    match &change.before {
+        Some(before) => Op::put(
+            &change.key,
+            &before.value,
+            PutOptions::new().lease(before.lease),
+        ),
+        None => Op::delete(&change.key, DeleteOptions::new()),
+    }
+}

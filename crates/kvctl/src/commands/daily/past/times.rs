@@ -1,0 +1,327 @@
+//! Revisions by time: `--from=10m` is the state of ten minutes ago.
+
+use chrono::{DateTime, Local, Utc};
+use kvd_backup::TIME_FORMS;
+use kvd_client::{Client, Error, GetOptions};
+
+use super::replay::replay;
+use crate::args;
+use crate::failure::Failure;
+
+/// The revision of a store without keys. The first write is the next one.
+const EMPTY: i64 = 1;
+/// Words of the error about a time before the history.
+pub(crate) const BEGINS_LATER: &str = "the history begins later";
+
+/// The times that a server knows, exact to a second for a day. None if it is an etcd.
+pub(crate) struct Times(Vec<(i64, i64)>);
+
+impl Times {
+    /// Takes revisions with their times in any order.
+    pub(crate) fn new(mut times: Vec<(i64, i64)>) -> Times {
+        times.sort_unstable();
+        times.dedup();
+        Times(times)
+    }
+
+    /// Asks the server. An etcd has no times.
+    pub(crate) async fn of(client: &Client) -> Times {
+        Times(client.revision_times().await.unwrap_or_default())
+    }
+
+    /// Returns the time when a revision was written, as `2026-05-04T12:00:00Z`.
+    pub(crate) fn at(&self, revision: i64) -> Option<String> {
+        self.seconds(revision).map(kvd_backup::time)
+    }
+
+    /// Returns when a revision was written, in seconds since 1970.
+    fn seconds(&self, revision: i64) -> Option<i64> {
+        let next = self.0.partition_point(|(noted, _)| *noted <= revision);
+        let (_, seconds) = self.0.get(next.checked_sub(1)?)?;
+        Some(*seconds)
+    }
+
+    /// Returns the last revision that was written up to a time, or 0 for the current one. Returns `None`
+    /// before the first known time.
+    pub(crate) fn revision(&self, seconds: i64) -> Option<i64> {
+        let next = self.0.partition_point(|(_, noted)| *noted <= seconds);
+        match (next, self.0.get(next)) {
+            (0, _) => None,
+            (_, Some((revision, _))) => Some(revision - 1),
+            (_, None) => Some(0),
+        }
+    }
+}
+
+/// The times at which events are shown: that of their revision, or now for new ones.
+pub(crate) struct EventTimes {
+    past: Times,
+    until: i64,
+}
+
+impl EventTimes {
+    /// Events up to the revision `until` are from before the watch. 0: there are none.
+    pub(crate) async fn until(until: i64, client: &Client) -> EventTimes {
+        let past = match until {
+            0 => Times(Vec::new()),
+            _ => Times::of(client).await,
+        };
+        EventTimes { past, until }
+    }
+
+    /// Returns the time of an event on the clock of this machine, with the date if it is another day.
+    pub(crate) fn of(&self, revision: i64) -> String {
+        let now = Local::now();
+        if revision > self.until {
+            return now.format("%H:%M:%S").to_string();
+        }
+        let seconds = self.past.seconds(revision);
+        let Some(time) = seconds.and_then(|seconds| DateTime::from_timestamp(seconds, 0)) else {
+            return "--:--:--".to_owned();
+        };
+        let time = time.with_timezone(&Local);
+        let form = match time.date_naive() == now.date_naive() {
+            true => "%H:%M:%S",
+            false => "%Y-%m-%d %H:%M:%S",
+        };
+        time.format(form).to_string()
+    }
+}
+
+/// A point in the history as a user writes it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Point {
+    /// A revision; 0 is the current one.
+    Revision(i64),
+    Time(DateTime<Utc>),
+}
+
+impl Point {
+    /// Reads an argument.
+    pub(crate) fn of(text: &str) -> Result<Point, Failure> {
+        Point::read(text, Local::now()).map_err(|why| Failure::bad_args(format!("{text}: {why}")))
+    }
+
+    /// Says which time `text` was taken for. `revision` was current then. Returns `None` for a revision.
+    pub(crate) fn explain(&self, text: &str, revision: i64) -> Option<String> {
+        let Point::Time(time) = self else {
+            return None;
+        };
+        let time = time.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S %:z");
+        let emptiness = match revision <= EMPTY {
+            true => " That is before the store's first revision, so it had no keys.",
+            false => "",
+        };
+        Some(format!("{text} means {time}.{emptiness}"))
+    }
+
+    /// Reads a revision, a duration before `now`, a time of the last 24 hours, or a date and time.
+    fn read(text: &str, now: DateTime<Local>) -> Result<Point, String> {
+        if text.parse::<i64>().is_ok() {
+            return args::revision(text).map(Point::Revision);
+        }
+        if text.starts_with('-') {
+            return Err("a duration is that long ago, and has no minus sign".to_owned());
+        }
+        let time = kvd_backup::read_time(text, now.into())
+            .and_then(|seconds| DateTime::from_timestamp(seconds, 0))
+            .ok_or_else(|| format!("this is no revision and no time: write {TIME_FORMS}"))?;
+        match time > now {
+            true => Err("this time is in the future".to_owned()),
+            false => Ok(Point::Time(time)),
+        }
+    }
+}
+
+/// Returns true if `text` is a time, and no revision.
+pub(crate) fn is_time(text: &str) -> bool {
+    matches!(Point::of(text), Ok(Point::Time(_)))
+}
+
+/// The place of a point in the history that a server has.
+enum Place {
+    /// A revision; 0 is the current one.
+    At(i64),
+    /// Before the oldest revision with a known time. It has the oldest revision that can be read, and its
+    /// name.
+    Before(i64, String),
+}
+
+/// Finds a point. `key` is one that the user may read.
+async fn find(client: &Client, key: &[u8], text: &str) -> Result<Place, Failure> {
+    let time = match Point::of(text)? {
+        Point::Revision(revision) => return Ok(Place::At(revision)),
+        Point::Time(_) if text == "now" => return Ok(Place::At(0)),
+        Point::Time(time) => time,
+    };
+    let times = Times::of(client).await;
+    if let Some(revision) = times.revision(time.timestamp()) {
+        return Ok(Place::At(revision));
+    }
+    // Distinguishes a server without times from one that does not answer, and from an empty store.
+    if current_revision(client, key).await? <= EMPTY {
+        return Ok(Place::At(EMPTY));
+    }
+    let Some((first, _)) = times.0.first() else {
+        let message = "the server does not know the times of revisions: give a revision";
+        return Err(Failure::error(message));
+    };
+    let oldest = match oldest(client, non_empty(key)).await {
+        // Nothing was written before the first revision after the empty store.
+        None if *first <= EMPTY + 1 => return Ok(Place::At(EMPTY)),
+        compacted => compacted.unwrap_or(*first),
+    };
+    // A restored store lacks the times of its first revisions.
+    let since = times.at(oldest).map(|time| format!(" of {time}"));
+    Ok(Place::Before(
+        oldest,
+        format!("revision {oldest}{}", since.unwrap_or_default()),
+    ))
+}
+
+/// Returns the first key for the empty prefix.
+fn non_empty(key: &[u8]) -> &[u8] {
+    if key.is_empty() { b"\0" } else { key }
+}
+
+pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64, Failure> {
+    let response = client
+        .get(non_empty(key), GetOptions::new().keys_only())
+        .await?;
+    Ok(response.header.map_or(0, |header| header.revision))
+}
+
+/// Returns the revision of a point in the history of `key`, which may be a prefix. 0 is the current one.
+pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
+    match find(client, key, text).await? {
+        Place::At(revision) => Ok(revision),
+        Place::Before(_, oldest) => Err(Failure::error(format!(
+            "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
+        ))),
+    }
+}
+
+/// As [`revision`], for a point that is compared with the current state. So it cannot be that state.
+pub(crate) async fn past_revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
+    if text.parse::<i64>() == Ok(0) {
+        return Err(Failure::bad_args(
+            "0: this is the current revision: name an earlier one, or a time such as 10m",
+        ));
+    }
+    match revision(client, key, text).await? {
+        0 => current_revision(client, key).await,
+        revision => Ok(revision),
+    }
+}
+
+/// As [`past_revision`], but a time before the history gives the oldest revision, with a sentence that says
+/// so.
+pub(crate) async fn past_or_oldest_revision(
+    client: &Client,
+    key: &[u8],
+    text: &str,
+) -> Result<(i64, Option<String>), Failure> {
+    if !is_time(text) {
+        return Ok((past_revision(client, key, text).await?, None));
+    }
+    let (first, name) = match find(client, key, text).await? {
+        Place::Before(first, name) => (first, name),
+        Place::At(0) => return Ok((current_revision(client, key).await?, None)),
+        // The server may know the time of a compacted revision.
+        Place::At(revision) => match oldest(client, non_empty(key)).await {
+            Some(first) if first > revision => (first, format!("revision {first}")),
+            _ => return Ok((revision, None)),
+        },
+    };
+    let remark =
+        format!("{text}: {BEGINS_LATER}, so these are the changes since the oldest {name}.");
+    Ok((first, Some(remark)))
+}
+
+/// Returns the revision that was current at a time, or `None` if the history begins later.
+pub(crate) async fn revision_to_compact(
+    client: &Client,
+    time: &str,
+) -> Result<Option<i64>, Failure> {
+    Ok(match find(client, b"", time).await? {
+        Place::At(0) => Some(current_revision(client, b"").await?),
+        Place::At(revision) => Some(revision),
+        Place::Before(..) => None,
+    })
+}
+
+/// Returns the revision of the last compaction, the oldest that can be read. Returns `None` without one,
+/// or if it is not known.
+async fn oldest(client: &Client, key: &[u8]) -> Option<i64> {
+    let first = GetOptions::new().keys_only().revision(EMPTY);
+    client.get(key, first).await.err()?;
+    match replay(client, key, EMPTY).await {
+        Err(Error::WatchCanceled {
+            compact_revision, ..
+        }) if compact_revision > 0 => Some(compact_revision),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::TimeZone;
+
+    use super::*;
+
+    #[test]
+    fn times_and_revisions_are_translated() {
+        let times = Times(vec![(5, 1000), (9, 1020)]);
+        assert_eq!(times.revision(999), None);
+        assert_eq!(times.revision(1000), Some(8));
+        assert_eq!(times.revision(1019), Some(8));
+        assert_eq!(times.revision(1020), Some(0));
+        assert_eq!(times.at(4), None);
+        assert_eq!(times.at(8).as_deref(), Some("1970-01-01T00:16:40Z"));
+    }
+
+    #[test]
+    fn old_events_have_the_time_of_their_revision() {
+        let times = EventTimes {
+            past: Times(vec![(5, 1000), (9, 1020)]),
+            until: 9,
+        };
+        let old = DateTime::from_timestamp(1000, 0)
+            .expect("a time")
+            .with_timezone(&Local)
+            .format("%Y-%m-%d %H:%M:%S");
+        assert_eq!(times.of(8), old.to_string());
+        assert_eq!(times.of(4), "--:--:--");
+        assert_eq!(times.of(10).len(), "07:00:00".len());
+    }
+
+    #[test]
+    fn points_are_revisions_durations_and_times() {
+        let now = Local.with_ymd_and_hms(2026, 5, 4, 12, 0, 0).unwrap();
+        let read = |text| Point::read(text, now);
+        let local = |day, hour| {
+            let time = Local.with_ymd_and_hms(2026, 5, day, hour, 0, 0).unwrap();
+            Ok(Point::Time(time.to_utc()))
+        };
+        assert_eq!(read("0"), Ok(Point::Revision(0)));
+        assert_eq!(read("12"), Ok(Point::Revision(12)));
+        assert_eq!(read("2h"), local(4, 10));
+        assert_eq!(read("2h ago"), local(4, 10));
+        assert_eq!(read("3d"), local(1, 12));
+        assert_eq!(read("now"), local(4, 12));
+        assert_eq!(read("07:00"), local(4, 7));
+        assert_eq!(read("23:00:00"), local(3, 23));
+        let utc = Utc.with_ymd_and_hms(2026, 5, 1, 6, 0, 0).unwrap();
+        for text in [
+            "2026-05-01T06:00:00",
+            "2026-05-01T06:00:00Z",
+            "2026-05-01 06:00:00",
+            "2026-05-01T08:00:00+02:00",
+        ] {
+            assert_eq!(read(text), Ok(Point::Time(utc)), "{text}");
+        }
+        for text in ["-1", "-10m", "2099-01-01T00:00:00", "yesterday", ""] {
+            assert!(read(text).is_err(), "{text}");
+        }
+    }
+}

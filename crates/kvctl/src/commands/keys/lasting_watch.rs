@@ -1,0 +1,118 @@
+//! A watch that does not end with the leader, and that says on standard error when no server answers.
+//!
+//! A member that has had no leader for a while ends the watches of clients that want one. Such a watch
+//! begins again at the next revision, on any endpoint.
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use kvd_client::{Error, Watch, WatchOptions, WatchResponse, WatchStream, WatchUpdate, WireError};
+use tokio::time::sleep;
+
+use crate::commands::silence::{Outage, notify};
+
+/// Pause after a refusal, because a member that has had no leader for long refuses at once.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The changes of some keys.
+pub(crate) struct Follow {
+    stream: WatchStream,
+    key: Vec<u8>,
+    options: WatchOptions,
+    /// The first revision that was not delivered. 0 is the one after the current revision.
+    next: i64,
+    /// `None` while no server watches.
+    watch: Option<Watch>,
+    silence: Outage,
+}
+
+impl Follow {
+    /// Begins a watch at `revision`, or for 0 with future changes. As in etcdctl, waits for a server
+    /// without a limit.
+    ///
+    /// Errors: the server refuses the watch.
+    pub(crate) async fn begin(
+        stream: &WatchStream,
+        key: &[u8],
+        options: WatchOptions,
+        revision: i64,
+    ) -> Result<Follow, Error> {
+        let mut follow = Follow {
+            stream: stream.clone(),
+            key: key.to_vec(),
+            options,
+            next: revision,
+            watch: None,
+            silence: Outage::default(),
+        };
+        follow.silence.begins("no endpoint answers yet");
+        let revision = follow.connect().await?;
+        // An empty screen looks like a server that does not answer.
+        if io::stderr().is_terminal() {
+            notify(&format!("Connected at revision {revision}."));
+        }
+        Ok(follow)
+    }
+
+    /// Returns the next response. Safe to cancel.
+    ///
+    /// Errors: the server has ended the watch for good.
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Error> {
+        loop {
+            let Some(watch) = &mut self.watch else {
+                self.connect().await?;
+                continue;
+            };
+            let update = tokio::select! {
+                update = watch.next_update() => update,
+                () = self.silence.tell() => continue,
+            };
+            match update {
+                Ok(WatchUpdate::Response(response)) => {
+                    self.silence.ends();
+                    self.next = response.next_revision();
+                    return Ok(response);
+                }
+                Ok(WatchUpdate::Interrupted(error)) => self.silence.begins(error),
+                Ok(_) => self.silence.ends(),
+                Err(error) if is_passing(&error) => {
+                    self.silence.begins(error);
+                    self.watch = None;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Begins to watch at the next revision. Returns the server's current one.
+    async fn connect(&mut self) -> Result<i64, Error> {
+        loop {
+            let options = self.options.clone().revision(self.next);
+            let begun = self
+                .silence
+                .during(self.stream.watch(&self.key, options))
+                .await;
+            match begun {
+                Ok(watch) => {
+                    let revision = watch.created().revision;
+                    if self.next == 0 {
+                        self.next = revision + 1;
+                    }
+                    self.watch = Some(watch);
+                    self.silence.ends();
+                    return Ok(revision);
+                }
+                Err(error) if is_passing(&error) => {
+                    self.silence.begins(error);
+                    sleep(PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+/// Reports whether another attempt may succeed, for example because an election is under way.
+fn is_passing(error: &Error) -> bool {
+    error.is_temporary() || error.wire() == Some(WireError::NoLeader)
+}

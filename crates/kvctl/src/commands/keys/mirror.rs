@@ -1,0 +1,262 @@
+//! make-mirror: copies keys to another cluster and keeps copying their changes.
+//!
+//! First it copies all keys under the prefix at one revision, page by page. Then it watches from
+//! the next revision. With `--rev` it only watches. The changes of one revision go into one
+//! transaction, up to `--max-txn-ops` in each.
+//!
+//! Differs from etcd: writes are repeated while the destination is unavailable. That is safe,
+//! because the same changes follow in the same order. And when the command ends, it prints the
+//! `--rev` to continue with.
+//!
+//! Source: etcd `etcdctl/ctlv3/command/make_mirror_command.go`, `client/v3/mirror/syncer.go`.
+
+use std::time::Duration;
+
+use kvd_client::{
+    Client, DeleteOptions, Error, EventType, GetOptions, KeyValue, Op, PutOptions, Txn,
+    WatchOptions, WatchResponse,
+};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+
+use super::lasting_watch::Follow;
+use crate::args::{Globals, MirrorArgs};
+use crate::commands::child::Signals;
+use crate::commands::session::{self, Session};
+use crate::commands::silence::Outage;
+use crate::failure::{self, Failure, Outcome};
+use crate::print::Streams;
+
+/// Pairs in one page.
+const PAGE_PAIRS: i64 = 1000;
+/// Time between two prints of the number of copied keys.
+const TOLD_EVERY: Duration = Duration::from_secs(30);
+/// Time for which a write to an unavailable destination is repeated.
+const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+pub(crate) async fn run(globals: &Globals, args: &MirrorArgs, to: &mut Streams<'_>) -> Outcome {
+    let [destination] = &args.words[..] else {
+        return Err(Failure::bad_args(
+            "make-mirror takes one destination argument",
+        ));
+    };
+    let destination = destination.to_string_lossy().into_owned();
+    let session = Session::open(globals, to).await?;
+    let target = session::destination(globals, args, destination, to).await?;
+    if args.no_dest_prefix && !args.dest_prefix.is_empty() {
+        return Err(Failure::bad_args(
+            "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",
+        ));
+    }
+    let mut reports = interval_at(Instant::now() + TOLD_EVERY, TOLD_EVERY);
+    reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut mirror = Mirror::new(session.client, target, args);
+    let mut signals = Signals::new()?;
+    let outcome = tokio::select! {
+        ended = mirror.go(to, &mut reports) => ended,
+        _ = signals.next() => Err(Failure::silent(failure::SUCCESS)),
+    };
+    match (outcome, mirror.next_revision) {
+        (Err(failure), Some(next)) => {
+            let details = format!("{}To continue: --rev={next}\n", failure.details);
+            Err(Failure { details, ..failure })
+        }
+        (outcome, _) => outcome,
+    }
+}
+
+struct Mirror {
+    source: Client,
+    target: Client,
+    prefix: Vec<u8>,
+    target_prefix: Vec<u8>,
+    ops_max: usize,
+    /// The revision to continue with. `None` until the first copy is complete.
+    next_revision: Option<i64>,
+    copied: u64,
+}
+
+impl Mirror {
+    fn new(source: Client, target: Client, args: &MirrorArgs) -> Self {
+        use std::os::unix::ffi::OsStrExt as _;
+        let prefix = args.prefix.as_bytes().to_vec();
+        let target_prefix = match args.dest_prefix.as_bytes() {
+            b"" if args.no_dest_prefix => Vec::new(),
+            b"" => prefix.clone(),
+            other => other.to_vec(),
+        };
+        Mirror {
+            source,
+            target,
+            prefix,
+            target_prefix,
+            ops_max: usize::try_from(args.max_txn_ops)
+                .unwrap_or(usize::MAX)
+                .max(1),
+            next_revision: (args.rev > 1).then_some(args.rev),
+            copied: 0,
+        }
+    }
+
+    async fn go(&mut self, to: &mut Streams<'_>, reports: &mut Interval) -> Outcome {
+        let from = match self.next_revision {
+            Some(revision) => revision,
+            None => self.copy_all(to, reports).await?,
+        };
+        // A member that has lost the leader for long would keep its watch, and send no changes.
+        let stream = self.source.with_required_leader().watch_stream();
+        let options = WatchOptions::new().prefix();
+        let mut watch = Follow::begin(&stream, &self.prefix, options, from).await?;
+        loop {
+            tokio::select! {
+                _ = reports.tick() => self.tell(to)?,
+                response = watch.next() => self.apply(response?).await?,
+            }
+        }
+    }
+
+    fn tell(&self, to: &mut Streams<'_>) -> Outcome {
+        writeln!(to.out, "{}", self.copied)?;
+        to.out.flush()?;
+        Ok(())
+    }
+
+    /// Copies all keys at the current revision and returns the next revision.
+    async fn copy_all(
+        &mut self,
+        to: &mut Streams<'_>,
+        reports: &mut Interval,
+    ) -> Result<i64, Failure> {
+        let end = match &self.prefix[..] {
+            b"" => b"\0".to_vec(),
+            prefix => kvd_client::prefix_end(prefix).to_vec(),
+        };
+        let mut from = match &self.prefix[..] {
+            b"" => b"\0".to_vec(),
+            prefix => prefix.to_vec(),
+        };
+        let mut revision = 0;
+        loop {
+            let options = GetOptions::new()
+                .range(end.clone())
+                .limit(PAGE_PAIRS)
+                .revision(revision);
+            let page = self.source.get(from, options).await?;
+            if revision == 0 {
+                revision = page.header.map_or(0, |header| header.revision);
+            }
+            let last = page.kvs.last().map(|kv| kv.key.to_vec());
+            for kv in page.kvs {
+                let op = [self.put(&kv)];
+                self.write(&op).await?;
+            }
+            tokio::select! {
+                biased;
+                _ = reports.tick() => self.tell(to)?,
+                () = std::future::ready(()) => {}
+            }
+            match last {
+                Some(mut last) if page.more => {
+                    last.push(0);
+                    from = last;
+                }
+                _ => {
+                    self.next_revision = Some(revision + 1);
+                    return Ok(revision + 1);
+                }
+            }
+        }
+    }
+
+    /// Copies changes, one revision after the other.
+    async fn apply(&mut self, response: WatchResponse) -> Outcome {
+        let mut ops = Vec::new();
+        let mut current = 0;
+        for event in &response.events {
+            let Some(kv) = &event.kv else { continue };
+            if current != 0 && kv.mod_revision > current {
+                self.write(&ops).await?;
+                ops.clear();
+                self.next_revision = Some(kv.mod_revision);
+            } else if ops.len() == self.ops_max {
+                self.write(&ops).await?;
+                ops.clear();
+            }
+            current = kv.mod_revision;
+            ops.push(match event.r#type() {
+                EventType::Put => self.put(kv),
+                EventType::Delete => Op::delete(self.renamed(&kv.key), DeleteOptions::new()),
+            });
+        }
+        if !ops.is_empty() {
+            self.write(&ops).await?;
+            self.next_revision = Some(current + 1);
+        }
+        Ok(())
+    }
+
+    fn put(&self, kv: &KeyValue) -> Op {
+        Op::put(self.renamed(&kv.key), kv.value.clone(), PutOptions::new())
+    }
+
+    /// Returns the key at the destination.
+    fn renamed(&self, key: &[u8]) -> Vec<u8> {
+        let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
+        [&self.target_prefix, rest].concat()
+    }
+
+    /// Writes to the destination, and repeats that while it is unavailable.
+    async fn write(&mut self, ops: &[Op]) -> Outcome {
+        let end = Instant::now() + PATIENCE;
+        let mut silence = Outage::default();
+        silence.begins("the destination does not answer");
+        loop {
+            let txn = Txn::new().and_then(ops.to_vec());
+            match silence.during(self.target.txn(txn)).await {
+                Ok(_) => break,
+                Err(error) if is_passing(&error) && Instant::now() < end => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        silence.ends();
+        self.copied += ops.len() as u64;
+        Ok(())
+    }
+}
+
+fn is_passing(error: &Error) -> bool {
+    matches!(error, Error::NoConnection { .. }) || error.is_fate_unknown()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: MirrorArgs,
+    }
+
+    #[tokio::test]
+    async fn prefixes_are_rewritten_once_at_the_start() {
+        for (flags, key, renamed) in [
+            (&[][..], "a/a/b", "a/a/b"),
+            (&["--prefix=a/"], "a/a/b", "a/a/b"),
+            (&["--prefix=a/", "--dest-prefix=x/"], "a/a/b", "x/a/b"),
+            (&["--prefix=a/", "--no-dest-prefix"], "a/a/b", "a/b"),
+            (&["--dest-prefix=x/"], "a", "x/a"),
+        ] {
+            let words = std::iter::once(&"mirror").chain(flags);
+            let args = Line::parse_from(words).args;
+            let client = Client::builder(["a:1"]).build().expect("client");
+            let mirror = Mirror::new(client.clone(), client, &args);
+            let new_key = mirror.renamed(key.as_bytes());
+            assert_eq!(String::from_utf8_lossy(&new_key), renamed, "{flags:?}");
+        }
+    }
+}

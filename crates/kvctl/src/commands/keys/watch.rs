@@ -1,0 +1,361 @@
+//! watch: prints the changes of keys, or runs a command for each event.
+//!
+//! Source: etcd `etcdctl/ctlv3/command/watch_command.go`.
+
+use std::ffi::OsString;
+use std::io::BufRead as _;
+use std::os::unix::ffi::OsStrExt as _;
+
+use kvd_client::pb::ResponseHeader;
+use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
+use kvd_viewer::Viewer;
+use tokio::sync::{OnceCell, mpsc};
+
+use super::lasting_watch::Follow;
+use crate::args::{Globals, WatchArgs, watch_line};
+use crate::commands::child;
+use crate::commands::daily::EventTimes;
+use crate::commands::{Session, bytes, daily};
+use crate::failure::{self, Failure, Outcome};
+use crate::go_text::argify::argify;
+use crate::go_text::quote::quote;
+use crate::print::{Streams, Watched};
+
+/// Most responses that wait to be printed, of all watches together.
+const UNPRINTED_MAX: usize = 16;
+
+pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
+    if args.env_key.is_none()
+        && let Some(end) = &args.env_range_end
+    {
+        let end = quote(end.as_bytes());
+        let message = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
+        return Err(Failure::bad_args(message));
+    }
+    if args.interactive {
+        return interactive(globals, args, to).await;
+    }
+    if args.is_separated && args.command.is_empty() {
+        let message = "bad number of arguments (found separator --, but no commands)";
+        return Err(Failure::bad_args(message));
+    }
+    let (key, options) = watched(args)?;
+    if args.diff && globals.write_out != "simple" {
+        let message = "--diff is only for `--write-out=simple`";
+        return Err(Failure::bad_args(message));
+    }
+    let session = Session::open(globals, to).await?;
+    let display = Display {
+        session: &session,
+        by_line: args.diff,
+        viewer: args.view.viewer()?,
+        replays: args.rev > 0,
+        times: OnceCell::new(),
+    };
+    let client = session.client.with_required_leader();
+    let begun = Follow::begin(&client.watch_stream(), &key, options, args.rev).await;
+    let mut events = match begun {
+        Ok(watch) => Events::On(Box::new(watch)),
+        Err(error) if failure::is_refused_login(&error) => return Err(error.into()),
+        Err(error) => Events::Refused(error),
+    };
+    loop {
+        let next = events.next().await;
+        let ended = display.show(next, &args.command, to).await?;
+        if ended {
+            let message = "watch is canceled by the server";
+            return Err(Failure::new(failure::INTERRUPTED, message));
+        }
+    }
+}
+
+/// Returns the key and the options from the words, or else from the environment.
+fn watched(args: &WatchArgs) -> Result<(Vec<u8>, WatchOptions), Failure> {
+    let mut keys: Vec<&OsString> = args.keys.iter().collect();
+    if let Some(key) = &args.env_key {
+        if !keys.is_empty() {
+            return Err(Failure::bad_args(
+                "bad number of arguments (found conflicting environment key)",
+            ));
+        }
+        keys.push(key);
+        keys.extend(&args.env_range_end);
+    }
+    let mut options = WatchOptions::new();
+    if args.prefix {
+        options = options.prefix();
+    }
+    let key = match keys[..] {
+        [] => return Err(Failure::bad_args("bad number of arguments")),
+        [_, _] if args.prefix => {
+            return Err(Failure::bad_args(
+                "`range_end` and `--prefix` are mutually exclusive",
+            ));
+        }
+        [key, end] => {
+            options = options.range(bytes(end));
+            bytes(key)
+        }
+        [key, ..] => bytes(key),
+    };
+    if args.prev_kv || args.diff {
+        options = options.prev_kv();
+    }
+    if args.progress_notify {
+        options = options.progress_notify();
+    }
+    Ok((key, options))
+}
+
+/// A watch, or the answer of a server that refused to begin one.
+enum Events {
+    On(Box<Follow>),
+    Refused(Error),
+}
+
+impl Events {
+    async fn next(&mut self) -> Result<WatchResponse, Error> {
+        match self {
+            Events::On(watch) => watch.next().await,
+            Events::Refused(error) => Err(error.clone()),
+        }
+    }
+}
+
+/// The form in which events are printed.
+struct Display<'s> {
+    session: &'s Session,
+    /// True for one line an event, as `--diff` wants it.
+    by_line: bool,
+    viewer: Viewer,
+    /// True if a watch may begin in the past.
+    replays: bool,
+    times: OnceCell<EventTimes>,
+}
+
+impl Display<'_> {
+    /// Prints a response and runs the command for its events. Returns true if it was the last response.
+    async fn show(
+        &self,
+        next: Result<WatchResponse, Error>,
+        command: &[OsString],
+        to: &mut Streams<'_>,
+    ) -> Result<bool, Failure> {
+        let printer = &self.session.printer;
+        let watched = match next {
+            Ok(response) => Watched {
+                header: response.header,
+                events: response.events,
+                ..Watched::default()
+            },
+            Err(error) => {
+                writeln!(to.err, "watch was canceled ({})", failure::text(&error))?;
+                printer.watch(to, &canceled(error))?;
+                to.out.flush()?;
+                return Ok(true);
+            }
+        };
+        if watched.events.is_empty() {
+            writeln!(to.out, "progress notify: {}", watched.header.revision)?;
+        }
+        if self.by_line {
+            // The first response has the revision up to which events are old.
+            let until = if self.replays {
+                watched.header.revision
+            } else {
+                0
+            };
+            let reading = EventTimes::until(until, &self.session.client);
+            let times = self.times.get_or_init(|| reading).await;
+            daily::write_events(&watched.events, times, &self.viewer, to)?;
+        } else {
+            printer.watch(to, &watched)?;
+        }
+        to.out.flush()?;
+        if !command.is_empty() {
+            execute(command, &watched).await?;
+        }
+        Ok(false)
+    }
+}
+
+fn canceled(error: Error) -> Watched {
+    let (header, compact_revision, cancel_reason) = match error {
+        Error::WatchCanceled {
+            header,
+            compact_revision,
+            reason,
+        } => (header, compact_revision, reason),
+        _ => (ResponseHeader::default(), 0, String::new()),
+    };
+    Watched {
+        header,
+        events: Vec::new(),
+        compact_revision,
+        is_canceled: true,
+        cancel_reason,
+    }
+}
+
+async fn execute(command: &[OsString], response: &Watched) -> Outcome {
+    for event in &response.events {
+        let kind = match event.r#type() {
+            EventType::Put => "PUT",
+            EventType::Delete => "DELETE",
+        };
+        let kv = event.kv.clone().unwrap_or_default();
+        let mut child = child::command(command);
+        child
+            .env("ETCD_WATCH_REVISION", response.header.revision.to_string())
+            .env("ETCD_WATCH_EVENT_TYPE", quote(kind.as_bytes()))
+            .env("ETCD_WATCH_KEY", quote(&kv.key))
+            .env("ETCD_WATCH_VALUE", quote(&kv.value));
+        if let Err(why) = child::run(child, command).await {
+            let words: Vec<String> = command.iter().map(|word| quote(word.as_bytes())).collect();
+            let report = format!("command [{}] error ({})\n", words.join(" "), why.text);
+            return Err(Failure::silent(failure::ERROR).with_details(report));
+        }
+    }
+    Ok(())
+}
+
+/// A response of one watch, and the command to run for it.
+type Next = (Result<WatchResponse, Error>, Vec<OsString>);
+
+/// Reads lines with `watch` and `progress`. All watches share one stream.
+async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
+    let session = Session::open(globals, to).await?;
+    let display = Display {
+        session: &session,
+        by_line: args.diff,
+        viewer: args.view.viewer()?,
+        replays: true,
+        times: OnceCell::new(),
+    };
+    let client = session.client.with_required_leader();
+    let stream = client.watch_stream();
+    let (responses, mut printed) = mpsc::channel::<Next>(UNPRINTED_MAX);
+    let mut lines = lines();
+    loop {
+        tokio::select! {
+            next = printed.recv() => if let Some((next, command)) = next {
+                display.show(next, &command, to).await?;
+            },
+            line = lines.recv() => {
+                let line = line.unwrap_or_else(|| Err("EOF".to_owned())).map_err(|why| {
+                    Failure::invalid_input(format!("error reading watch request line: {why}"))
+                })?;
+                match interpret(&line, args)? {
+                    Instruction::Watch(key, options, revision, command) => {
+                        let mut begin =
+                            std::pin::pin!(Follow::begin(&stream, &key, options, revision));
+                        // The next line may be `progress`, which a server ignores until it has the
+                        // watch. Responses of other watches are printed while this one begins.
+                        let begun = loop {
+                            tokio::select! {
+                                begun = &mut begin => break begun,
+                                next = printed.recv() => if let Some((next, command)) = next {
+                                    display.show(next, &command, to).await?;
+                                },
+                            }
+                        };
+                        let events = match begun {
+                            Ok(watch) => Events::On(Box::new(watch)),
+                            Err(error) => Events::Refused(error),
+                        };
+                        tokio::spawn(forward(events, command, responses.clone()));
+                    }
+                    Instruction::Progress => stream.request_progress().await?,
+                    Instruction::Nothing(refusal) => writeln!(to.err, "{refusal}")?,
+                }
+            }
+        }
+    }
+}
+
+/// Passes the responses of a watch on until it ends.
+async fn forward(mut events: Events, command: Vec<OsString>, responses: mpsc::Sender<Next>) {
+    loop {
+        let next = events.next().await;
+        let is_last = next.is_err();
+        if responses.send((next, command.clone())).await.is_err() || is_last {
+            return;
+        }
+    }
+}
+
+/// The request in a line.
+enum Instruction {
+    /// The key, the options, the first revision, and the command for each event.
+    Watch(Vec<u8>, WatchOptions, i64, Vec<OsString>),
+    Progress,
+    /// An unknown request, with the text for stderr.
+    Nothing(String),
+}
+
+fn interpret(line: &[u8], args: &WatchArgs) -> Result<Instruction, Failure> {
+    let text = String::from_utf8_lossy(line);
+    let words = argify(line).map_err(|_| Failure::invalid_input("invalid syntax"))?;
+    let Some(first) = words.first() else {
+        let refusal = format!("Invalid command: {text} (watch and progress supported)");
+        return Ok(Instruction::Nothing(refusal));
+    };
+    match &first[..] {
+        b"watch" => {}
+        b"progress" => return Ok(Instruction::Progress),
+        _ => {
+            let refusal = format!("Invalid command {text} (only support watch)");
+            return Ok(Instruction::Nothing(refusal));
+        }
+    }
+    if words.len() < 2 && args.env_key.is_none() {
+        let refusal = format!("Invalid command {text} (command type or key is not provided)");
+        return Ok(Instruction::Nothing(refusal));
+    }
+    let mut watch_args = watch_line(words).map_err(Failure::bad_args)?;
+    if watch_args.is_separated && watch_args.command.is_empty() {
+        let message = "bad number of arguments (found separator --, but no commands)";
+        return Err(Failure::bad_args(message));
+    }
+    if watch_args.is_separated && watch_args.keys.is_empty() && args.env_key.is_none() {
+        let refusal = format!("Invalid command {text} (bad number of arguments)");
+        return Ok(Instruction::Nothing(refusal));
+    }
+    watch_args.env_key = args.env_key.clone();
+    watch_args.env_range_end = args.env_range_end.clone();
+    if watch_args.keys.len() == 2 && watch_args.prefix {
+        let refusal =
+            format!("Invalid command {text} (`range_end` and `--prefix` are mutually exclusive)");
+        return Ok(Instruction::Nothing(refusal));
+    }
+    let (key, options) = watched(&watch_args)?;
+    Ok(Instruction::Watch(
+        key,
+        options,
+        watch_args.rev,
+        watch_args.command,
+    ))
+}
+
+/// Returns the lines of standard input. Reading cannot be interrupted, so it has a thread of its
+/// own, which ends with the process.
+fn lines() -> mpsc::Receiver<Result<Vec<u8>, String>> {
+    let (sender, lines) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lock();
+        loop {
+            let mut line = Vec::new();
+            let read = input.read_until(b'\n', &mut line);
+            let line = match read {
+                Ok(_) if line.pop() == Some(b'\n') => Ok(line),
+                Ok(_) => Err("EOF".to_owned()),
+                Err(err) => Err(err.to_string()),
+            };
+            let is_last = line.is_err();
+            if sender.blocking_send(line).is_err() || is_last {
+                return;
+            }
+        }
+    });
+    lines
+}

@@ -1,0 +1,567 @@
+//! An ordered map from keys to their revisions that can count a range without visiting its keys.
+//!
+//! It is a B+ tree. Each node has a [`Tally`]: the number of its keys that exist, and the last revision
+//! that created or deleted one of them.
+//!
+//! ```text
+//!              ┌ 310 keys, changed in 7 ┬ 290 keys, changed in 12 ┐
+//!  a … ────────┘                        └──────── m … ────────────┘
+//! ```
+//!
+//! Read at revision 9, the left node has 310 keys, and the right one must be visited. Most revisions
+//! replace the value of a key, and change no tally. So counting takes the logarithm of the number of keys
+//! and, for an old revision, the nodes that have changed since.
+
+use std::cmp::Ordering;
+use std::ops::Bound;
+
+use crate::index::key_index::KeyIndex;
+
+/// Number of entries at which a node is split.
+const WIDTH: usize = if cfg!(test) { 8 } else { 16 };
+/// Number of entries in the nodes of keys that come in order.
+const FILL: usize = WIDTH - WIDTH / 8;
+/// Number of entries by which a node's memory grows.
+const GROWTH: usize = WIDTH / 4;
+
+/// A key that the tree owns.
+pub(crate) type Key = Box<[u8]>;
+
+/// The bounds of a range of keys. The first is the start.
+pub(crate) type Span<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// The number of existing keys of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Tally {
+    live: i64,
+    /// No key was created or deleted after this revision.
+    changed: i64,
+}
+
+impl Tally {
+    fn and(self, other: Tally) -> Tally {
+        Tally {
+            live: self.live + other.live,
+            changed: self.changed.max(other.changed),
+        }
+    }
+}
+
+#[derive(Debug)]
+enum Node {
+    Leaf(Vec<(Key, KeyIndex)>),
+    Inner(Vec<Child>),
+}
+
+#[derive(Debug)]
+struct Child {
+    /// The child has no smaller key. The first child of a node may have smaller ones, so searches skip this.
+    first: Key,
+    tally: Tally,
+    node: Node,
+}
+
+/// The place of a key, passed to the callback of [`KeyTree::change`].
+pub(crate) enum KeySlot<'a> {
+    /// The key has revisions.
+    Taken(&'a mut KeyIndex),
+    /// The tree does not have the key.
+    Free(Vacancy<'a>),
+}
+
+/// The place where a key belongs.
+pub(crate) struct Vacancy<'a> {
+    entries: &'a mut Vec<(Key, KeyIndex)>,
+    at: usize,
+    key: &'a [u8],
+}
+
+impl Vacancy<'_> {
+    /// Adds the key.
+    pub(crate) fn insert(self, entry: KeyIndex) {
+        make_room(self.entries);
+        self.entries.insert(self.at, (self.key.into(), entry));
+    }
+}
+
+/// Limits for counting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CountLimits {
+    /// Number of keys after which counting may stop.
+    pub(crate) counted: i64,
+    /// Number of keys to visit, not including those of unchanged nodes.
+    pub(crate) visited: usize,
+}
+
+impl Default for CountLimits {
+    /// No limits.
+    fn default() -> Self {
+        CountLimits {
+            counted: i64::MAX,
+            visited: usize::MAX,
+        }
+    }
+}
+
+/// A count in progress.
+struct Count {
+    at: i64,
+    most: CountLimits,
+    counted: i64,
+    visited: usize,
+    /// The last visited key, if a limit has ended the count.
+    last: Option<Key>,
+}
+
+/// The map.
+#[derive(Debug)]
+pub(crate) struct KeyTree {
+    root: Node,
+    tally: Tally,
+}
+
+impl Default for KeyTree {
+    fn default() -> Self {
+        KeyTree {
+            root: Node::Leaf(Vec::new()),
+            tally: Tally::default(),
+        }
+    }
+}
+
+impl KeyTree {
+    /// Returns the revisions of `key`.
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&KeyIndex> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Inner(children) => node = &children[child_of(children, key)].node,
+                Node::Leaf(entries) => {
+                    let at = search(entries, key).ok()?;
+                    return Some(&entries[at].1);
+                }
+            }
+        }
+    }
+
+    /// Passes the place of `key` to `change`, which may add a change at `revision`. No other change may
+    /// be newer.
+    pub(crate) fn change<T>(
+        &mut self,
+        key: &[u8],
+        revision: i64,
+        change: impl FnOnce(KeySlot<'_>) -> T,
+    ) -> T {
+        let result = self.root.change(key, revision, &mut self.tally, change);
+        if self.root.len() == WIDTH {
+            let mut first = Child::new(Key::default(), std::mem::take(&mut self.root));
+            let second = first.split(key);
+            self.root = Node::Inner(vec![first, second]);
+        }
+        result
+    }
+
+    /// Calls `each` for the entries in `span`, in order, until it returns false.
+    /// Given a revision `at`, it may skip entries that do not exist from then on.
+    pub(crate) fn visit(
+        &self,
+        span: Span<'_>,
+        at: Option<i64>,
+        mut each: impl FnMut(&Key, &KeyIndex) -> bool,
+    ) {
+        self.root.visit(span, at, &mut each);
+    }
+
+    /// Counts the keys in `span` that exist at revision `at`, up to the limits in `most`. If they end
+    /// it early, it also returns the key after which to continue.
+    pub(crate) fn count(&self, span: Span<'_>, at: i64, most: CountLimits) -> (i64, Option<Key>) {
+        let mut count = Count {
+            at,
+            most,
+            counted: 0,
+            visited: 0,
+            last: None,
+        };
+        count.add(&self.root, self.tally, span);
+        (count.counted, count.last)
+    }
+
+    /// Calls `keep` for `most` entries or a few more, in order, and removes those for which it returns
+    /// false. Begins after the key `after`. Returns the last visited key if there may be more.
+    pub(crate) fn retain(
+        &mut self,
+        after: Option<&[u8]>,
+        most: usize,
+        mut keep: impl FnMut(&mut KeyIndex) -> bool,
+    ) -> Option<Key> {
+        let mut left = most;
+        let last = self.root.retain(after, &mut left, &mut keep);
+        while let Node::Inner(children) = &mut self.root
+            && children.len() < 2
+        {
+            self.root = children.pop().map_or_else(Node::default, |only| only.node);
+        }
+        self.tally = self.root.tally();
+        last
+    }
+}
+
+/// Builds a tree from ascending keys, without searching.
+#[derive(Default)]
+pub(crate) struct TreeLoader {
+    leaf: Vec<(Key, KeyIndex)>,
+    /// The children of the last node of each inner level, from the bottom up.
+    levels: Vec<Vec<Child>>,
+}
+
+impl TreeLoader {
+    /// Adds a key, which must follow the previous one.
+    pub(crate) fn push(&mut self, key: Key, entry: KeyIndex) {
+        if self.leaf.len() == FILL {
+            self.end_leaf();
+        }
+        self.leaf.reserve_exact(FILL - self.leaf.len());
+        self.leaf.push((key, entry));
+    }
+
+    fn end_leaf(&mut self) {
+        if let Some((first, _)) = self.leaf.first() {
+            let child = Child::new(first.clone(), Node::Leaf(std::mem::take(&mut self.leaf)));
+            self.add(0, child);
+        }
+    }
+
+    fn add(&mut self, level: usize, child: Child) {
+        if level == self.levels.len() {
+            self.levels.push(Vec::new());
+        } else if self.levels[level].len() == FILL {
+            self.end_node(level);
+        }
+        make_room(&mut self.levels[level]);
+        self.levels[level].push(child);
+    }
+
+    fn end_node(&mut self, level: usize) {
+        let children = std::mem::take(&mut self.levels[level]);
+        let first = children[0].first.clone();
+        self.add(level + 1, Child::new(first, Node::Inner(children)));
+    }
+
+    /// Returns the tree.
+    pub(crate) fn finish(mut self) -> KeyTree {
+        self.end_leaf();
+        let mut level = 0;
+        while level + 1 < self.levels.len() {
+            self.end_node(level);
+            level += 1;
+        }
+        let root = match self.levels.pop() {
+            Some(children) if children.len() > 1 => Node::Inner(children),
+            top => top
+                .and_then(|mut it| it.pop())
+                .map_or_else(Node::default, |only| only.node),
+        };
+        let tally = root.tally();
+        KeyTree { root, tally }
+    }
+}
+
+impl Default for Node {
+    fn default() -> Self {
+        Node::Leaf(Vec::new())
+    }
+}
+
+impl Node {
+    fn len(&self) -> usize {
+        match self {
+            Node::Leaf(entries) => entries.len(),
+            Node::Inner(children) => children.len(),
+        }
+    }
+
+    fn tally(&self) -> Tally {
+        let sum = |sum: Tally, other: Tally| sum.and(other);
+        match self {
+            Node::Leaf(entries) => {
+                let tallies = entries.iter().map(|(_, entry)| Tally {
+                    live: i64::from(entry.exists()),
+                    changed: entry.stable_since(),
+                });
+                tallies.fold(Tally::default(), sum)
+            }
+            Node::Inner(children) => {
+                let tallies = children.iter().map(|child| child.tally);
+                tallies.fold(Tally::default(), sum)
+            }
+        }
+    }
+
+    /// Changes a key, and the node's tally with it.
+    fn change<T>(
+        &mut self,
+        key: &[u8],
+        revision: i64,
+        tally: &mut Tally,
+        change: impl FnOnce(KeySlot<'_>) -> T,
+    ) -> T {
+        let (before, result) = (
+            tally.live,
+            match self {
+                Node::Leaf(entries) => match search(entries, key) {
+                    Ok(at) => {
+                        let entry = &mut entries[at].1;
+                        tally.live -= i64::from(entry.exists());
+                        let result = change(KeySlot::Taken(entry));
+                        tally.live += i64::from(entry.exists());
+                        result
+                    }
+                    Err(at) => {
+                        let len = entries.len();
+                        let result = change(KeySlot::Free(Vacancy { entries, at, key }));
+                        let is_live = entries.len() > len && entries[at].1.exists();
+                        tally.live += i64::from(is_live);
+                        result
+                    }
+                },
+                Node::Inner(children) => {
+                    let at = child_of(children, key);
+                    let child = &mut children[at];
+                    tally.live -= child.tally.live;
+                    let result = child.node.change(key, revision, &mut child.tally, change);
+                    tally.live += child.tally.live;
+                    if child.node.len() == WIDTH {
+                        let next = child.split(key);
+                        make_room(children);
+                        children.insert(at + 1, next);
+                    }
+                    result
+                }
+            },
+        );
+        if tally.live != before {
+            tally.changed = revision;
+        }
+        result
+    }
+
+    /// Returns false if `each` did.
+    fn visit(
+        &self,
+        span: Span<'_>,
+        at: Option<i64>,
+        each: &mut impl FnMut(&Key, &KeyIndex) -> bool,
+    ) -> bool {
+        match self {
+            Node::Leaf(entries) => {
+                let mut entries = within(entries, span).iter();
+                entries.all(|(key, entry)| each(key, entry))
+            }
+            Node::Inner(children) => parts(children, span).all(|(child, span)| {
+                let is_deleted = child.tally.live == 0 && Some(child.tally.changed) <= at;
+                is_deleted || child.node.visit(span, at, each)
+            }),
+        }
+    }
+
+    /// Returns the last visited key once `left` is 0.
+    fn retain(
+        &mut self,
+        mut after: Option<&[u8]>,
+        left: &mut usize,
+        keep: &mut impl FnMut(&mut KeyIndex) -> bool,
+    ) -> Option<Key> {
+        let mut last = None;
+        match self {
+            Node::Leaf(entries) => {
+                let from = after.map_or(0, |after| {
+                    entries.partition_point(|(key, _)| **key <= *after)
+                });
+                *left = left.saturating_sub(entries.len() - from);
+                if *left == 0 {
+                    last = entries.last().map(|(key, _)| key.clone());
+                }
+                let mut at = 0;
+                entries.retain_mut(|(_, entry)| {
+                    at += 1;
+                    at <= from || keep(entry)
+                });
+                trim(entries);
+            }
+            Node::Inner(children) => {
+                let from = after.map_or(0, |after| child_of(children, after));
+                for child in &mut children[from..] {
+                    last = child.node.retain(after.take(), left, keep);
+                    child.tally = child.node.tally();
+                    if last.is_some() {
+                        break;
+                    }
+                }
+                join_small(children);
+            }
+        }
+        last
+    }
+}
+
+impl Child {
+    fn new(first: Key, node: Node) -> Self {
+        let tally = node.tally();
+        Child { first, tally, node }
+    }
+
+    /// Moves the end of a full node to a new one. If `changed`, the key of the last change, is the last
+    /// one, keys probably come in order. Then the first node stays almost full.
+    fn split(&mut self, changed: &[u8]) -> Child {
+        let at = |is_last: bool| if is_last { FILL } else { WIDTH / 2 };
+        let (first, node) = match &mut self.node {
+            Node::Leaf(entries) => {
+                let is_last = entries.last().is_some_and(|(key, _)| **key == *changed);
+                let end = entries.split_off(at(is_last));
+                trim(entries);
+                (end[0].0.clone(), Node::Leaf(end))
+            }
+            Node::Inner(children) => {
+                let is_last = child_of(children, changed) == children.len() - 1;
+                let end = children.split_off(at(is_last));
+                trim(children);
+                (end[0].first.clone(), Node::Inner(end))
+            }
+        };
+        self.tally = self.node.tally();
+        Child::new(first, node)
+    }
+
+    /// Adds the content of the next node, which has the same height.
+    fn append(&mut self, next: Child) {
+        match (&mut self.node, next.node) {
+            (Node::Leaf(entries), Node::Leaf(mut others)) => entries.append(&mut others),
+            (Node::Inner(children), Node::Inner(mut others)) => {
+                if let Some(other) = others.first_mut() {
+                    other.first = next.first; // it is no first child any more
+                }
+                children.append(&mut others);
+            }
+            _ => unreachable!("all leaves have the same depth"),
+        }
+        self.tally = self.tally.and(next.tally);
+    }
+}
+
+impl Count {
+    /// Counts the keys of a node in `span`. Returns false if a limit is reached.
+    fn add(&mut self, node: &Node, tally: Tally, span: Span<'_>) -> bool {
+        if tally.changed <= self.at && matches!(span, (Bound::Unbounded, Bound::Unbounded)) {
+            self.counted += tally.live;
+            return self.counted < self.most.counted;
+        }
+        match node {
+            Node::Leaf(entries) => {
+                let entries = within(entries, span);
+                let existing = entries
+                    .iter()
+                    .filter(|(_, entry)| entry.get(self.at).is_some());
+                self.counted += existing.count() as i64;
+                self.visited += entries.len();
+                if self.visited >= self.most.visited {
+                    self.last = entries.last().map(|(key, _)| key.clone());
+                }
+                self.counted < self.most.counted && self.last.is_none()
+            }
+            Node::Inner(children) => {
+                parts(children, span).all(|(child, span)| self.add(&child.node, child.tally, span))
+            }
+        }
+    }
+}
+
+/// Returns the place of `key`, or the place where it belongs. The keys are all over the memory. A binary
+/// search would wait for each of them, but here the processor loads the next ones ahead.
+fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, usize> {
+    for (at, (other, _)) in entries.iter().enumerate() {
+        match key.cmp(other) {
+            Ordering::Greater => {}
+            Ordering::Equal => return Ok(at),
+            Ordering::Less => return Err(at),
+        }
+    }
+    Err(entries.len())
+}
+
+/// Returns the place of the child that has `key`, or would have it.
+fn child_of(children: &[Child], key: &[u8]) -> usize {
+    let next = children
+        .iter()
+        .skip(1)
+        .position(|child| *child.first > *key);
+    next.unwrap_or(children.len() - 1)
+}
+
+/// Returns the entries in `span`, which must not be empty.
+fn within<'e>(entries: &'e [(Key, KeyIndex)], (start, end): Span<'_>) -> &'e [(Key, KeyIndex)] {
+    let from = match start {
+        Bound::Included(start) => entries.partition_point(|(key, _)| **key < *start),
+        Bound::Excluded(start) => entries.partition_point(|(key, _)| **key <= *start),
+        Bound::Unbounded => 0,
+    };
+    let to = match end {
+        Bound::Included(end) => entries.partition_point(|(key, _)| **key <= *end),
+        Bound::Excluded(end) => entries.partition_point(|(key, _)| **key < *end),
+        Bound::Unbounded => entries.len(),
+    };
+    &entries[from..to]
+}
+
+/// Returns the children with keys in `span`, each with its part of the span.
+fn parts<'c>(
+    children: &'c [Child],
+    (start, end): Span<'c>,
+) -> impl Iterator<Item = (&'c Child, Span<'c>)> {
+    let place = |bound| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => Some(child_of(children, key)),
+        Bound::Unbounded => None,
+    };
+    let from = place(start).unwrap_or(0);
+    let to = place(end).unwrap_or(children.len().saturating_sub(1));
+    let some = children.iter().enumerate().take(to + 1).skip(from);
+    some.map(move |(at, child)| {
+        let start = if at == from { start } else { Bound::Unbounded };
+        let end = if at == to { end } else { Bound::Unbounded };
+        (child, (start, end))
+    })
+}
+
+/// Joins neighbours that fill half a node together, and drops empty ones.
+fn join_small(children: &mut Vec<Child>) {
+    let mut at = 1;
+    while at < children.len() {
+        if children[at - 1].node.len() + children[at].node.len() <= WIDTH / 2 {
+            let next = children.remove(at);
+            children[at - 1].append(next);
+        } else {
+            at += 1;
+        }
+    }
+    children.retain(|child| child.node.len() > 0);
+    trim(children);
+}
+
+/// Makes room for one more item. `Vec` alone would double its memory.
+fn make_room<T>(items: &mut Vec<T>) {
+    if items.len() == items.capacity() {
+        items.reserve_exact(GROWTH);
+    }
+}
+
+/// Frees memory that many items have left.
+fn trim<T>(items: &mut Vec<T>) {
+    if items.capacity() - items.len() > 2 * GROWTH - 1 {
+        // Allocators rarely free a part of an allocation.
+        let mut exact = Vec::with_capacity(items.len());
+        exact.append(items);
+        *items = exact;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,71 @@
+//! Builds the key index from the keys in the footers of the segments, when a store is opened.
+
+use bytes::Bytes;
+
+use crate::backend::schema::Table;
+use crate::error::Result;
+use crate::index::key_index::KeyState;
+use crate::index::{IndexContent, IndexLoader};
+use crate::jobs::{self, FINISHED, Job, SCHEDULED};
+use crate::revision::RevKey;
+use crate::storage::ledger::Entries;
+use crate::storage::segments::Segments;
+
+/// Builds the index of all records. [`resume`] completes it.
+pub(crate) fn build_index(segments: &Segments) -> Result<IndexContent> {
+    let mut loader = IndexLoader::default();
+    segments.each_key(|change| {
+        let modified = change.summary.key.revision();
+        if change.summary.key.is_tombstone() {
+            return loader.add_tombstone(change.key, modified);
+        }
+        let key_state = KeyState {
+            modified,
+            created: change.created,
+            version: change.version,
+            length: change.summary.length,
+        };
+        loader.add_put(change.key, key_state, change.lease);
+    })?;
+    Ok(loader.finish())
+}
+
+/// Gives a new index the revision of the last finished compaction, and its meters. Returns the unfinished
+/// compaction that must run again, if any.
+pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Option<Job>> {
+    let finished = jobs::stored_revision(tables, FINISHED)?;
+    let scheduled = jobs::stored_revision(tables, SCHEDULED)?;
+    // All records up to the compacted revision may be removed, even the newest one of the store.
+    state.raise_current(finished.unwrap_or(0).max(scheduled.unwrap_or(0)));
+    if let Some(finished) = finished {
+        state.set_compacted(finished);
+    }
+    for (_, prefix, _) in tables.iter().filter(|(table, ..)| *table == Table::Quotas) {
+        while !state.count_prefix(prefix) {}
+    }
+    let unfinished = scheduled.filter(|scheduled| *scheduled > state.compacted());
+    let previous = state.compacted();
+    Ok(unfinished.map(|revision| Job {
+        revision,
+        previous,
+        previous_finished: false,
+    }))
+}
+
+/// Adds a record, which must be the newest.
+pub(crate) fn restore_record(state: &mut IndexContent, key: &RevKey, pair: Bytes) -> Result<()> {
+    let (modified, length, pair) = (key.revision(), pair.len(), key.decode_pair(pair)?);
+    if key.is_tombstone() {
+        state.restore_tombstone(&pair.key, modified);
+        return Ok(());
+    }
+    let latest = KeyState {
+        modified,
+        created: pair.create_revision,
+        version: pair.version,
+        // A record is never longer than a message of the log.
+        length: u32::try_from(length).unwrap_or(u32::MAX),
+    };
+    state.restore_put(&pair.key, latest, pair.lease);
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! Reads everything in an engine, and compares it with its checksums and its
+//! [digests](crate::integrity::local_digest).
+//!
+//! The scan has no bounds, because a damaged key may lie anywhere, and would end a scan with bounds early.
+
+use bytes::Bytes;
+
+use crate::backend::schema::{self, DurablePosition};
+use crate::backend::{self, Backend};
+use crate::error::{Error, Result};
+use crate::integrity::local_digest::Digest;
+use crate::revision::RevKey;
+use crate::storage::ledger::Entries;
+
+/// Receives the records of an engine in order, page by page.
+pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(Vec<(RevKey, Bytes)>) -> Result<()>;
+
+/// The content of an engine.
+#[derive(Debug, Default)]
+pub(crate) struct Stored {
+    /// `None` for a new store.
+    pub(crate) durable: Option<DurablePosition>,
+    pub(crate) tables: Entries,
+    /// The entries of the segments, by their IDs.
+    pub(crate) manifest: Vec<(u64, Bytes)>,
+}
+
+/// Reads and checks all pairs of an engine that does not change, by a scan and by lookups.
+///
+/// Errors: [`Error::Corrupt`] with the first damage.
+pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
+    let mut verifier = Verifier::begin(engine)?;
+    backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
+        for (key, sealed) in &pairs {
+            verifier.add_entry(key, sealed)?;
+        }
+        check_lookups(engine, &pairs)
+    })?;
+    verifier.finish()
+}
+
+/// Reads and checks all pairs of an engine of format 1 or 2. Passes the records up to the durable position to
+/// `sink`. `is_clean` says that the store was closed in order.
+///
+/// Errors: [`Error::Corrupt`] with the first damage, and those of `sink`.
+pub(crate) fn read_former(
+    engine: &dyn Backend,
+    is_clean: bool,
+    sink: RecordSink<'_>,
+) -> Result<Stored> {
+    let mut verifier = Verifier::begin(engine)?;
+    let newest = verifier.stored.durable.as_ref().map(|it| it.revision);
+    let (mut digest, mut has_unfinished) = (Digest::default(), false);
+    backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
+        let mut records = Vec::new();
+        for (key, sealed) in &pairs {
+            if !schema::is_record(key) {
+                verifier.add_former_entry(key, sealed)?;
+                continue;
+            }
+            let (revision_key, pair) = schema::open_record(key, sealed)?;
+            if Some(revision_key.revision()) > newest {
+                has_unfinished = true;
+                continue;
+            }
+            digest += schema::digest(key, sealed);
+            records.push((revision_key, pair));
+        }
+        sink(records)
+    })?;
+    match &mut verifier.stored.durable {
+        // Only a crash during the first unit leaves records without a position.
+        None if is_clean && has_unfinished => return Err(wrong_position()),
+        None => {}
+        Some(durable) => {
+            if !verifier.has_digests {
+                (durable.records.sum, durable.entries) = (digest.sum, verifier.entries);
+            }
+            digest.expect(durable.records, || "the records".to_owned())?;
+        }
+    }
+    verifier.finish()
+}
+
+/// Returns the durable position, and false if an older release wrote it, with only the number and the size of
+/// the records.
+pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosition, bool)>> {
+    let read = |key| {
+        let sealed = engine.get(key)?;
+        sealed
+            .map(|sealed| schema::unseal(key, &sealed))
+            .transpose()
+    };
+    let Some(value) = read(schema::POSITION)?.or(read(schema::FORMER_POSITION)?) else {
+        return Ok(None);
+    };
+    let mut durable = schema::decode_position(&value)?;
+    let digests = read(schema::DIGEST)?.unwrap_or_default();
+    let has_digests = schema::decode_digests(&digests, &mut durable);
+    Ok(Some((durable, has_digests)))
+}
+
+/// Checks that lookups find the pairs that a scan has found. A damaged inner page misleads only lookups.
+fn check_lookups(engine: &dyn Backend, pairs: &[(Bytes, Bytes)]) -> Result<()> {
+    let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
+    let mut is_found = vec![false; keys.len()];
+    engine.get_each(&keys, &mut |place, sealed| {
+        is_found[place] = pairs[place].1 == sealed;
+    })?;
+    match is_found.iter().position(|is_found| !is_found) {
+        None => Ok(()),
+        Some(place) => Err(Error::corrupt(
+            schema::describe(&keys[place]),
+            "a scan finds it, but a lookup does not",
+        )),
+    }
+}
+
+/// A check in progress. It must get every pair of the engine that is not a record.
+struct Verifier {
+    stored: Stored,
+    has_digests: bool,
+    /// The digest of the entries so far.
+    entries: Digest,
+}
+
+impl Verifier {
+    fn begin(engine: &dyn Backend) -> Result<Verifier> {
+        let (durable, has_digests) = read_position(engine)?.unzip();
+        Ok(Verifier {
+            stored: Stored {
+                durable,
+                ..Stored::default()
+            },
+            has_digests: has_digests.unwrap_or(false),
+            entries: Digest::default(),
+        })
+    }
+
+    fn add_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<()> {
+        let value = schema::unseal(key, sealed)?;
+        match &key[..] {
+            schema::LAYOUT => return Ok(()),
+            schema::POSITION | schema::FORMER_POSITION | schema::DIGEST => {
+                let durable = self.stored.durable.as_ref();
+                return durable.map(drop).ok_or_else(wrong_position);
+            }
+            _ => self.entries += schema::digest(key, sealed),
+        }
+        if let Some(id) = schema::decode_segment_key(key) {
+            self.stored.manifest.push((id, value));
+            return Ok(());
+        }
+        let (table, name) = schema::decode_table_key(key)?;
+        self.stored.tables.push((table, name, value));
+        Ok(())
+    }
+
+    /// Adds an entry that may have its key of format 1.
+    fn add_former_entry(&mut self, key: &Bytes, sealed: &Bytes) -> Result<()> {
+        match schema::current_name(key) {
+            Some(name) => {
+                let sealed = schema::seal(&name, &schema::unseal(key, sealed)?);
+                self.add_entry(&name, &sealed)
+            }
+            None => self.add_entry(key, sealed),
+        }
+    }
+
+    /// Compares the digest of the entries.
+    fn finish(self) -> Result<Stored> {
+        match &self.stored.durable {
+            None if self.entries.count > 0 => return Err(wrong_position()),
+            None => {}
+            Some(durable) => {
+                let place = || "the tables".to_owned();
+                self.entries.expect(durable.entries, place)?;
+            }
+        }
+        Ok(self.stored)
+    }
+}
+
+/// Returns the error about an engine that lacks the position that was written last.
+pub(crate) fn wrong_position() -> Error {
+    Error::corrupt("the durable position", "missing or outdated")
+}

@@ -1,0 +1,152 @@
+//! Checks all data in a store's files, and reports every problem instead of only the first.
+
+use std::path::Path;
+
+use crate::backend::image::Image;
+use crate::backend::schema::DurablePosition;
+use crate::error::{Error, Result};
+use crate::integrity::engine_check;
+use crate::integrity::local_digest::Summary;
+use crate::options::{Access, EngineKind, Options, Position};
+use crate::revision::Revision;
+use crate::storage::convert::open_current;
+use crate::storage::directory::{self, Condition, Directory};
+use crate::storage::generation::{Generation, open_engine, reload_engine};
+use crate::storage::ledger::Entries;
+
+/// Maximum number of reported problems.
+const PROBLEMS_MAX: usize = 100;
+
+/// The content of a store's files.
+#[derive(Clone, Debug)]
+pub struct Inspection {
+    /// The engine.
+    pub engine: EngineKind,
+    /// True if the store was closed properly.
+    pub is_clean: bool,
+    /// The position of the content, or `None` for a new store.
+    pub position: Option<Position>,
+    /// The newest revision with a record.
+    pub revision: Revision,
+    /// Number of records up to that position.
+    pub records: u64,
+    /// Total size of their keys and values.
+    pub bytes: u64,
+    /// The problems, each with its place.
+    pub problems: Vec<String>,
+}
+
+/// Reads everything in the store in `dir` and verifies every checksum and digest. Changes nothing, but
+/// converts an older format.
+///
+/// Errors: [`Error::Locked`], and [`Error::Corrupt`] if the files cannot be read at all.
+pub fn inspect(dir: &Path) -> Result<Inspection> {
+    let (mut directory, condition, options) = lock_store(dir)?;
+    let (is_clean, mut problems) = (condition == Condition::Clean, Vec::new());
+    let opened = open_files(&mut directory, condition, &options);
+    let durable = match opened.and_then(|(generation, _)| check(generation, &mut problems)) {
+        Err(error @ Error::Corrupt { .. }) => {
+            problems.push(error.to_string());
+            None
+        }
+        other => other?,
+    };
+    problems.truncate(PROBLEMS_MAX);
+    let at = durable.clone().unwrap_or_default();
+    Ok(Inspection {
+        engine: options.engine,
+        is_clean,
+        position: durable.map(|durable| durable.position),
+        revision: at.revision,
+        records: at.records.count,
+        bytes: at.records.bytes,
+        problems,
+    })
+}
+
+/// Locks the store in `dir`, and returns the options that open it.
+fn lock_store(dir: &Path) -> Result<(Directory, Condition, Options)> {
+    let engine = directory::engine_of(dir)?
+        .ok_or_else(|| Error::corrupt(dir.display().to_string(), "the directory has no store"))?;
+    let access = if directory::needs_conversion(dir)? {
+        Access::Write
+    } else {
+        Access::Read
+    };
+    let options = Options {
+        engine,
+        access,
+        ..Options::default()
+    };
+    let (directory, condition) = Directory::open_with(dir, &options)?;
+    Ok((directory, condition, options))
+}
+
+/// Opens the files of a locked store, without an index. Converts an older format.
+fn open_files(
+    directory: &mut Directory,
+    condition: Condition,
+    options: &Options,
+) -> Result<(Generation, Entries)> {
+    let dir = directory.generation_dir();
+    let engine = open_engine(&dir, options)?;
+    match condition {
+        Condition::Fresh => Ok((Generation::create(&dir, engine, options)?, Entries::new())),
+        _ => open_current(directory, condition, engine, options),
+    }
+}
+
+/// Checks all segments, and returns the position.
+fn check(generation: Generation, problems: &mut Vec<String>) -> Result<Option<DurablePosition>> {
+    let segments = &generation.segments;
+    segments.check(&mut || true)?;
+    problems.append(&mut segments.damage.lock().findings);
+    if !segments.wanted().is_empty() {
+        problems.extend(segments.name_wanted()?);
+    }
+    generation.engine.close()?;
+    Ok(generation.committed)
+}
+
+/// Checks the files of a failed store again, any number of times. Changes nothing.
+#[derive(Default)]
+pub struct Recheck {
+    /// An engine that has failed. It is not opened twice, because it may keep memory and threads for ever.
+    damaged_engine: Option<Image>,
+}
+
+impl Recheck {
+    /// Reads the store in `dir` from the disk. Returns the records that it needs as [`Options::patches`].
+    ///
+    /// Errors: [`Error::Corrupt`] if patches cannot help; faults of this machine.
+    pub fn run(&mut self, dir: &Path, engine: EngineKind) -> Result<Vec<Summary>> {
+        let options = Options {
+            engine,
+            access: Access::Read,
+            ..Options::default()
+        };
+        let (mut directory, condition) = Directory::open_with(dir, &options)?;
+        directory.check(engine)?;
+        let files = directory.generation_dir();
+        reload_engine(&files, &mut || true)?;
+        let image = Image::read(&files)?;
+        if self.damaged_engine.as_ref() == Some(&image) {
+            return Err(Error::corrupt(
+                "the engine's files",
+                "they have not changed",
+            ));
+        }
+        let opened = image
+            .open(&options)
+            .and_then(|it| engine_check::read_engine(&*it).map(|_| it));
+        self.damaged_engine = matches!(opened, Err(Error::Corrupt { .. })).then_some(image);
+        let (generation, _) = open_current(&mut directory, condition, opened?.into(), &options)?;
+        let segments = generation.segments;
+        segments.each_key(|_| {})?;
+        let checked = segments.check(&mut || !segments.damage.lock().is_too_large());
+        if segments.damage.lock().is_too_large() {
+            segments.expect_whole()?;
+        }
+        checked.map(|()| segments.wanted())
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads an open store back from the disk, to find damage before a client or a peer needs the data.
+//!
+//! ```text
+//! 1  reload the engine's files into the page cache, and open the engine again, which empties its cache
+//! 2  check the position, the small tables and the manifest
+//! 3  reload each segment, and check its records and its footer
+//! ```
+
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::options::EngineKind;
+use crate::storage::generation::reload_engine;
+use crate::storage::page_cache::Pause;
+use crate::store::Store;
+
+impl Store {
+    /// Reads all files back from the disk and checks them. Reads and writes continue. Call it from a thread
+    /// that may block. Damage that a rewrite can remove becomes a [finding](Store::take_findings).
+    ///
+    /// Errors: [`Error::Corrupt`], after which the store has failed; [`Error::Closed`], also if `pause`
+    /// returned false; other faults of this member.
+    pub fn scrub(&self, pause: Pause<'_>) -> Result<()> {
+        let write_back = &self.parts().records.write_back;
+        let engine_kind = write_back.options.engine;
+        let files = {
+            let directory = write_back.directory.lock();
+            let directory = directory.as_ref().ok_or(Error::Closed)?;
+            if engine_kind != EngineKind::Memory {
+                write_back.report_damage(directory.check(engine_kind))?;
+            }
+            directory.generation_dir()
+        };
+        write_back.report_damage(reload_engine(&files, pause))?;
+        {
+            let generation = write_back.lock_generation()?;
+            write_back.fail_unless_closed(generation.engine.reopen())?;
+            write_back.report_damage(generation.check_engine())?;
+        }
+        let segments = write_back.segments();
+        let mut checked = segments.check(&mut || {
+            write_back.wake_mender();
+            pause()
+        });
+        write_back.wake_mender();
+        if write_back.options.on_wait.is_none() {
+            checked = checked.and_then(|()| segments.expect_whole());
+        }
+        // An installation removes the files, after it has checked its own.
+        match Arc::ptr_eq(&segments, &write_back.segments()) {
+            true => write_back.report_damage(checked),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! The flush thread: writes applied changes to the [generation](crate::storage::generation), after the log
+//! has them.
+//!
+//! It writes when [`CHUNK`]s are waiting, when the flush interval has passed, or on request. It commits after
+//! [`Options::flush_bytes`](crate::Options::flush_bytes) or
+//! [`Options::flush_interval`](crate::Options::flush_interval), at the end of a unit.
+//!
+//! After each flush the log may be purged up to the position of the flush *before* it. If the last
+//! flush turns out to be bad, the log still has its changes.
+//!
+//! A fault ends the thread. It is reported once, and nothing is retried or written after it. After
+//! a failed write the content of the disk is unknown, but the log has everything.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use crate::error::{Error, Result, catch_panic};
+use crate::storage::pipeline::{Control, WriteBack};
+use crate::storage::tail::{ChunkLimit, Tail};
+
+/// Maximum size of one write.
+const CHUNK: ChunkLimit = ChunkLimit {
+    changes: 4000,
+    bytes: 1 << 20,
+};
+/// Amount of waiting changes at which the thread writes without a request.
+const WRITE_CHANGES: usize = 1000;
+const WRITE_BYTES: usize = 1 << 20;
+
+enum Task {
+    Write,
+    Flush,
+    End,
+    /// Another thread has found a fault.
+    Abort,
+}
+
+impl WriteBack {
+    /// Changes the tail, and wakes the flush thread if it has work. `change` returns true if it
+    /// closed a unit.
+    pub(crate) fn change_and_wake(&self, change: impl FnOnce(&mut Tail) -> bool) {
+        let wake = {
+            let mut tail = self.tail.write();
+            let idle = tail.closed_count() == tail.written_count();
+            let due = is_due(&tail);
+            change(&mut tail) && (idle || (!due && is_due(&tail)))
+        };
+        if wake {
+            drop(self.control.lock()); // so that the thread either waits or will check again
+            self.wake.notify_all();
+        }
+    }
+
+    /// Returns true if the tail is too long.
+    pub(crate) fn is_full(&self) -> bool {
+        self.tail.read().closed_bytes() > self.options.unflushed_bytes_max
+    }
+
+    /// Waits until the tail is short enough.
+    pub(crate) fn wait_for_room(&self) {
+        if self.is_full() {
+            let mut control = self.control.lock();
+            while control.failure.is_none() && !control.ended && self.is_full() {
+                self.progress.wait(&mut control);
+            }
+        }
+    }
+
+    /// See [`Records::flush`](crate::storage::records::Records::flush).
+    pub(crate) fn flush(&self) -> Result<()> {
+        let count = self.tail.read().closed_count();
+        let mut control = self.control.lock();
+        control.flush_wanted = control.flush_wanted.max(count);
+        self.wake.notify_all();
+        self.wait(control, |control| control.durable_count >= count)
+    }
+
+    /// Waits until all closed units are written. They may not be durable.
+    pub(crate) fn write_out(&self) -> Result<()> {
+        let count = self.tail.read().closed_count();
+        let mut control = self.control.lock();
+        control.write_wanted = control.write_wanted.max(count);
+        self.wake.notify_all();
+        self.wait(control, |_| self.tail.read().written_count() >= count)
+    }
+
+    /// Waits for a commit, even if no unit has changed anything.
+    pub(crate) fn commit_now(&self) -> Result<()> {
+        self.tail.write().close_empty();
+        self.flush()
+    }
+
+    fn wait(
+        &self,
+        mut control: parking_lot::MutexGuard<'_, Control>,
+        done: impl Fn(&Control) -> bool,
+    ) -> Result<()> {
+        loop {
+            if done(&control) {
+                return Ok(());
+            }
+            if let Some(message) = &control.failure {
+                return Err(Error::Failed {
+                    message: message.clone(),
+                });
+            }
+            if control.ended {
+                return Err(Error::Closed);
+            }
+            self.progress.wait(&mut control);
+        }
+    }
+
+    /// The body of the thread.
+    pub(crate) fn run_flush_thread(&self) {
+        if let Err(error) = catch_panic("flush", || self.write_and_flush()) {
+            self.fail(&error);
+        }
+        self.control.lock().ended = true;
+        self.progress.notify_all();
+    }
+
+    fn write_and_flush(&self) -> Result<()> {
+        // Time at which the first change that is not durable was noticed.
+        let mut since = None;
+        loop {
+            match self.next_task(&mut since) {
+                Task::Write => self.write_closed()?,
+                Task::Flush => {
+                    self.write_closed()?;
+                    self.commit()?;
+                    since = None;
+                }
+                Task::Abort => return Ok(()),
+                Task::End => {
+                    self.write_closed()?;
+                    return self.commit();
+                }
+            }
+        }
+    }
+
+    fn next_task(&self, since: &mut Option<Instant>) -> Task {
+        let mut control = self.control.lock();
+        loop {
+            let (written, due, waiting) = {
+                let tail = self.tail.read();
+                let written = tail.written_count();
+                (written, is_due(&tail), tail.closed_count() > written)
+            };
+            if control.failure.is_some() {
+                return Task::Abort;
+            }
+            if control.closing {
+                return Task::End;
+            }
+            if control.flush_wanted > control.durable_count {
+                return Task::Flush;
+            }
+            if due || control.write_wanted > written {
+                return Task::Write;
+            }
+            if !waiting && written <= control.durable_count {
+                *since = None;
+                self.wake.wait(&mut control);
+                continue;
+            }
+            let deadline = *since.get_or_insert_with(Instant::now) + self.options.flush_interval;
+            if Instant::now() >= deadline {
+                return Task::Flush;
+            }
+            self.wake.wait_until(&mut control, deadline);
+        }
+    }
+
+    /// Writes the units that are closed.
+    fn write_closed(&self) -> Result<()> {
+        let count = self.tail.read().closed_count();
+        while self.tail.read().written_count() < count {
+            if self.write_chunk()? {
+                self.commit()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes one chunk. Returns true if a commit is due.
+    fn write_chunk(&self) -> Result<bool> {
+        let mut generation = self.lock_generation()?;
+        let Some(chunk) = self.tail.read().chunk(CHUNK) else {
+            return Ok(false);
+        };
+        generation.write(&chunk)?;
+        self.update_segment_sizes(&generation);
+        for (key, value) in &chunk.records {
+            if !key.is_tombstone() {
+                self.cache.insert(key.revision(), value.clone());
+            }
+        }
+        let replaced = self.replaced.lock().take();
+        for revision in replaced {
+            self.cache.remove(&revision);
+        }
+
+        self.tail.write().written(&chunk);
+        let is_due = chunk.ends_unit() && generation.uncommitted_bytes >= self.options.flush_bytes;
+        drop(generation);
+        drop(self.control.lock());
+        self.progress.notify_all();
+        Ok(is_due)
+    }
+
+    /// Makes the written units durable. The last chunk must have ended one.
+    fn commit(&self) -> Result<()> {
+        let mut generation = self.lock_generation()?;
+        let count = self.tail.read().written_count();
+        let (started, before) = (Instant::now(), generation.committed_index());
+        if generation.commit()? {
+            let took = started.elapsed();
+            self.update_sizes(&generation)?;
+            self.purgeable.store(before, Ordering::Release);
+            if let Some(on_flush) = &self.options.on_flush {
+                on_flush(before, took);
+            }
+        }
+        drop(generation);
+        {
+            let mut control = self.control.lock();
+            control.durable_count = control.durable_count.max(count);
+        }
+        self.progress.notify_all();
+        self.request_rewrite()
+    }
+}
+
+fn is_due(tail: &Tail) -> bool {
+    tail.closed_changes() >= WRITE_CHANGES || tail.closed_bytes() >= WRITE_BYTES
+}

@@ -1,0 +1,194 @@
+//! The small tables and their log position, in memory.
+//!
+//! A snapshot needs both as of the same commit. So the ledger knows if a unit is open, which is the
+//! time from the writer's first change after a commit until the next commit.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::backend::schema::Table;
+use crate::integrity::logical_digest::entry_hash;
+use crate::options::Position;
+
+/// Entries of one or more tables.
+pub(crate) type Entries = Vec<(Table, Bytes, Bytes)>;
+
+/// The small tables.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    state: Mutex<LedgerContent>,
+    // Signalled when a unit is closed, for threads that need a committed state.
+    closed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct LedgerContent {
+    tables: BTreeMap<Table, BTreeMap<Bytes, Bytes>>,
+    applied: Option<Position>,
+    open: bool,
+    /// The tables' part of the [logical digest](crate::integrity::logical_digest).
+    digest: u64,
+}
+
+impl LedgerContent {
+    /// Sets or removes a value.
+    fn change(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        let hash = |value: &Bytes| entry_hash(table, &key, value);
+        self.digest = self.digest.wrapping_add(value.as_ref().map_or(0, hash));
+        let entries = self.tables.entry(table).or_default();
+        let replaced = match value {
+            Some(value) => entries.insert(key.clone(), value),
+            None => entries.remove(&key),
+        };
+        self.digest = self.digest.wrapping_sub(replaced.as_ref().map_or(0, hash));
+    }
+}
+
+impl Ledger {
+    /// Replaces everything. Afterwards no unit is open.
+    pub(crate) fn replace(&self, entries: Entries, applied: Option<Position>) {
+        let mut state = LedgerContent {
+            applied,
+            ..LedgerContent::default()
+        };
+        for (table, key, value) in entries {
+            state.change(table, key, Some(value));
+        }
+        *self.state.lock() = state;
+        self.closed.notify_all();
+    }
+
+    /// Returns the value of `key` in `table`.
+    pub(crate) fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        self.state.lock().tables.get(&table)?.get(key).cloned()
+    }
+
+    /// Returns all entries of `table`, in order.
+    pub(crate) fn scan(&self, table: Table) -> Vec<(Bytes, Bytes)> {
+        let state = self.state.lock();
+        let entries = state.tables.get(&table).into_iter().flatten();
+        entries
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
+    }
+
+    /// Returns the last entry of `table` whose key begins with `prefix`.
+    pub(crate) fn last(&self, table: Table, prefix: &[u8]) -> Option<(Bytes, Bytes)> {
+        let state = self.state.lock();
+        let entries = state.tables.get(&table)?;
+        let end = [prefix, &[0xff; 16]].concat();
+        let (key, value) = entries
+            .range::<[u8], _>((Bound::Unbounded, Bound::Included(&end[..])))
+            .next_back()?;
+        key.starts_with(prefix)
+            .then(|| (key.clone(), value.clone()))
+    }
+
+    /// Sets a value.
+    pub(crate) fn set(&self, table: Table, key: Bytes, value: Bytes) {
+        self.state.lock().change(table, key, Some(value));
+    }
+
+    /// Removes a value.
+    pub(crate) fn remove(&self, table: Table, key: &[u8]) {
+        self.state
+            .lock()
+            .change(table, Bytes::copy_from_slice(key), None);
+    }
+
+    /// Returns the tables' part of the logical digest.
+    pub(crate) fn digest(&self) -> u64 {
+        self.state.lock().digest
+    }
+
+    /// Returns the position of the last commit.
+    pub(crate) fn applied(&self) -> Option<Position> {
+        self.state.lock().applied.clone()
+    }
+
+    /// Notes that the writer is about to change something.
+    pub(crate) fn open_unit(&self) {
+        self.state.lock().open = true;
+    }
+
+    /// Notes that the writer has closed a unit at `position`.
+    pub(crate) fn close_unit(&self, position: Position) {
+        let mut state = self.state.lock();
+        state.applied = Some(position);
+        state.open = false;
+        // Lets a waiting thread continue before the writer opens the next unit.
+        if self.closed.notify_all() > 0 {
+            MutexGuard::unlock_fair(state);
+        }
+    }
+
+    /// Waits until no unit is open. Returns all tables, the position of the last commit, and the
+    /// result of `and`, which runs before the writer can start the next unit.
+    pub(crate) fn committed<T>(&self, and: impl FnOnce() -> T) -> (Entries, Option<Position>, T) {
+        self.committed_unless(and, |_| false)
+    }
+
+    /// The same as [`committed`](Ledger::committed), but without the tables if `skip` says so of the result
+    /// of `and`.
+    pub(crate) fn committed_unless<T>(
+        &self,
+        and: impl FnOnce() -> T,
+        skip: impl FnOnce(&T) -> bool,
+    ) -> (Entries, Option<Position>, T) {
+        let mut state = self.state.lock();
+        while state.open {
+            self.closed.wait(&mut state);
+        }
+        let result = and();
+        if skip(&result) {
+            return (Entries::new(), state.applied.clone(), result);
+        }
+        let tables = state.tables.iter().flat_map(|(table, entries)| {
+            entries
+                .iter()
+                .map(|(key, value)| (*table, key.clone(), value.clone()))
+        });
+        (tables.collect(), state.applied.clone(), result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{self, RecvTimeoutError};
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_waits_for_the_end_of_an_open_unit() {
+        let ledger = Ledger::default();
+        let position = |index| Position {
+            index,
+            ..Position::default()
+        };
+        let set = |name, value| ledger.set(Table::Meta, Bytes::from_static(name), value);
+        ledger.open_unit();
+        set(b"a", Bytes::from_static(b"1"));
+        thread::scope(|scope| {
+            let (sender, taken) = mpsc::channel();
+            scope.spawn(|| {
+                let sender = sender;
+                // `locked` reads the same unit as the tables, because the writer cannot open the next one.
+                let locked = || ledger.state.is_locked();
+                sender.send(ledger.committed(locked)).expect("received");
+            });
+            // It must not arrive before the end of the unit. A slow machine cannot make this fail.
+            let early = taken.recv_timeout(Duration::from_millis(100));
+            assert_eq!(early.err(), Some(RecvTimeoutError::Timeout));
+            set(b"b", Bytes::from_static(b"1"));
+            ledger.close_unit(position(7));
+            let (entries, applied, locked) = taken.recv().expect("a snapshot");
+            assert_eq!((entries.len(), applied), (2, Some(position(7))));
+            assert!(locked);
+        });
+    }
+}

@@ -1,0 +1,14 @@
+//! The files of a store, and the way of a record from memory to them.
+
+pub(crate) mod convert;
+pub(crate) mod directory;
+pub(crate) mod disk_space;
+pub(crate) mod flush;
+pub(crate) mod generation;
+pub(crate) mod ledger;
+pub(crate) mod page_cache;
+pub(crate) mod pipeline;
+pub(crate) mod records;
+pub(crate) mod rewrite;
+pub(crate) mod segments;
+pub(crate) mod tail;

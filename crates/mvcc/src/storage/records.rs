@@ -1,0 +1,541 @@
+//! The records: the content of each revision.
+//!
+//! ```text
+//!  append ─► tail (in memory, readable at once) ─► flush thread ─► segments
+//!  get    ─► tail, else value cache, else segments
+//! ```
+//!
+//! The newest records are in the [tail](crate::storage::tail) until they are written, so an append does
+//! not wait for the disk. The exception is the store's back-pressure: if the tail has more than
+//! [`unflushed_bytes_max`](Options::unflushed_bytes_max) bytes, the writer waits for the flush
+//! thread.
+
+use std::convert::Infallible;
+use std::io::Read;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use bytes::{Bytes, BytesMut};
+use parking_lot::MutexGuard;
+
+use crate::backend::{Backend, Page};
+use crate::error::{Error, Result};
+use crate::integrity::local_digest::Summary;
+use crate::options::{Access, Options, Position};
+use crate::revision::{RevKey, Revision};
+use crate::storage::convert::open_current;
+use crate::storage::directory::{Condition, Directory, remove_dir};
+use crate::storage::generation::{Generation, open_engine};
+use crate::storage::ledger::Entries;
+use crate::storage::pipeline::{RebuildGuard, WriteBack};
+use crate::storage::segments::Segments;
+pub(crate) use crate::storage::tail::{CompactionChanges, TableChange};
+use crate::transfer::snapshot_file;
+
+/// Maximum number of records that are looked up in the segments at once.
+const ASKED_AT_ONCE: usize = 4096;
+/// Size of the memory that short records share, in bytes.
+const COPIES_BYTES: usize = 64 * 1024;
+
+/// All records of a store. Clones share them. Dropping the last clone closes them.
+#[derive(Clone)]
+pub(crate) struct Records {
+    pub(crate) write_back: Arc<WriteBack>,
+    _closer: Arc<Closer>,
+}
+
+/// The content of a generation when it was opened, without the records.
+#[derive(Debug, Default)]
+pub(crate) struct Recovered {
+    /// The log position of the content, or `None` for a new store.
+    pub(crate) position: Option<Position>,
+    /// All entries of all tables.
+    pub(crate) tables: Entries,
+}
+
+/// The content of a snapshot, on disk beside the current content. Dropping this removes it.
+pub struct Prepared {
+    generation: Generation,
+    tables: Entries,
+    files: NextFiles,
+}
+
+/// The directory of the next generation. Dropping this removes it, unless `dir` was taken.
+struct NextFiles {
+    dir: Option<PathBuf>,
+    _rebuild: RebuildGuard,
+}
+
+impl Drop for NextFiles {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.dir.as_deref().map(remove_dir) {
+            tracing::warn!(%error, "cannot remove an unused copy of the store");
+        }
+    }
+}
+
+/// Stops compaction from removing records until this is dropped.
+pub(crate) struct HoldGuard(Arc<WriteBack>);
+
+impl Drop for HoldGuard {
+    fn drop(&mut self) {
+        self.0.holds.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+/// An encoded pair, for the time of a call.
+pub(crate) enum Record<'a> {
+    /// A pair in memory, which can be shared.
+    Shared(&'a Bytes),
+    /// A pair in a buffer of the reader.
+    Lent(&'a [u8]),
+}
+
+impl Deref for Record<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Record::Shared(bytes) => bytes,
+            Record::Lent(bytes) => bytes,
+        }
+    }
+}
+
+/// Copies short records into shared memory, which costs less than an allocation for each.
+#[derive(Default)]
+pub(crate) struct Copies {
+    room: BytesMut,
+}
+
+impl Copies {
+    /// Returns the record's bytes, copied if they are lent.
+    pub(crate) fn keep(&mut self, record: &Record<'_>) -> Bytes {
+        match record {
+            Record::Shared(bytes) => Bytes::clone(bytes),
+            Record::Lent(bytes) => self.copy(bytes),
+        }
+    }
+
+    fn copy(&mut self, record: &[u8]) -> Bytes {
+        if record.len() > COPIES_BYTES / 16 {
+            return Bytes::copy_from_slice(record);
+        }
+        if self.room.capacity() < record.len() {
+            self.room = BytesMut::with_capacity(COPIES_BYTES);
+        }
+        self.room.extend_from_slice(record);
+        self.room.split().freeze()
+    }
+}
+
+struct Closer(Arc<WriteBack>);
+
+impl Drop for Closer {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
+
+impl Records {
+    /// Opens the store's directory, converts an older format, and passes the segments to `load`. Then it
+    /// starts the threads.
+    ///
+    /// Errors: those of [`Directory::open`] and `load`; [`Error::Corrupt`] with the damaged part, and
+    /// [`Error::NoRoom`] for a conversion. Nothing is changed then.
+    pub(crate) fn open<T>(
+        dir: &Path,
+        options: &Options,
+        load: impl FnOnce(&Segments) -> Result<T>,
+    ) -> Result<(Records, Recovered, T)> {
+        let (directory, condition) = Directory::open_with(dir, options)?;
+        let engine = open_engine(&directory.generation_dir(), options)?;
+        Self::start(directory, condition, engine, options, load)
+    }
+
+    /// The same as [`open`](Records::open), with an engine that is already open.
+    pub(crate) fn start<T>(
+        mut directory: Directory,
+        condition: Condition,
+        engine: Arc<dyn Backend>,
+        options: &Options,
+        load: impl FnOnce(&Segments) -> Result<T>,
+    ) -> Result<(Records, Recovered, T)> {
+        let (generation, tables) = match condition {
+            Condition::Fresh => {
+                let generation = Generation::create(&directory.generation_dir(), engine, options)?;
+                directory.finish_creation()?;
+                (generation, Entries::new())
+            }
+            _ => open_current(&mut directory, condition, engine, options)?,
+        };
+        if options.access == Access::Salvage {
+            generation.segments.leave_out_damaged()?;
+        }
+        generation.segments.expect_whole()?;
+        let loaded = load(&generation.segments)?;
+        if options.access == Access::Write {
+            directory.clear_clean()?;
+            directory.raise_format(options.engine)?;
+        }
+        let position = generation.committed.clone().map(|it| it.position);
+        let write_back = Arc::new(WriteBack::new(directory, generation, options.clone())?);
+        let records = Records {
+            _closer: Arc::new(Closer(write_back.clone())),
+            write_back,
+        };
+        records.spawn("mvcc-flush", |it| it.run_flush_thread())?;
+        if options.access == Access::Write {
+            records.spawn("mvcc-rewrite", WriteBack::run_rewrite_thread)?;
+        }
+        Ok((records, Recovered { position, tables }, loaded))
+    }
+
+    fn spawn(&self, name: &str, run: fn(&Arc<WriteBack>)) -> Result<()> {
+        let write_back = self.write_back.clone();
+        let builder = thread::Builder::new().name(name.to_owned());
+        let spawned = builder.spawn(move || run(&write_back));
+        let thread = spawned.map_err(|error| Error::io(format!("thread {name}"), error))?;
+        self.write_back.threads.lock().push(thread);
+        Ok(())
+    }
+
+    /// Adds changes to the open unit. They can be read on return and are written to disk later.
+    ///
+    /// Waits while more than [`Options::unflushed_bytes_max`] bytes of closed units are not
+    /// written. After a fault it does not wait, but the changes are never written to disk.
+    pub(crate) fn stage(&self, records: Vec<(RevKey, Bytes)>, tables: Vec<TableChange>) {
+        self.write_back.wait_for_room();
+        self.write_back.tail.write().stage(records, tables);
+    }
+
+    /// Closes the open unit. Everything since the last commit becomes durable together with
+    /// `position`, or not at all.
+    pub(crate) fn commit(&self, position: Position) {
+        self.write_back.change_and_wake(|tail| {
+            tail.commit(position);
+            true
+        });
+    }
+
+    /// Adds the changes of a compaction. They become durable with the open unit, or if there is
+    /// none, by themselves after all earlier commits.
+    pub(crate) fn append(&self, aside: CompactionChanges) {
+        self.write_back.wait_for_room();
+        self.write_back.change_and_wake(|tail| tail.append(aside));
+    }
+
+    /// Returns the encoded pair of the put at `revision`, or `None` if there is no such record.
+    ///
+    /// Errors: [`Error::Corrupt`] if the record is damaged, and was not [mended](crate::mend) in time.
+    pub(crate) fn get(&self, revision: Revision) -> Result<Option<Bytes>> {
+        let key = revision.key();
+        if let Some(value) = self.write_back.tail.read().get(&key) {
+            return Ok(Some(value));
+        }
+        if let Some(value) = self.write_back.cache.get(&revision) {
+            return Ok(Some(value));
+        }
+        let mut stored = None;
+        self.get_stored(&[revision], |_, pair| {
+            stored = Some(Bytes::copy_from_slice(pair))
+        })?;
+        if let Some(value) = &stored {
+            self.write_back.cache.insert(revision, value.clone());
+        }
+        Ok(stored)
+    }
+
+    /// Records that another pair has replaced the one put at `revision`.
+    pub(crate) fn replaced(&self, revision: Revision) {
+        self.write_back.replaced.lock().add(revision);
+    }
+
+    /// Returns the encoded pairs put at `revisions`, in the same order. Reads them as
+    /// [`get_each`](Records::get_each) does.
+    ///
+    /// Errors: those of [`get`](Records::get).
+    pub(crate) fn get_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
+        let mut records = vec![None; revisions.len()];
+        let mut copies = Copies::default();
+        self.get_each(revisions, |place, record| {
+            records[place] = Some(copies.keep(record));
+        })?;
+        Ok(records)
+    }
+
+    /// Passes the encoded pairs put at `revisions` to `each`, with their positions in `revisions`.
+    /// Omits those that do not exist.
+    ///
+    /// Reads in order of revision, because records that were written together are stored together.
+    /// Adds nothing to the cache, so that a long list does not evict what is read often.
+    ///
+    /// Errors: those of [`get`](Records::get).
+    pub(crate) fn get_each(
+        &self,
+        revisions: &[Revision],
+        mut each: impl FnMut(usize, &Record<'_>),
+    ) -> Result<()> {
+        let mut places: Vec<usize> = (0..revisions.len()).collect();
+        places.sort_unstable_by_key(|place| revisions[*place]);
+        for places in places.chunks(ASKED_AT_ONCE) {
+            let mut recent = Vec::new();
+            let stored = {
+                // All records before the first one of the tail are in the segments and stay there.
+                let tail = self.write_back.tail.read();
+                let first = tail.first().map(|key| key.revision());
+                let is_stored = |place: &usize| first.is_none_or(|first| revisions[*place] < first);
+                let (stored, others) = places.split_at(places.partition_point(is_stored));
+                let in_tail = |place: &usize| Some((*place, tail.get(&revisions[*place].key())?));
+                recent.extend(others.iter().filter_map(in_tail));
+                stored
+            };
+            for (place, record) in recent {
+                each(place, &Record::Shared(&record));
+            }
+            let mut missing = Vec::with_capacity(stored.len());
+            for place in stored {
+                match self.write_back.cache.peek(&revisions[*place]) {
+                    Some(record) => each(*place, &Record::Shared(&record)),
+                    None => missing.push(*place),
+                }
+            }
+            let stored: Vec<Revision> = missing.iter().map(|place| revisions[*place]).collect();
+            self.get_stored(&stored, |index, record| {
+                each(missing[index], &Record::Lent(record))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Passes the encoded pairs that the segments have of the ascending `revisions` to `each`.
+    fn get_stored(&self, revisions: &[Revision], mut each: impl FnMut(usize, &[u8])) -> Result<()> {
+        if revisions.is_empty() {
+            return Ok(());
+        }
+        let segments = self.write_back.segments();
+        // Another try passes on only the records that the last one lacked.
+        let mut is_passed = vec![false; revisions.len()];
+        self.write_back.read_mended(&segments, || {
+            segments.get_each(revisions, |position, pair| {
+                if !std::mem::replace(&mut is_passed[position], true) {
+                    each(position, pair);
+                }
+            })
+        })
+    }
+
+    /// Returns the first records with `from <= revision <= to`, in order: at most `limit`, and not many
+    /// more bytes than [`Page::USUAL`]. Only an empty page means that there are no more. Does not change
+    /// the cache. Records that are deleted at the same time may be included or not.
+    pub(crate) fn scan_page(
+        &self,
+        from: Revision,
+        to: Revision,
+        limit: usize,
+    ) -> Result<Vec<(RevKey, Bytes)>> {
+        let page = Page {
+            pairs: limit.min(Page::USUAL.pairs),
+            ..Page::USUAL
+        };
+        let stored = |segments: &Segments, from| {
+            self.write_back
+                .read_mended(segments, || segments.scan(from, to, page))
+        };
+        self.page((from, to), page.pairs, stored, |record| record)
+    }
+
+    /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty
+    /// page means that there are no more. Reads no file.
+    pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
+        let stored =
+            |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, ASKED_AT_ONCE));
+        let recent = |(key, pair): (RevKey, Bytes)| Summary::of(key, &pair);
+        let Ok(summaries) = self.page((from, to), ASKED_AT_ONCE, stored, recent);
+        summaries
+    }
+
+    /// Passes the summaries of all records up to the revision `to` to `each`, in order.
+    pub(crate) fn each_summary(&self, to: Revision, mut each: impl FnMut(Summary)) {
+        let mut next = Some(Revision::default());
+        while let Some(from) = next {
+            let page = self.summaries(from, to);
+            next = page.last().and_then(|last| last.key.revision().next());
+            page.into_iter().for_each(&mut each);
+        }
+    }
+
+    /// Returns the first records with `from <= revision <= to`: those that `stored` finds in the segments, or
+    /// else up to `limit` from the tail, each converted by `recent`.
+    fn page<T, E>(
+        &self,
+        (mut from, to): (Revision, Revision),
+        limit: usize,
+        stored: impl Fn(&Segments, Revision) -> std::result::Result<Vec<T>, E>,
+        recent: impl Fn((RevKey, Bytes)) -> T,
+    ) -> std::result::Result<Vec<T>, E> {
+        while from <= to && limit > 0 {
+            // All records before the tail's first are in the segments, and stay there.
+            let tail = self.write_back.tail.read();
+            let first = tail.first().map(|key| key.revision());
+            if first.is_some_and(|first| first <= from) {
+                let records = tail.scan(from, to, limit);
+                drop(tail);
+                return Ok(records.into_iter().map(recent).collect());
+            }
+            drop(tail);
+            let page = stored(&self.write_back.segments(), from)?;
+            match first {
+                Some(first) if page.is_empty() => from = first,
+                _ => return Ok(page),
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Returns the sum of the crcs of the records with `from <= revision <= to`. Reads no file.
+    pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
+        let recent = self.write_back.tail.read().scan(from, to, usize::MAX);
+        let crcs = recent.iter().map(|(key, pair)| Summary::of(*key, pair).crc);
+        // The segments may have got the recent ones since.
+        let first = recent.first().map(|(key, _)| key.revision());
+        let to = first.map_or(to, |first| Revision::new(first.main, first.sub - 1));
+        let stored = self.write_back.segments().sum(from, to);
+        crcs.map(u64::from).fold(stored, u64::wrapping_add)
+    }
+
+    /// Blocks until everything appended before, up to the last position, would survive a power cut.
+    ///
+    /// Errors: [`Error::Failed`] after a fault, [`Error::Closed`].
+    pub(crate) fn flush(&self) -> Result<()> {
+        self.write_back.flush()
+    }
+
+    /// Returns true if an append would have to wait at the moment.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.write_back.is_full()
+    }
+
+    /// Number of bytes that are not written.
+    pub(crate) fn waiting_bytes(&self) -> u64 {
+        self.write_back.tail.read().bytes() as u64
+    }
+
+    /// Number of bytes that the next flush may need on the disk.
+    pub(crate) fn flush_room(&self) -> u64 {
+        self.write_back.flush_room.load(Ordering::Relaxed)
+    }
+
+    /// Number of bytes on disk and waiting to be written.
+    pub(crate) fn size(&self) -> u64 {
+        self.write_back.disk_bytes() + self.waiting_bytes()
+    }
+
+    /// Number of those bytes that are not dead.
+    pub(crate) fn size_in_use(&self) -> u64 {
+        let entries = self.write_back.entry_bytes.load(Ordering::Relaxed);
+        self.write_back.live_bytes.load(Ordering::Relaxed) + entries + self.waiting_bytes()
+    }
+
+    /// The log index up to which the log may be purged: that of the flush before the last one, or 0
+    /// if there is none.
+    pub(crate) fn purgeable_index(&self) -> Arc<AtomicU64> {
+        self.write_back.purgeable.clone()
+    }
+
+    /// The first fault of the flush thread. Nothing more is written after it.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.write_back.control.lock().failure.clone()
+    }
+
+    /// Writes and flushes the closed units, closes the engine, marks the directory as properly
+    /// closed and unlocks it. Further calls do nothing.
+    pub(crate) fn close(&self) {
+        self.write_back.close();
+    }
+
+    /// Stops compaction from removing records until the guard is dropped. Waits for a batch in progress.
+    pub(crate) fn compaction_hold(&self) -> HoldGuard {
+        self.write_back.holds.fetch_add(1, Ordering::AcqRel);
+        drop(self.write_back.batch_gate.lock());
+        HoldGuard(self.write_back.clone())
+    }
+
+    /// Begins a batch of a compaction, which lasts until the guard is dropped. Returns `None` if compaction
+    /// is held back.
+    pub(crate) fn begin_batch(&self) -> Option<MutexGuard<'_, ()>> {
+        Some(self.write_back.batch_gate.lock()).filter(|_| !self.compaction_held())
+    }
+
+    /// Returns true if compaction is held back.
+    pub(crate) fn compaction_held(&self) -> bool {
+        self.write_back.holds.load(Ordering::Acquire) > 0
+    }
+
+    /// Reads a snapshot into the next generation, as the content of `position`. The content is
+    /// checked and on disk on return, but not in use. Cancels a rewrite in progress.
+    ///
+    /// Errors: [`Error::Corrupt`] and [`Error::NewerFormat`] for the snapshot.
+    pub(crate) fn prepare_install(
+        &self,
+        snapshot: &mut dyn Read,
+        position: Position,
+    ) -> Result<Prepared> {
+        let write_back = &self.write_back;
+        write_back.installs_waiting.fetch_add(1, Ordering::AcqRel);
+        let rebuild = self.write_back.rebuild_guard();
+        write_back.installs_waiting.fetch_sub(1, Ordering::AcqRel);
+        let dir = write_back
+            .directory
+            .lock()
+            .as_ref()
+            .ok_or(Error::Closed)?
+            .next_generation()?;
+        let options = &write_back.options;
+        let files = NextFiles {
+            dir: Some(dir.clone()),
+            _rebuild: rebuild,
+        };
+        let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
+        let tables = snapshot_file::load(snapshot, &mut generation, Some(position))?;
+        Ok(Prepared {
+            files,
+            generation,
+            tables,
+        })
+    }
+
+    /// Replaces the whole content by the prepared one. A crash leaves either the old content or the
+    /// new. Records that were appended before and are not in the snapshot are lost.
+    ///
+    /// Errors: [`Error::Failed`] after a fault. The old content then stays.
+    pub(crate) fn finish_install(&self, mut prepared: Prepared) -> Result<Recovered> {
+        let write_back = &self.write_back;
+        let mut guard = write_back.directory.lock();
+        let directory = guard.as_mut().ok_or(Error::Closed)?;
+        let position = prepared.generation.committed.clone().map(|it| it.position);
+        let old = {
+            let mut generation = write_back.lock_generation()?;
+            // A switch that fails may have taken effect.
+            prepared.files.dir = None;
+            directory.switch()?;
+            let old = std::mem::replace(&mut *generation, prepared.generation);
+            write_back.replaced(&generation)?;
+            old
+        };
+        // The old content is never read again, so this error does no harm.
+        if let Err(error) = old.engine.close() {
+            tracing::warn!(%error, "cannot close the replaced engine");
+        }
+        drop(old);
+        directory.remove_others()?;
+        let tables = prepared.tables;
+        Ok(Recovered { position, tables })
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

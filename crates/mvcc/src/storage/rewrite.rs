@@ -1,0 +1,260 @@
+//! Returns the space of dead records to the file system, and replaces damaged segments.
+//!
+//! ```text
+//! 1  choose the emptiest segment, and small neighbours
+//! 2  copy their live records to a new segment, seal it and sync it
+//! 3  put it in their place in memory; readers use it from then on
+//! 4  wait for a commit, which changes the manifest and removes the old files
+//! ```
+//!
+//! A crash before the commit leaves the old segments, and the new file is removed later. No reader,
+//! writer or compaction waits for a rewrite, and it needs room for one segment.
+//!
+//! The rewrite thread looks for work after each commit, and works at most half of the time. A
+//! defragmentation rewrites every segment with dead records, without pauses.
+
+mod plan;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::backend::Page;
+use crate::error::{Error, Result, catch_panic};
+use crate::storage::pipeline::WriteBack;
+use crate::storage::records::Records;
+use crate::storage::segments::{SegmentSize, Segments};
+
+/// The records that are copied and synced at once. A long sync would delay those of the log.
+const STEP: Page = Page {
+    pairs: 8192,
+    bytes: 1 << 20,
+};
+/// Time until a rewrite is tried again after it has failed.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The result of a defragmentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Defragmented {
+    /// Bytes on disk before.
+    pub before: u64,
+    /// Bytes on disk after.
+    pub after: u64,
+}
+
+/// The pace of a rewrite. One in the background pauses between its steps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    Background,
+    Full,
+}
+
+impl Records {
+    /// Rewrites all segments that have dead records now.
+    ///
+    /// Errors: [`Error::NoRoom`] and [`Error::Io`] for the copy; the store continues to work.
+    /// [`Error::Superseded`] if a snapshot is about to be installed. [`Error::Closed`], [`Error::Failed`].
+    pub(crate) fn defragment(&self) -> Result<Defragmented> {
+        let write_back = &self.write_back;
+        let _rebuild = write_back.rebuild_guard();
+        write_back.commit_now()?;
+        let (before, segments) = (write_back.disk_bytes(), write_back.segments());
+        let mut sizes = segments.sizes();
+        sizes.retain(|size| size.dead_bytes > 0);
+        // The emptiest need the least room, and make room for the others.
+        sizes.sort_by_key(|size| size.live_bytes);
+        for id in sizes.iter().map(|size| size.id) {
+            let sizes = segments.sizes();
+            if let Some(number) = sizes.iter().position(|size| size.id == id) {
+                write_back.rewrite(&segments, number, Pace::Full)?;
+            }
+        }
+        write_back.shrink_engine()?;
+        let after = write_back.disk_bytes();
+        Ok(Defragmented { before, after })
+    }
+}
+
+impl WriteBack {
+    /// Wakes the rewrite thread if it has work.
+    pub(crate) fn request_rewrite(&self) -> Result<()> {
+        if self.segment_due(&self.segments())?.is_some() || self.is_shrink_due()? {
+            self.wake_rewrite_thread();
+        }
+        Ok(())
+    }
+
+    pub(crate) fn wake_rewrite_thread(&self) {
+        self.control.lock().is_rewrite_wanted = true;
+        self.wake_rewriter.notify_all();
+    }
+
+    /// Returns true if the store is half full, and the engine has lost many entries, such as leases. Commits
+    /// wait while it shrinks, so an emptier store leaves their space to later entries.
+    fn is_shrink_due(&self) -> Result<bool> {
+        let peak = self.entry_bytes_peak.load(Ordering::Relaxed);
+        let freed = peak.saturating_sub(self.entry_bytes.load(Ordering::Relaxed));
+        let size = self.disk_bytes();
+        if freed <= (peak / 8).max(size / 200) {
+            return Ok(false);
+        }
+        let free = self.segments().free_bytes()?;
+        let capacity = size
+            .saturating_add(free)
+            .min(self.quota.load(Ordering::Relaxed));
+        // The engine moves its entries, and a full disk would fail the store.
+        Ok(size > capacity / 2 && free > 4 * (peak - freed) + STEP.bytes as u64)
+    }
+
+    fn shrink_engine(&self) -> Result<()> {
+        let generation = self.lock_generation()?;
+        self.fail_unless_closed(generation.engine.shrink())?;
+        self.entry_bytes_peak.store(0, Ordering::Relaxed);
+        self.update_sizes(&generation)
+    }
+
+    /// Returns the number of the segment that should be rewritten next.
+    fn segment_due(&self, segments: &Segments) -> Result<Option<usize>> {
+        let sizes = segments.sizes();
+        let damaged = {
+            let damage = segments.damage.lock();
+            let number = sizes
+                .iter()
+                .position(|size| damage.segments.contains(&size.id));
+            number.filter(|_| damage.wanted.is_empty())
+        };
+        if let Some(number) = damaged
+            && segments.free_bytes()? >= room(&sizes[number..=number])
+        {
+            return Ok(damaged);
+        }
+        let dead: u64 = sizes.iter().map(|size| size.dead_bytes).sum();
+        if dead == 0 {
+            return Ok(None);
+        }
+        let bytes = segments.bytes();
+        let quota = self.quota.load(Ordering::Relaxed);
+        let capacity = quota.min(bytes.saturating_add(segments.free_bytes()?));
+        let allowed = plan::dead_bytes_allowed(bytes.saturating_sub(dead), capacity);
+        Ok(plan::emptiest(&sizes, allowed))
+    }
+
+    /// The body of the rewrite thread.
+    pub(crate) fn run_rewrite_thread(self: &Arc<Self>) {
+        while self.wait_for_request() {
+            match catch_panic("rewrite", || self.rewrite_next()) {
+                Ok(()) | Err(Error::Closed) => continue,
+                Err(error @ Error::Failed { .. }) => return self.fail(&error),
+                Err(Error::Superseded) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "cannot return the space of compacted records")
+                }
+            }
+            self.pause(RETRY);
+            self.control.lock().is_rewrite_wanted = true;
+        }
+    }
+
+    /// Returns false if the thread must end.
+    fn wait_for_request(&self) -> bool {
+        let mut control = self.control.lock();
+        while !control.is_stopping() && !std::mem::take(&mut control.is_rewrite_wanted) {
+            self.wake_rewriter.wait(&mut control);
+        }
+        !control.is_stopping()
+    }
+
+    /// Sleeps for `time`, or until the store stops.
+    fn pause(&self, time: Duration) {
+        let mut control = self.control.lock();
+        let wake = &self.wake_rewriter;
+        wake.wait_while_for(&mut control, |control| !control.is_stopping(), time);
+    }
+
+    /// Rewrites one segment. The commit at its end requests the next.
+    fn rewrite_next(self: &Arc<Self>) -> Result<()> {
+        let _rebuild = self.try_rebuild_guard().ok_or(Error::Superseded)?;
+        if self.generation.lock().needs_recovery {
+            // The first write would take the copy for a leftover. Its commit requests the rewrite again.
+            return Ok(());
+        }
+        let segments = self.segments();
+        match self.segment_due(&segments)? {
+            Some(number) => self.rewrite(&segments, number, Pace::Background),
+            None if self.is_shrink_due()? => self.shrink_engine(),
+            None => Ok(()),
+        }
+    }
+
+    /// Rewrites the segment `number` with its small neighbours. The caller must have the rebuild guard.
+    fn rewrite(&self, segments: &Segments, number: usize, pace: Pace) -> Result<()> {
+        let sizes = segments.sizes();
+        let free = segments.free_bytes()?;
+        let mut numbers = plan::with_neighbours(&sizes, number, segments.bytes_limit());
+        if free < room(&sizes[numbers.clone()]) {
+            numbers = number..number + 1;
+        }
+        let (action, needed) = ("rewrite a segment", room(&sizes[numbers.clone()]));
+        if free < needed {
+            return Err(Error::NoRoom {
+                action,
+                needed,
+                free,
+            });
+        }
+        if sizes[number].is_open {
+            // Locked, so that no commit follows a failed sync.
+            let _generation = self.lock_generation()?;
+            self.fail_unless_closed(segments.seal())?;
+        }
+        let originals = &segments.sizes()[numbers];
+        let copy = segments.begin_copy();
+        if let Err(error) = self.copy_live(segments, originals, &copy, pace) {
+            return copy.discard().and(Err(error));
+        }
+        let ids: Vec<u64> = originals.iter().map(|size| size.id).collect();
+        segments.replace(&ids, copy);
+        self.commit_now()?;
+        self.wake_mender();
+        Ok(())
+    }
+
+    fn copy_live(
+        &self,
+        segments: &Segments,
+        originals: &[SegmentSize],
+        copy: &Segments,
+        pace: Pace,
+    ) -> Result<()> {
+        let (mut next, last) = (
+            Some(originals[0].first),
+            originals[originals.len() - 1].last,
+        );
+        while let Some(from) = next {
+            // Entries after a snapshot cannot be applied until it is installed, so that must not wait.
+            if self.installs_waiting.load(Ordering::Acquire) > 0 {
+                return Err(Error::Superseded);
+            }
+            if self.control.lock().is_stopping() {
+                return Err(Error::Closed);
+            }
+            let started = Instant::now();
+            let records = self.read_mended(segments, || segments.scan(from, last, STEP))?;
+            next = records.last().and_then(|(key, _)| key.revision().next());
+            copy.append(&records)?;
+            copy.sync()?;
+            if pace == Pace::Background {
+                self.pause(started.elapsed());
+            }
+        }
+        copy.seal()
+    }
+}
+
+/// Returns twice the size of the live records, because the footer needs some and the log must keep some.
+fn room(sizes: &[SegmentSize]) -> u64 {
+    2 * sizes.iter().map(|it| it.live_bytes).sum::<u64>()
+}
+
+#[cfg(test)]
+mod tests;

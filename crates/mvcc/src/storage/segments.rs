@@ -1,0 +1,432 @@
+//! The segments: append-only files with the records, in order of revision.
+//!
+//! ```text
+//!  segment 7 (sealed)                        segment 4 (sealed)              segment 8 (open)
+//!  │ 2.0 │ 3.0 │ 3.1 │ 9.0 │ slots │ keys │  │ 10.0 │ 11.0 │ slots │ keys │  │ 12.0 │ 12.1 │ ◄─ append
+//!          dead              └─ footer ───┘
+//! ```
+//!
+//! Records never change and arrive in order, so they need no tree. Memory has a [slot](segment::Slot) of 16
+//! bytes for each record, with its revision, offset and checksum. A read is one search and one system call.
+//! Hashes and compactions use the slots alone.
+//!
+//! A full segment is sealed: it gets a footer with its slots and its [keys]. A start reads the footers and
+//! the open segment, but no other value.
+//!
+//! A compaction marks records as dead. A [rewrite](crate::storage::rewrite) copies the live records of some
+//! neighbouring segments to a new one, which takes their place.
+//!
+//! The engine has the *manifest*: an entry for each segment, with its length and its dead records. It counts
+//! as the truth. Files and bytes that the manifest does not name are left from a crash, and removed.
+
+mod check;
+mod damage;
+mod file;
+mod keys;
+mod read;
+mod remains;
+mod segment;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+
+use crate::error::{Error, Result};
+use crate::integrity::local_digest::{Digest, Summary};
+use crate::options::Options;
+use crate::revision::{RevKey, Revision};
+use damage::Damage;
+use file::Folder;
+use keys::KeyList;
+pub use remains::search_records;
+pub(crate) use segment::SegmentSize;
+use segment::{Segment, Slot};
+
+/// A segment is full at this fraction of the size of all segments, within [`Options::segment_bytes_min`] and
+/// [`SEGMENT_BYTES_MAX`]. So small stores return space in small steps, and large ones have few files.
+const PARTS: u64 = 64;
+/// Size at which a segment of a large store is full. A rewrite needs about as much room on the disk.
+pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
+/// Limits for the records of a segment, and for the bytes of their keys, which are in memory until it is
+/// sealed.
+pub(crate) const RECORDS_MAX: u64 = 32_768;
+const KEY_BYTES_MAX: usize = 16 << 20;
+/// Number of bytes after which records are passed to the file.
+const WRITE_BYTES: usize = 256 << 10;
+/// Number of bytes after which an append syncs the file. A sync of the log waits behind all bytes that a sync
+/// here passes to the disk, so they must be few.
+const SYNC_BYTES: usize = 512 << 10;
+
+/// All segments of a generation. One thread appends, one rewrites, and any number read.
+pub(crate) struct Segments {
+    folder: Arc<Folder>,
+    bytes_min: u64,
+    /// Must not be locked while `list` is locked.
+    appender: Mutex<Appender>,
+    list: RwLock<List>,
+    /// No other lock may be taken while this one is held.
+    pub(crate) damage: Mutex<Damage>,
+}
+
+/// The state of the open segment that readers do not need.
+#[derive(Default)]
+struct Appender {
+    keys: KeyList,
+    unsynced_bytes: usize,
+    has_unsynced_name: bool,
+}
+
+#[derive(Default)]
+struct List {
+    /// In order of revision. None is empty, and only the last one can be open.
+    segments: Vec<Segment>,
+    /// IDs of the segments that were replaced since the last [`Segments::take_changes`].
+    replaced: Vec<u64>,
+}
+
+/// The changes of the manifest.
+pub(crate) struct ManifestChanges {
+    /// New entries, by the ID of their segment.
+    pub(crate) entries: Vec<(u64, Bytes)>,
+    /// IDs of segments whose entries must be removed, and after that their files.
+    pub(crate) replaced: Vec<u64>,
+}
+
+impl Segments {
+    /// Creates the folder of the segments in the directory of a generation.
+    pub(crate) fn create(dir: &Path, options: &Options) -> Result<Segments> {
+        let folder = Folder::create(dir, options.engine)?;
+        Ok(Segments::empty(Arc::new(folder), options.segment_bytes_min))
+    }
+
+    /// Opens the segments that `manifest` names. Changes nothing.
+    ///
+    /// Errors: [`Error::Corrupt`] if a file is missing, or its slots are damaged.
+    pub(crate) fn open(dir: &Path, manifest: &[(u64, Bytes)], options: &Options) -> Result<Self> {
+        let folder = Folder::open(dir, options.access)?;
+        let mut damage = Damage::default();
+        damage.patch(&options.patches);
+        let (mut segments, mut keys) = (Vec::new(), KeyList::default());
+        for (id, entry) in manifest {
+            segments.push(Segment::load(
+                folder.open_file(*id)?,
+                entry,
+                &mut keys,
+                &mut damage,
+                options.access,
+            )?);
+        }
+        segments.sort_by_key(|segment| segment.first);
+        if !segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first) {
+            return Err(Error::corrupt("the manifest", "its segments overlap"));
+        }
+        let opened = Segments::empty(Arc::new(folder), options.segment_bytes_min);
+        if !options.patches.is_empty() {
+            // The owner knows of this damage.
+            damage.findings.clear();
+            let patched = options
+                .patches
+                .iter()
+                .filter_map(|(key, _)| find(&segments, key));
+            damage
+                .segments
+                .extend(patched.map(|(number, _)| segments[number].file.id));
+        }
+        *opened.damage.lock() = damage;
+        opened.appender.lock().keys = keys;
+        opened.list.write().segments = segments;
+        Ok(opened)
+    }
+
+    fn empty(folder: Arc<Folder>, bytes_min: u64) -> Segments {
+        Segments {
+            folder,
+            bytes_min,
+            appender: Mutex::default(),
+            list: RwLock::default(),
+            damage: Mutex::default(),
+        }
+    }
+
+    /// Cuts off what a crash has left after the last record. Returns the IDs of the files that the manifest
+    /// does not name.
+    pub(crate) fn recover(&self) -> Result<Vec<u64>> {
+        let list = self.list.read();
+        if let Some(open) = list.open() {
+            open.file.truncate(open.end)?;
+        }
+        let mut ids = self.folder.ids()?;
+        for segment in &list.segments {
+            ids.remove(&segment.file.id);
+        }
+        Ok(ids.into_iter().collect())
+    }
+
+    /// Appends records. They are readable on return, and durable after [`sync`](Segments::sync).
+    ///
+    /// Errors: [`Error::Corrupt`] if one is out of order or is no pair; faults of the disk. The caller must
+    /// write nothing more after an error.
+    pub(crate) fn append(&self, mut records: &[(RevKey, Bytes)]) -> Result<()> {
+        let mut appender = self.appender.lock();
+        while !records.is_empty() {
+            records = &records[self.fill(&mut appender, records)?..];
+            if !records.is_empty() {
+                self.seal_open(&mut appender)?;
+            }
+        }
+        if appender.unsynced_bytes >= SYNC_BYTES {
+            self.sync_open(&mut appender)?;
+        }
+        Ok(())
+    }
+
+    /// Appends as many of `records` as fit into the open segment, or into a new one. Returns their number.
+    fn fill(&self, appender: &mut Appender, records: &[(RevKey, Bytes)]) -> Result<usize> {
+        let open = self.list.read().open().map(Segment::continuation);
+        let is_new = open.is_none();
+        let mut added = match open {
+            Some(open) => open,
+            None => Segment::new(self.folder.create_file()?, records[0].0.revision()),
+        };
+        let start = added.end;
+        let written = self.write_records(&mut added, &mut appender.keys, records);
+        if written.is_err() && is_new {
+            // The list does not have the file, so `discard` would leave it.
+            self.folder.remove(added.file.id)?;
+        }
+        written?;
+        let count = added.slots.len();
+        appender.has_unsynced_name |= is_new;
+        appender.unsynced_bytes += (added.end - start) as usize;
+        self.list.write().extend(added);
+        Ok(count)
+    }
+
+    /// Writes records to the file of `added` until it is full, and adds their slots and `keys`.
+    fn write_records(
+        &self,
+        added: &mut Segment,
+        keys: &mut KeyList,
+        records: &[(RevKey, Bytes)],
+    ) -> Result<()> {
+        let (limit, mut encoded) = (self.bytes_limit(), Vec::new());
+        let mut last = self.list.read().segments.last().map(Segment::last);
+        for (key, pair) in records {
+            if last.is_some_and(|last| key.revision() <= last) {
+                let problem = format!("revision {key:?} is out of order");
+                return Err(Error::corrupt("the records", problem));
+            }
+            let is_full = added.end >= limit
+                || keys.len() as u64 >= RECORDS_MAX
+                || keys.bytes() >= KEY_BYTES_MAX;
+            if is_full || !added.reaches(key.revision()) {
+                break;
+            }
+            let summary = Summary::of(*key, pair);
+            keys.push(key, pair.clone())?;
+            added.push(summary)?;
+            encoded.extend_from_slice(&segment::header(summary));
+            encoded.extend_from_slice(pair);
+            last = Some(key.revision());
+            if encoded.len() >= WRITE_BYTES {
+                added
+                    .file
+                    .write(added.end - encoded.len() as u64, &encoded)?;
+                encoded.clear();
+            }
+        }
+        added.file.write(added.end - encoded.len() as u64, &encoded)
+    }
+
+    /// Returns the size at which a segment is full.
+    pub(crate) fn bytes_limit(&self) -> u64 {
+        (self.bytes() / PARTS)
+            .max(self.bytes_min)
+            .clamp(1, SEGMENT_BYTES_MAX)
+    }
+
+    /// Writes the footer of the open segment, if there is one, and syncs its file.
+    ///
+    /// Errors: faults of the disk. The caller must write nothing more after one.
+    pub(crate) fn seal(&self) -> Result<()> {
+        self.seal_open(&mut self.appender.lock())
+    }
+
+    fn seal_open(&self, appender: &mut Appender) -> Result<()> {
+        let Some(open) = self.list.read().open().cloned() else {
+            return Ok(());
+        };
+        let footer = open.write_footer(&std::mem::take(&mut appender.keys))?;
+        open.file.sync()?;
+        appender.unsynced_bytes = 0;
+        if let Some(open) = self.list.write().segments.last_mut() {
+            open.set_sealed(footer);
+        }
+        Ok(())
+    }
+
+    /// Makes all records and the names of their files durable.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let mut appender = self.appender.lock();
+        self.sync_open(&mut appender)?;
+        if appender.has_unsynced_name {
+            self.folder.sync()?;
+        }
+        appender.has_unsynced_name = false;
+        Ok(())
+    }
+
+    fn sync_open(&self, appender: &mut Appender) -> Result<()> {
+        let open = self.list.read().open().map(|open| open.file.clone());
+        if let Some(file) = open.filter(|_| appender.unsynced_bytes > 0) {
+            file.sync()?;
+        }
+        appender.unsynced_bytes = 0;
+        Ok(())
+    }
+
+    /// Marks records as dead. Skips those that are dead or missing.
+    pub(crate) fn remove(&self, keys: &[RevKey]) {
+        if keys.is_empty() {
+            return;
+        }
+        let mut list = self.list.write();
+        for key in keys {
+            if let Some((number, place)) = find(&list.segments, key) {
+                list.segments[number].kill(place);
+            }
+        }
+    }
+
+    /// Returns the changes of the manifest since the last call.
+    pub(crate) fn take_changes(&self) -> ManifestChanges {
+        let mut list = self.list.write();
+        let segments = list.segments.iter_mut();
+        ManifestChanges {
+            entries: segments.filter_map(Segment::take_changed_entry).collect(),
+            replaced: std::mem::take(&mut list.replaced),
+        }
+    }
+
+    /// Removes the files of segments that no durable manifest names.
+    pub(crate) fn remove_files(&self, ids: &[u64]) -> Result<()> {
+        ids.iter().try_for_each(|id| self.folder.remove(*id))
+    }
+
+    /// Returns the digest of the live records.
+    pub(crate) fn digest(&self) -> Digest {
+        self.list.read().segments.iter().map(|it| it.live).sum()
+    }
+
+    /// Returns the size of the files.
+    pub(crate) fn bytes(&self) -> u64 {
+        let list = self.list.read();
+        list.segments.iter().map(Segment::file_bytes).sum()
+    }
+
+    /// Returns about the size that the files would have without dead records.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        let list = self.list.read();
+        list.segments.iter().map(Segment::live_file_bytes).sum()
+    }
+
+    /// Returns about the size that the live tombstones take in the files.
+    pub(crate) fn tombstone_bytes(&self) -> u64 {
+        let list = self.list.read();
+        let segments = list.segments.iter();
+        segments.map(Segment::tombstone_file_bytes).sum()
+    }
+
+    /// Returns the memory of the slots.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let list = self.list.read();
+        let slots = list.segments.iter().map(|it| size_of_val(&it.slots[..]));
+        slots.sum::<usize>() as u64
+    }
+
+    /// Returns the size of each segment, in order of revision.
+    pub(crate) fn sizes(&self) -> Vec<SegmentSize> {
+        self.list
+            .read()
+            .segments
+            .iter()
+            .map(Segment::size)
+            .collect()
+    }
+
+    /// Returns the number of free bytes on the disk.
+    pub(crate) fn free_bytes(&self) -> Result<u64> {
+        self.folder.free_bytes()
+    }
+
+    /// Returns empty segments in the same folder, for the copy that [`replace`](Segments::replace) takes.
+    pub(crate) fn begin_copy(&self) -> Segments {
+        Segments::empty(self.folder.clone(), SEGMENT_BYTES_MAX)
+    }
+
+    /// Puts the sealed and synced `copy` in the place of the neighbouring segments `ids`.
+    pub(crate) fn replace(&self, ids: &[u64], copy: Segments) {
+        let mut copies = copy.list.into_inner().segments;
+        let mut list = self.list.write();
+        let start = list.segments.iter().position(|it| it.file.id == ids[0]);
+        let start = start.expect("only one thread rewrites");
+        let originals = &list.segments[start..start + ids.len()];
+        let live = |segments: &[Segment]| segments.iter().map(|it| it.live.count).sum::<u64>();
+        // A compaction may have removed records since they were copied.
+        if live(originals) != live(&copies) {
+            for copy in &mut copies {
+                for place in 0..copy.slots.len() {
+                    if find(originals, &copy.summary(place).key).is_none() {
+                        copy.kill(place);
+                    }
+                }
+            }
+        }
+        let digest = |segments: &[Segment]| segments.iter().map(|it| it.live).sum::<Digest>();
+        assert_eq!(digest(originals), digest(&copies), "a copy is whole");
+        list.segments.splice(start..start + ids.len(), copies);
+        list.replaced.extend(ids);
+        self.damage.lock().retain(&list.segments);
+    }
+
+    /// Removes the files of a copy that is not needed.
+    pub(crate) fn discard(self) -> Result<()> {
+        let ids: Vec<u64> = self.sizes().iter().map(|size| size.id).collect();
+        self.remove_files(&ids)
+    }
+}
+
+impl List {
+    fn open(&self) -> Option<&Segment> {
+        self.segments.last().filter(|segment| segment.is_open())
+    }
+
+    /// Adds the records of a new segment, or of a continuation of the open one.
+    fn extend(&mut self, added: Segment) {
+        match self.segments.last_mut() {
+            Some(open) if open.is_open() => open.extend(added),
+            _ => self.segments.push(added),
+        }
+    }
+}
+
+/// Returns the numbers of the segment and of the slot of the first record at or after `revision`. The slot's
+/// number may be the end of its segment.
+fn seek(segments: &[Segment], revision: Revision) -> (usize, usize) {
+    let after = segments.partition_point(|segment| segment.first <= revision);
+    match after.checked_sub(1) {
+        Some(number) => (number, segments[number].seek(revision)),
+        None => (0, 0),
+    }
+}
+
+/// Returns the numbers of the segment and of the slot of a live record.
+fn find(segments: &[Segment], key: &RevKey) -> Option<(usize, usize)> {
+    let (number, place) = seek(segments, key.revision());
+    let slot: &Slot = segments.get(number)?.slots.get(place)?;
+    let is_it = segments[number].revision(slot) == key.revision()
+        && slot.is_tombstone() == key.is_tombstone();
+    (is_it && !slot.is_dead()).then_some((number, place))
+}

@@ -1,0 +1,87 @@
+//! Reads the segments back from the disk, and compares them with the slots in memory.
+
+use super::Segments;
+use super::read::Plan;
+use super::segment::Segment;
+use crate::error::{Error, Result};
+use crate::storage::page_cache::{Pause, reload};
+
+/// Number of bytes that are checked between two pauses.
+const STEP_BYTES: u64 = 4 << 20;
+
+impl Segments {
+    /// Checks every record, dead or alive, and every footer, and notes their [damage](super::damage). Appends
+    /// and rewrites continue.
+    ///
+    /// Errors: [`Error::Corrupt`] if a file is missing; [`Error::Closed`] if `pause` returned false.
+    pub(crate) fn check(&self, pause: Pause<'_>) -> Result<()> {
+        let Some(last) = self.list.read().segments.last().map(Segment::last) else {
+            return Ok(());
+        };
+        let mut checked = None;
+        loop {
+            let list = self.list.read();
+            let next = list.segments.iter().find(|it| Some(it.last()) > checked);
+            let Some(mut segment) = next.filter(|it| it.first <= last).cloned() else {
+                return Ok(());
+            };
+            // By its name, as the next start will. The lock keeps a rewrite from removing the file before.
+            let reopened = match self.folder.is_on_disk() {
+                true => self.folder.open_file(segment.file.id),
+                false => Ok(segment.file.clone()),
+            };
+            drop(list);
+            checked = Some(segment.last());
+            segment.file = reopened?;
+            self.check_segment(&segment, pause)?;
+            if segment.last() >= last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The same as [`check`](Segments::check) for new files, in which any damage is an error.
+    pub(crate) fn check_strictly(&self) -> Result<()> {
+        self.check(&mut || true)?;
+        let finding = self.damage.lock().findings.pop();
+        finding.map_or(Ok(()), |finding| {
+            Err(Error::corrupt("the new segments", finding))
+        })
+    }
+
+    fn check_segment(&self, segment: &Segment, pause: Pause<'_>) -> Result<()> {
+        if self.folder.is_on_disk() && damage_of(reload(&segment.file.path, pause))?.is_some() {
+            // The reads below find the unreadable records.
+            segment.file.evict(0, segment.file_bytes())?;
+        }
+        let places: Vec<usize> = (0..segment.slots.len()).collect();
+        let step = |place: &usize| segment.slots[*place].offset() / STEP_BYTES;
+        for places in places.chunk_by(|left, right| step(left) == step(right)) {
+            if !pause() {
+                return Err(Error::Closed);
+            }
+            let mut plan = Plan::default();
+            places.iter().for_each(|it| plan.add(0, segment, *it));
+            damage_of(plan.read(self, |_, _, _| {}))?;
+        }
+        // A rewrite makes a new footer from the records.
+        let damage = damage_of(segment.check_footer())?;
+        let list = self.list.read();
+        if let Some(error) = damage
+            && list.segments.iter().any(|it| it.file.id == segment.file.id)
+        {
+            self.damage
+                .lock()
+                .note_file(segment.file.id, error.to_string());
+        }
+        Ok(())
+    }
+}
+
+/// Separates damage from other errors.
+fn damage_of(result: Result<()>) -> Result<Option<Error>> {
+    match result {
+        Err(error @ Error::Corrupt { .. }) => Ok(Some(error)),
+        other => other.map(|()| None),
+    }
+}

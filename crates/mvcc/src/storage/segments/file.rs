@@ -1,0 +1,209 @@
+//! The files of the segments, and their folder.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::backend::read_error;
+use crate::error::{Error, Result};
+use crate::options::{Access, EngineKind};
+use crate::storage::directory::{
+    SEGMENTS, create_dir, free_bytes, io_at, remove_dir, remove_file, sync_dir,
+};
+use crate::storage::page_cache::evict;
+
+const EXTENSION: &str = ".seg";
+/// The unit in which a disk fails to read.
+const PAGE_BYTES: usize = 4096;
+
+/// The folder of the segments.
+pub(super) struct Folder {
+    /// `None` beside the engine in memory. The files are then in memory, too.
+    path: Option<PathBuf>,
+    next_id: AtomicU64,
+    access: Access,
+}
+
+/// The open file of a segment. It stays readable after it was removed.
+pub(super) struct SegmentFile {
+    pub(super) id: u64,
+    pub(super) path: PathBuf,
+    file: File,
+}
+
+impl Folder {
+    /// Creates an empty folder in `dir`.
+    pub(super) fn create(dir: &Path, engine: EngineKind) -> Result<Folder> {
+        let path = (engine != EngineKind::Memory).then(|| dir.join(SEGMENTS));
+        if let Some(path) = &path {
+            remove_dir(path)?;
+            create_dir(path)?;
+            sync_dir(dir)?;
+        }
+        let next_id = AtomicU64::new(1);
+        Ok(Folder {
+            path,
+            next_id,
+            access: Access::Write,
+        })
+    }
+
+    /// Opens the folder in `dir`.
+    pub(super) fn open(dir: &Path, access: Access) -> Result<Folder> {
+        let folder = Folder {
+            path: Some(dir.join(SEGMENTS)),
+            next_id: AtomicU64::new(1),
+            access,
+        };
+        let last = folder.ids()?.pop_last().unwrap_or(0);
+        folder.next_id.fetch_add(last, Ordering::Relaxed);
+        Ok(folder)
+    }
+
+    /// Returns the IDs of the files. Ignores files with other names.
+    pub(super) fn ids(&self) -> Result<BTreeSet<u64>> {
+        let Some(path) = &self.path else {
+            return Ok(BTreeSet::new());
+        };
+        let entries = fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let entries = entries.map_err(|error| read_error(path, error))?;
+        let ids = entries.iter().filter_map(|entry| {
+            let name = entry.file_name();
+            name.to_str()?.strip_suffix(EXTENSION)?.parse::<u32>().ok()
+        });
+        Ok(ids.map(u64::from).collect())
+    }
+
+    /// Creates an empty file with a new ID.
+    pub(super) fn create_file(&self) -> Result<Arc<SegmentFile>> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let path = self.path_of(id);
+        let mut options = File::options();
+        options.read(true).write(true).create_new(true).mode(0o600);
+        let created = match self.path {
+            Some(_) => options.open(&path),
+            None => memfd_create(SEGMENTS, MemfdFlags::CLOEXEC)
+                .map(File::from)
+                .map_err(io::Error::from),
+        };
+        let file = created.map_err(io_at(&path))?;
+        // At once, so that an interrupted `sudo kvutl defrag` does not lock the service out.
+        if rustix::process::geteuid().is_root()
+            && let Some(Ok(folder)) = self.path.as_ref().map(fs::metadata)
+            && folder.uid() != 0
+            && let Err(error) = fchown(&file, Some(folder.uid()), Some(folder.gid()))
+        {
+            tracing::debug!(%error, "a segment does not get the owner of its folder");
+        }
+        Ok(Arc::new(SegmentFile { id, path, file }))
+    }
+
+    /// Opens a file.
+    ///
+    /// Errors: [`Error::Corrupt`] if it is missing.
+    pub(super) fn open_file(&self, id: u64) -> Result<Arc<SegmentFile>> {
+        let path = self.path_of(id);
+        let opened = File::options()
+            .read(true)
+            .write(self.access == Access::Write)
+            .open(&path);
+        let file = opened.map_err(|error| read_error(&path, error))?;
+        Ok(Arc::new(SegmentFile { id, path, file }))
+    }
+
+    /// Removes a file if it exists.
+    pub(super) fn remove(&self, id: u64) -> Result<()> {
+        if self.is_on_disk() {
+            remove_file(&self.path_of(id))?;
+        }
+        Ok(())
+    }
+
+    /// Makes the names of the files durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        self.path.as_deref().map_or(Ok(()), sync_dir)
+    }
+
+    /// Returns the number of free bytes on the disk.
+    pub(super) fn free_bytes(&self) -> Result<u64> {
+        self.path.as_deref().map_or(Ok(u64::MAX), free_bytes)
+    }
+
+    pub(super) fn is_on_disk(&self) -> bool {
+        self.path.is_some()
+    }
+
+    fn path_of(&self, id: u64) -> PathBuf {
+        let folder = self.path.as_deref().unwrap_or(Path::new(SEGMENTS));
+        folder.join(format!("{id:08}{EXTENSION}"))
+    }
+}
+
+impl SegmentFile {
+    /// Fills `buffer` from `offset` on. Repeats a failed read once.
+    ///
+    /// Errors: [`Error::Corrupt`] if the file is too short or the disk cannot read it.
+    pub(super) fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<()> {
+        let read = self.file.read_exact_at(buffer, offset);
+        let read = read.or_else(|_| self.file.read_exact_at(buffer, offset));
+        read.map_err(|error| match error.kind() {
+            ErrorKind::UnexpectedEof => self.damaged("the file is cut short"),
+            _ => read_error(&self.path, error),
+        })
+    }
+
+    /// Returns `length` bytes from `offset` on.
+    pub(super) fn read_vec(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
+        let mut buffer = vec![0; length];
+        self.read(offset, &mut buffer)?;
+        Ok(buffer)
+    }
+
+    /// Makes the next read of these bytes go to the disk.
+    pub(super) fn evict(&self, offset: u64, length: u64) -> Result<()> {
+        evict(&self.file, offset, length).map_err(io_at(&self.path))
+    }
+
+    pub(super) fn length(&self) -> Result<u64> {
+        Ok(self.file.metadata().map_err(io_at(&self.path))?.len())
+    }
+
+    /// Returns the first `length` bytes on the disk, with zeros for those that it cannot read.
+    pub(super) fn read_remains(&self, length: u64) -> Result<Vec<u8>> {
+        self.evict(0, length)?;
+        let mut bytes = vec![0; length as usize];
+        let existing = &mut bytes[..length.min(self.length()?) as usize];
+        if self.read(0, existing).is_err() {
+            for (number, page) in existing.chunks_mut(PAGE_BYTES).enumerate() {
+                if self.read((number * PAGE_BYTES) as u64, page).is_err() {
+                    page.fill(0);
+                }
+            }
+        }
+        Ok(bytes)
+    }
+
+    pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
+        let written = self.file.write_all_at(bytes, offset);
+        written.map_err(io_at(&self.path))
+    }
+
+    pub(super) fn truncate(&self, length: u64) -> Result<()> {
+        self.file.set_len(length).map_err(io_at(&self.path))
+    }
+
+    pub(super) fn sync(&self) -> Result<()> {
+        self.file.sync_data().map_err(io_at(&self.path))
+    }
+
+    /// Returns the error about damage in this file.
+    pub(super) fn damaged(&self, problem: impl Into<String>) -> Error {
+        Error::corrupt(self.path.display().to_string(), problem)
+    }
+}

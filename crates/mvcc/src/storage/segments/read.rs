@@ -1,0 +1,240 @@
+//! Finds records by their slots, and reads them from the files.
+//!
+//! A reader plans its reads under the lock of the list, and reads without it. The plan keeps the files open,
+//! so a rewrite at the same time does no harm.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::file::SegmentFile;
+use super::segment::{HEADER, Segment, check_record};
+use super::{Segments, find, seek};
+use crate::backend::Page;
+use crate::error::{Error, Result};
+use crate::integrity::local_digest::Summary;
+use crate::revision::{RevKey, Revision};
+
+/// Number of unwanted bytes that cost less to read than another system call.
+const GAP_BYTES: u64 = 2048;
+/// Length of a read after which the next one begins.
+const READ_BYTES: u64 = 128 << 10;
+
+/// The reads for some records, in order of revision.
+#[derive(Default)]
+pub(super) struct Plan {
+    extents: Vec<Extent>,
+    /// The caller's number for each record, its offset and its summary.
+    records: Vec<(usize, u64, Summary)>,
+}
+
+/// One read of neighbouring records.
+struct Extent {
+    file: Arc<SegmentFile>,
+    bytes: Range<u64>,
+    records: usize,
+}
+
+impl Plan {
+    /// Adds a record, which must follow the previous one or be the same.
+    pub(super) fn add(&mut self, number: usize, segment: &Segment, place: usize) {
+        let (summary, start) = (segment.summary(place), segment.slots[place].offset());
+        let end = start + HEADER as u64 + u64::from(summary.length);
+        self.records.push((number, start, summary));
+        match self.extents.last_mut() {
+            Some(last)
+                if Arc::ptr_eq(&last.file, &segment.file)
+                    && start <= last.bytes.end + GAP_BYTES
+                    && end - last.bytes.start <= READ_BYTES =>
+            {
+                last.bytes.end = end;
+                last.records += 1;
+            }
+            _ => self.extents.push(Extent {
+                file: segment.file.clone(),
+                bytes: start..end,
+                records: 1,
+            }),
+        }
+    }
+
+    /// Reads the records, and passes each number, key and pair to `each`. Omits damaged ones that are dead.
+    ///
+    /// Errors: [`Error::Corrupt`] if live ones are damaged, which are then wanted. `each` has got the others.
+    pub(super) fn read(
+        self,
+        segments: &Segments,
+        mut each: impl FnMut(usize, RevKey, &[u8]),
+    ) -> Result<()> {
+        let (mut buffer, mut records) = (Vec::new(), self.records.into_iter());
+        let mut outcome = Ok(());
+        for Extent {
+            file,
+            bytes,
+            records: count,
+        } in self.extents
+        {
+            let length = (bytes.end - bytes.start) as usize;
+            if buffer.len() < length {
+                buffer = vec![0; length];
+            }
+            let is_read = file.read(bytes.start, &mut buffer[..length]).is_ok();
+            for (number, offset, summary) in records.by_ref().take(count) {
+                let start = (offset - bytes.start) as usize;
+                let record = &buffer[start..start + HEADER + summary.length as usize];
+                if is_read && let Ok(pair) = check_record(&file, summary, record) {
+                    each(number, summary.key, pair);
+                    continue;
+                }
+                match segments.read_suspect(&file, offset, summary) {
+                    Ok(Some(pair)) => each(number, summary.key, &pair),
+                    Ok(None) => {}
+                    Err(error @ Error::Corrupt { .. }) => outcome = outcome.and(Err(error)),
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        outcome
+    }
+}
+
+/// Reads and checks one record, past the page cache.
+pub(super) fn reread(file: &SegmentFile, offset: u64, summary: Summary) -> Result<Bytes> {
+    let length = HEADER + summary.length as usize;
+    file.evict(offset, length as u64)?;
+    let record = file.read_vec(offset, length)?;
+    check_record(file, summary, &record).map(Bytes::copy_from_slice)
+}
+
+impl Segments {
+    /// Returns the pair of a record that has failed a read, or `None` if it is damaged and dead.
+    #[cold]
+    fn read_suspect(
+        &self,
+        file: &SegmentFile,
+        offset: u64,
+        summary: Summary,
+    ) -> Result<Option<Bytes>> {
+        let error = match reread(file, offset, summary) {
+            Err(error @ Error::Corrupt { .. }) => error,
+            read => return read.map(Some),
+        };
+        let list = self.list.read();
+        let Some((number, place)) = find(&list.segments, &summary.key) else {
+            if list.segments.iter().any(|it| it.file.id == file.id) {
+                self.damage.lock().note_garbage(file.id, &error);
+            }
+            return Ok(None);
+        };
+        let segment = &list.segments[number];
+        if segment.file.id == file.id {
+            let patch = self.damage.lock().note(file.id, summary, &error);
+            return patch.map(Some).ok_or(error);
+        }
+        // A rewrite has moved it since the plan.
+        let file = segment.file.clone();
+        let offset = segment.slots[place].offset();
+        drop(list);
+        self.read_suspect(&file, offset, summary)
+    }
+
+    /// Passes the pairs that were put at the ascending `revisions` to `each`, with their positions there.
+    /// Omits dead and missing ones.
+    ///
+    /// Errors: those of [`Plan::read`].
+    pub(crate) fn get_each(
+        &self,
+        revisions: &[Revision],
+        mut each: impl FnMut(usize, &[u8]),
+    ) -> Result<()> {
+        let (mut plan, list) = (Plan::default(), self.list.read());
+        let (segments, mut next) = (&list.segments, (0, 0));
+        for (position, revision) in revisions.iter().enumerate() {
+            // Records that are read together were often written together.
+            let is_next = segments.get(next.0).is_some_and(|segment| {
+                segment.slots.get(next.1).is_some_and(|slot| {
+                    segment.revision(slot) == *revision && !slot.is_dead() && !slot.is_tombstone()
+                })
+            });
+            let found = is_next.then_some(next);
+            if let Some((number, place)) = found.or_else(|| find(segments, &revision.key())) {
+                plan.add(position, &segments[number], place);
+                next = (number, place + 1);
+            }
+        }
+        drop(list);
+        plan.read(self, |position, _, pair| each(position, pair))
+    }
+
+    /// Returns a page of the live records with `from <= revision <= to`. Only an empty one means that there
+    /// are none.
+    ///
+    /// Errors: those of [`get_each`](Segments::get_each).
+    pub(crate) fn scan(
+        &self,
+        from: Revision,
+        to: Revision,
+        page: Page,
+    ) -> Result<Vec<(RevKey, Bytes)>> {
+        let (mut plan, mut bytes) = (Plan::default(), 0);
+        for (segment, place) in live(&self.list.read().segments, from, to) {
+            plan.add(0, segment, place);
+            bytes += segment.summary(place).length as usize;
+            if !page.has_room(plan.records.len(), bytes) {
+                break;
+            }
+        }
+        let planned = plan.records.len();
+        let mut records = Vec::with_capacity(planned);
+        plan.read(self, |_, key, pair| {
+            records.push((key, Bytes::copy_from_slice(pair)))
+        })?;
+        if records.is_empty() && planned > 0 {
+            // All were damaged, and have been compacted since the plan.
+            return self.scan(from, to, page);
+        }
+        Ok(records)
+    }
+
+    /// Returns the summaries of the first `limit` live records with `from <= revision <= to`. Reads no file.
+    pub(crate) fn summaries(&self, from: Revision, to: Revision, limit: usize) -> Vec<Summary> {
+        let list = self.list.read();
+        let records = live(&list.segments, from, to).take(limit);
+        records.map(|(it, place)| it.summary(place)).collect()
+    }
+
+    /// Returns the sum of the crcs of the live records with `from <= revision <= to`. Reads no file.
+    pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
+        let sum = |segment: &Segment| match from <= segment.first && segment.last() <= to {
+            true => segment.live.sum,
+            false => live(std::slice::from_ref(segment), from, to)
+                .map(|(_, place)| u64::from(segment.summary(place).crc))
+                .sum(),
+        };
+        let list = self.list.read();
+        let segments = list.segments.iter().skip(seek(&list.segments, from).0);
+        segments.map(sum).fold(0, u64::wrapping_add)
+    }
+}
+
+/// Returns the segment and the slot's number of each live record with `from <= revision <= to`.
+fn live(
+    segments: &[Segment],
+    from: Revision,
+    to: Revision,
+) -> impl Iterator<Item = (&Segment, usize)> {
+    let (first, mut start) = seek(segments, from);
+    let segments = segments.iter().skip(first);
+    let slots = segments.flat_map(move |segment| {
+        let end = if segment.live.count > 0 {
+            segment.slots.len()
+        } else {
+            0
+        };
+        (std::mem::take(&mut start)..end).map(move |place| (segment, place))
+    });
+    slots
+        .take_while(move |(segment, place)| segment.revision(&segment.slots[*place]) <= to)
+        .filter(|(segment, place)| !segment.slots[*place].is_dead())
+}

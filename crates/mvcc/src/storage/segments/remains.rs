@@ -1,0 +1,215 @@
+//! Finds the intact records in a damaged file, without its slots.
+//!
+//! The bytes between two intact records are a *gap*. The manifest tells how many records all gaps held, and
+//! which of them were dead. The digest of the live records then confirms the result.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::damage::Damage;
+use super::file::Folder;
+use super::keys::KeyList;
+use super::segment::{HEADER, Segment, decode_header, has_bit, header};
+use crate::error::Result;
+use crate::integrity::local_digest::Summary;
+use crate::options::Access;
+use crate::revision::{RevKey, Revision};
+use crate::storage::directory::{SEGMENTS, io_at};
+
+/// A part of a file.
+enum Piece {
+    /// A record whose header is plausible, with its pair.
+    Record(Summary, Bytes),
+    Gap(Range<usize>),
+}
+
+/// Returns the record at `offset` if it fits into the file, and its revision may be the next from `least` on.
+fn record_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
+    let head = file.get(offset..offset + HEADER)?;
+    let summary = decode_header(head);
+    let revision = summary.key.revision();
+    let pair = offset + HEADER..offset + HEADER + summary.length as usize;
+    let is_plausible = pair.end <= file.len()
+        && revision >= least
+        && u32::try_from(revision.main.wrapping_sub(least.main)).is_ok()
+        && head == header(summary);
+    is_plausible.then(|| (summary, file.slice(pair)))
+}
+
+fn is_intact((summary, pair): &(Summary, Bytes)) -> bool {
+    Summary::of(summary.key, pair) == *summary
+}
+
+fn after(summary: Summary) -> Revision {
+    summary.key.revision().next().unwrap_or(Revision::LAST)
+}
+
+/// Follows the headers from `offset` to an intact record, or to the end. Returns `None` if they lead nowhere.
+fn follow(file: &Bytes, mut offset: usize, mut least: Revision) -> Option<Vec<(Summary, Bytes)>> {
+    let mut records = Vec::new();
+    while offset < file.len() && !records.last().is_some_and(is_intact) {
+        let (summary, pair) = record_at(file, offset, least)?;
+        offset += HEADER + pair.len();
+        least = after(summary);
+        records.push((summary, pair));
+    }
+    Some(records)
+}
+
+/// Splits a file whose first record has the revision `least`.
+fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
+    let mut pieces = Vec::new();
+    let mut offset = 0;
+    while offset < file.len() {
+        let Some(records) = follow(file, offset, least) else {
+            let end = (offset + HEADER..file.len())
+                .find(|at| record_at(file, *at, least).is_some_and(|it| is_intact(&it)))
+                .unwrap_or(file.len());
+            pieces.push(Piece::Gap(offset..end));
+            offset = end;
+            continue;
+        };
+        for (summary, pair) in records {
+            offset += HEADER + pair.len();
+            least = after(summary);
+            pieces.push(Piece::Record(summary, pair));
+        }
+    }
+    pieces
+}
+
+impl Segment {
+    /// Makes the slots of the `count` records up to the offset `end`, and returns their keys. `dead` has the
+    /// bits of the manifest.
+    ///
+    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the records cannot be told apart.
+    pub(super) fn scan_remains(
+        &mut self,
+        count: usize,
+        end: u64,
+        dead: &[u8],
+        damage: &mut Damage,
+    ) -> Result<KeyList> {
+        let file = Bytes::from(self.file.read_remains(end)?);
+        let pieces = split(&file, self.first);
+        let gaps = pieces
+            .iter()
+            .filter(|it| matches!(it, Piece::Gap(_)))
+            .count();
+        let mut surplus = count.saturating_sub(pieces.len());
+        // The bits would hit other records.
+        let is_ambiguous = gaps > 1 && surplus > 0 && !dead.is_empty();
+        let mut keys = KeyList::default();
+        for piece in pieces {
+            match piece {
+                Piece::Record(summary, pair) => {
+                    self.push_remains(summary, pair, dead, &mut keys, damage)?
+                }
+                Piece::Gap(gap) if gap.len() >= HEADER => {
+                    let empty_ones = surplus.min(gap.len() / HEADER - 1);
+                    surplus -= empty_ones;
+                    let first = file.slice(gap.start + HEADER..gap.end - empty_ones * HEADER);
+                    for pair in [first].into_iter().chain(vec![Bytes::new(); empty_ones]) {
+                        let mut summary = Summary::of(self.unknown_key(), &pair);
+                        summary.crc = !summary.crc;
+                        self.push_remains(summary, pair, dead, &mut keys, damage)?;
+                    }
+                }
+                Piece::Gap(_) => {}
+            }
+        }
+        if is_ambiguous || self.slots.len() != count || self.end != end {
+            return Err(self
+                .file
+                .damaged("the headers of several records are damaged"));
+        }
+        Ok(keys)
+    }
+
+    /// Returns the lowest revision that the next record can have.
+    fn unknown_key(&self) -> RevKey {
+        let last = self.slots.len().checked_sub(1);
+        last.map_or(self.first, |place| after(self.summary(place)))
+            .key()
+    }
+
+    fn push_remains(
+        &mut self,
+        summary: Summary,
+        pair: Bytes,
+        dead: &[u8],
+        keys: &mut KeyList,
+        damage: &mut Damage,
+    ) -> Result<()> {
+        let mut record = (summary, pair);
+        if !is_intact(&record) {
+            let end = self.end + HEADER as u64 + u64::from(summary.length);
+            let state = if self.file.length()? < end {
+                "cut short"
+            } else {
+                "damaged"
+            };
+            let problem = format!("record {:?} at offset {} is {state}", summary.key, self.end);
+            if has_bit(dead, self.slots.len()) {
+                damage.note_garbage(self.file.id, &self.file.damaged(problem));
+                record = (
+                    Summary {
+                        key: self.unknown_key(),
+                        ..summary
+                    },
+                    Bytes::new(),
+                );
+            } else if let Some(patch) =
+                damage.note(self.file.id, summary, &self.file.damaged(problem))
+            {
+                record.1 = patch;
+            } else if summary.key.decode_pair(record.1.clone()).is_err() {
+                record.1.clear();
+            }
+        }
+        keys.push(&summary.key, record.1)?;
+        self.push(record.0)
+    }
+}
+
+/// Returns those of the `wanted` records that are intact in the files of the store in `dir`, which may be
+/// damaged in any way.
+///
+/// Errors: the files cannot be listed or opened.
+pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary, Bytes>> {
+    let wanted = BTreeSet::from_iter(wanted);
+    let mut records = BTreeMap::new();
+    let generations = fs::read_dir(dir.join("db")).map_err(io_at(dir))?;
+    for generation in generations
+        .flatten()
+        .filter(|it| it.path().join(SEGMENTS).is_dir())
+    {
+        let folder = Folder::open(&generation.path(), Access::Read)?;
+        let mut firsts = BTreeMap::new();
+        // Of two files with one beginning, the later one may be an unfinished copy.
+        for id in folder.ids()?.into_iter().rev() {
+            if let Ok(head) = folder.open_file(id)?.read_vec(0, HEADER) {
+                firsts.insert(decode_header(&head).key.revision(), id);
+            }
+        }
+        let holders = wanted
+            .iter()
+            .filter_map(|it| firsts.range(..=it.key.revision()).next_back());
+        for (first, id) in BTreeMap::from_iter(holders) {
+            let file = folder.open_file(*id)?;
+            for piece in split(&file.read_remains(file.length()?)?.into(), *first) {
+                if let Piece::Record(summary, pair) = piece
+                    && wanted.contains(&summary)
+                    && Summary::of(summary.key, &pair) == summary
+                {
+                    records.insert(summary, Bytes::copy_from_slice(&pair));
+                }
+            }
+        }
+    }
+    Ok(records)
+}

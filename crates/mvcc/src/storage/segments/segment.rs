@@ -1,0 +1,471 @@
+//! One segment: its slots in memory, the layout of its file, and its entry in the manifest.
+//!
+//! ```text
+//! file     record…  slot…  frame…                   an open segment has only records
+//! record   crc(4) length(4) main(8) sub(4) tombstone(1)  encoded mvccpb.KeyValue
+//! slot     main − that of the first record(4)  sub(4)  tombstone bit and offset(4)  crc(4)
+//! frame    length(4) crc(4) keys…                   its crc covers the segment's ID and the frame's offset
+//! entry    main(8) sub(8) of the first record  records(4)  their bytes(8)  bytes of the footer(8)
+//!          crc of the slots(4)  a bit for each dead record…
+//! ```
+//!
+//! Integers are big-endian. A record's crc covers its revision, so a record in a wrong place is detected.
+
+use std::sync::Arc;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::damage::Damage;
+use super::file::SegmentFile;
+use super::keys::KeyList;
+use crate::backend::schema;
+use crate::error::{Error, Result};
+use crate::integrity::local_digest::{Digest, Summary};
+use crate::options::Access;
+use crate::revision::{RevKey, Revision};
+
+/// Length of a record without its pair.
+pub(super) const HEADER: usize = 21;
+const SLOT: usize = 16;
+/// Length of an entry without the bits.
+const ENTRY: usize = 40;
+/// Number of bytes of the open segment that a start reads at once.
+const SCAN_BYTES: u64 = 1 << 20;
+
+/// Flags in [`Slot::offset`].
+const TOMBSTONE: u32 = 1 << 31;
+const DEAD: u32 = 1 << 30;
+
+/// The revision, place and checksum of a record. It ends where the next one begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Slot {
+    /// The main revision minus that of the segment's first record.
+    main: u32,
+    sub: u32,
+    offset: u32,
+    crc: u32,
+}
+
+impl Slot {
+    pub(super) fn offset(&self) -> u64 {
+        u64::from(self.offset & !(TOMBSTONE | DEAD))
+    }
+
+    pub(super) fn is_tombstone(&self) -> bool {
+        self.offset & TOMBSTONE != 0
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.offset & DEAD != 0
+    }
+}
+
+/// The length of a footer and the checksum of its slots. An open segment has the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Footer {
+    bytes: u64,
+    slots_crc: u32,
+}
+
+/// A segment in memory.
+#[derive(Clone)]
+pub(super) struct Segment {
+    pub(super) file: Arc<SegmentFile>,
+    /// The revision of the first record, dead or alive.
+    pub(super) first: Revision,
+    pub(super) slots: Vec<Slot>,
+    /// The offset after the last record.
+    pub(super) end: u64,
+    /// The digest of the records that are not dead.
+    pub(super) live: Digest,
+    dead_bytes: u64,
+    /// The bytes of the live records that are tombstones.
+    tombstone_bytes: u64,
+    footer: Footer,
+    /// The frames of keys that a salvage has made in place of a damaged footer.
+    pub(super) salvaged_keys: Option<Vec<Bytes>>,
+    /// True if the manifest lacks a change.
+    is_changed: bool,
+}
+
+/// The numbers by which segments are chosen for a rewrite.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SegmentSize {
+    pub(crate) id: u64,
+    /// The revisions of the first and the last record.
+    pub(crate) first: Revision,
+    pub(crate) last: Revision,
+    pub(crate) live_records: u64,
+    /// The bytes of the records in the file, with their headers.
+    pub(crate) live_bytes: u64,
+    pub(crate) dead_bytes: u64,
+    pub(crate) is_open: bool,
+}
+
+/// Returns the bytes before a record's pair.
+pub(super) fn header(summary: Summary) -> [u8; HEADER] {
+    let (mut header, revision) = ([0; HEADER], summary.key.revision());
+    let mut fields = &mut header[..];
+    fields.put_u32(summary.crc);
+    fields.put_u32(summary.length);
+    fields.put_i64(revision.main);
+    fields.put_u32(revision.sub as u32);
+    fields.put_u8(summary.key.is_tombstone().into());
+    header
+}
+
+/// Returns true if the bits of an entry mark the record `place` as dead.
+pub(super) fn has_bit(dead: &[u8], place: usize) -> bool {
+    dead.get(place / 8)
+        .is_some_and(|bits| bits >> (place % 8) & 1 == 1)
+}
+
+/// Returns the length of a record if it is a tombstone, or else 0.
+fn tombstone_bytes(summary: Summary) -> u64 {
+    u64::from(summary.key.is_tombstone()) * (HEADER as u64 + u64::from(summary.length))
+}
+
+pub(super) fn decode_header(mut fields: &[u8]) -> Summary {
+    let (crc, length) = (fields.get_u32(), fields.get_u32());
+    let revision = Revision::new(fields.get_i64(), fields.get_u32().into());
+    let key = RevKey::new(revision, fields.get_u8() != 0);
+    Summary { key, crc, length }
+}
+
+/// Returns the pair in the bytes of a record, which must be the one that `summary` describes.
+///
+/// Errors: [`Error::Corrupt`] with the revision and the file.
+pub(super) fn check_record<'a>(
+    file: &SegmentFile,
+    summary: Summary,
+    record: &'a [u8],
+) -> Result<&'a [u8]> {
+    let (head, pair) = record.split_at(HEADER);
+    let (key, written) = (summary.key, summary.crc);
+    let crc = schema::record_crc(&key, pair);
+    let problem = match head == header(summary) {
+        true if crc == written => return Ok(pair),
+        true => format!("the crc is {crc:08x}, but {written:08x} was written"),
+        false => "its header is damaged".to_owned(),
+    };
+    let place = format!("the record of revision {key:?} in {}", file.path.display());
+    Err(Error::corrupt(place, problem))
+}
+
+impl Segment {
+    /// Creates an open segment without records. Its first one must have the revision `first`.
+    pub(super) fn new(file: Arc<SegmentFile>, first: Revision) -> Segment {
+        Segment {
+            file,
+            first,
+            slots: Vec::new(),
+            end: 0,
+            live: Digest::default(),
+            dead_bytes: 0,
+            tombstone_bytes: 0,
+            footer: Footer::default(),
+            salvaged_keys: None,
+            is_changed: true,
+        }
+    }
+
+    /// Returns a segment without slots that collects the next records of this one.
+    pub(super) fn continuation(&self) -> Segment {
+        Segment {
+            end: self.end,
+            ..Segment::new(self.file.clone(), self.first)
+        }
+    }
+
+    /// Adds the records of a [`continuation`](Segment::continuation).
+    pub(super) fn extend(&mut self, added: Segment) {
+        self.slots.extend(added.slots);
+        self.live += added.live;
+        self.tombstone_bytes += added.tombstone_bytes;
+        (self.end, self.is_changed) = (added.end, true);
+    }
+
+    /// Returns true if a slot can hold the main part of `revision`.
+    pub(super) fn reaches(&self, revision: Revision) -> bool {
+        u32::try_from(revision.main.wrapping_sub(self.first.main)).is_ok()
+    }
+
+    /// Adds the slot of a record.
+    ///
+    /// Errors: [`Error::Corrupt`] if its numbers are out of range.
+    pub(super) fn push(&mut self, summary: Summary) -> Result<()> {
+        let (key, revision) = (summary.key, summary.key.revision());
+        let main = u32::try_from(revision.main.wrapping_sub(self.first.main));
+        let offset = u32::try_from(self.end).ok().filter(|offset| *offset < DEAD);
+        let (Ok(main), Ok(sub), Some(offset)) = (main, u32::try_from(revision.sub), offset) else {
+            let problem = format!("revision {key:?} is out of range");
+            return Err(self.file.damaged(problem));
+        };
+        self.slots.push(Slot {
+            main,
+            sub,
+            offset: offset | if key.is_tombstone() { TOMBSTONE } else { 0 },
+            crc: summary.crc,
+        });
+        self.end += HEADER as u64 + u64::from(summary.length);
+        self.count_live(summary);
+        Ok(())
+    }
+
+    fn count_live(&mut self, summary: Summary) {
+        self.live += summary.digest();
+        self.tombstone_bytes += tombstone_bytes(summary);
+    }
+
+    /// Marks a live record as dead.
+    pub(super) fn kill(&mut self, place: usize) {
+        let summary = self.summary(place);
+        self.slots[place].offset |= DEAD;
+        self.live -= summary.digest();
+        self.tombstone_bytes -= tombstone_bytes(summary);
+        self.dead_bytes += HEADER as u64 + u64::from(summary.length);
+        self.is_changed = true;
+    }
+
+    pub(super) fn revision(&self, slot: &Slot) -> Revision {
+        Revision::new(self.first.main + i64::from(slot.main), slot.sub.into())
+    }
+
+    /// The revision of the last record, dead or alive.
+    pub(super) fn last(&self) -> Revision {
+        self.slots.last().map_or(self.first, |it| self.revision(it))
+    }
+
+    /// Returns the number of the first slot at or after `revision`.
+    pub(super) fn seek(&self, revision: Revision) -> usize {
+        self.slots
+            .partition_point(|it| self.revision(it) < revision)
+    }
+
+    pub(super) fn summary(&self, place: usize) -> Summary {
+        let slot = &self.slots[place];
+        let end = self.slots.get(place + 1).map_or(self.end, Slot::offset);
+        Summary {
+            key: RevKey::new(self.revision(slot), slot.is_tombstone()),
+            crc: slot.crc,
+            length: (end - slot.offset() - HEADER as u64) as u32,
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.footer.bytes == 0
+    }
+
+    pub(super) fn file_bytes(&self) -> u64 {
+        self.end + self.footer.bytes
+    }
+
+    /// Returns the bytes of the live records, and their share of the footer.
+    pub(super) fn live_file_bytes(&self) -> u64 {
+        let footer = self.footer.bytes * self.live.count / self.slots.len().max(1) as u64;
+        self.end - self.dead_bytes + footer
+    }
+
+    /// Returns the bytes of the live tombstones, and their share of the footer.
+    pub(super) fn tombstone_file_bytes(&self) -> u64 {
+        self.tombstone_bytes * self.file_bytes() / self.end.max(1)
+    }
+
+    pub(super) fn size(&self) -> SegmentSize {
+        SegmentSize {
+            id: self.file.id,
+            first: self.first,
+            last: self.last(),
+            live_records: self.live.count,
+            live_bytes: self.end - self.dead_bytes,
+            dead_bytes: self.dead_bytes,
+            is_open: self.is_open(),
+        }
+    }
+
+    /// Writes the slots and `keys` after the records.
+    pub(super) fn write_footer(&self, keys: &KeyList) -> Result<Footer> {
+        let mut footer = Vec::new();
+        for slot in &self.slots {
+            for number in [slot.main, slot.sub, slot.offset & !DEAD, slot.crc] {
+                footer.put_u32(number);
+            }
+        }
+        let slots_crc = crc32c::crc32c(&footer);
+        for frame in keys.frames() {
+            let sealed = schema::seal(&self.frame_name(self.end + footer.len() as u64), &frame);
+            footer.put_u32(sealed.len() as u32);
+            footer.put_slice(&sealed);
+        }
+        self.file.write(self.end, &footer)?;
+        let bytes = footer.len() as u64;
+        Ok(Footer { bytes, slots_crc })
+    }
+
+    pub(super) fn set_sealed(&mut self, footer: Footer) {
+        (self.footer, self.is_changed) = (footer, true);
+        self.slots.shrink_to_fit();
+    }
+
+    fn frame_name(&self, offset: u64) -> Vec<u8> {
+        [self.file.id.to_be_bytes(), offset.to_be_bytes()].concat()
+    }
+
+    /// Reads the frames of keys from the footer, one at a time. The caller must stop at an error.
+    pub(super) fn key_frames(&self) -> impl Iterator<Item = Result<Bytes>> {
+        let mut offset = self.end + (self.slots.len() * SLOT) as u64;
+        std::iter::from_fn(move || {
+            (offset < self.file_bytes()).then(|| {
+                let start = offset;
+                self.read_frame(&mut offset).or_else(|_| {
+                    offset = start;
+                    self.file.evict(self.end, self.footer.bytes)?;
+                    self.read_frame(&mut offset)
+                })
+            })
+        })
+    }
+
+    fn read_frame(&self, offset: &mut u64) -> Result<Bytes> {
+        let damaged = || self.file.damaged("the keys in its footer are damaged");
+        let (name, mut length) = (self.frame_name(*offset), [0; 4]);
+        self.file.read(*offset, &mut length)?;
+        let (start, length) = (*offset + 4, u32::from_be_bytes(length));
+        *offset = start + u64::from(length);
+        if *offset > self.file_bytes() {
+            return Err(damaged());
+        }
+        let sealed = self.file.read_vec(start, length as usize)?;
+        schema::unseal(&name, &sealed.into()).map_err(|_| damaged())
+    }
+
+    /// Returns the ID and the entry for the manifest, if it has changed since the last call.
+    pub(super) fn take_changed_entry(&mut self) -> Option<(u64, Bytes)> {
+        if !std::mem::take(&mut self.is_changed) {
+            return None;
+        }
+        let mut entry = Vec::with_capacity(ENTRY);
+        entry.put_i64(self.first.main);
+        entry.put_i64(self.first.sub);
+        entry.put_u32(self.slots.len() as u32);
+        entry.put_u64(self.end);
+        entry.put_u64(self.footer.bytes);
+        entry.put_u32(self.footer.slots_crc);
+        if self.dead_bytes > 0 {
+            let add = |bits: u8, slot: &Slot| bits << 1 | u8::from(slot.is_dead());
+            let bytes = self.slots.chunks(8).map(|it| it.iter().rfold(0, add));
+            entry.extend(bytes);
+        }
+        Some((self.file.id, entry.into()))
+    }
+
+    /// Reads the slots of the segment with this entry in the manifest. If it is open, it reads and checks the
+    /// records, adds their keys to `keys`, and notes the damaged ones in `damage`.
+    ///
+    /// Errors: [`Error::Corrupt`] with the file.
+    pub(super) fn load(
+        file: Arc<SegmentFile>,
+        entry: &[u8],
+        keys: &mut KeyList,
+        damage: &mut Damage,
+        access: Access,
+    ) -> Result<Self> {
+        let Some((mut fields, dead)) = entry.split_at_checked(ENTRY) else {
+            return Err(file.damaged("its entry in the manifest is cut short"));
+        };
+        let mut segment = Segment::new(file, Revision::new(fields.get_i64(), fields.get_i64()));
+        let (count, end) = (fields.get_u32() as usize, fields.get_u64());
+        segment.footer = Footer {
+            bytes: fields.get_u64(),
+            slots_crc: fields.get_u32(),
+        };
+        let empty = segment.clone();
+        let read = if segment.is_open() {
+            segment.scan_records(end, keys)
+        } else {
+            segment.load_footer(count, end, access)
+        };
+        match read {
+            Err(Error::Corrupt { .. }) if segment.is_open() => {
+                segment = empty;
+                *keys = segment.scan_remains(count, end, dead, damage)?;
+            }
+            Err(Error::Corrupt { .. }) if access == Access::Salvage => {
+                segment = empty;
+                segment.salvaged_keys =
+                    Some(segment.scan_remains(count, end, dead, damage)?.frames());
+            }
+            read => read?,
+        }
+        for place in 0..segment.slots.len().min(dead.len() * 8) {
+            if has_bit(dead, place) {
+                segment.kill(place);
+            }
+        }
+        segment.is_changed = false;
+        Ok(segment)
+    }
+
+    fn load_footer(&mut self, count: usize, end: u64, access: Access) -> Result<()> {
+        self.end = end;
+        self.slots = self.read_slots(count).or_else(|_| {
+            self.file.evict(end, self.footer.bytes)?;
+            self.read_slots(count)
+        })?;
+        for place in 0..count {
+            self.count_live(self.summary(place));
+        }
+        if access == Access::Salvage {
+            self.check_footer()?;
+        }
+        Ok(())
+    }
+
+    /// Reads and checks the footer, if there is one.
+    pub(super) fn check_footer(&self) -> Result<()> {
+        if !self.is_open() {
+            self.read_slots(self.slots.len())?;
+        }
+        self.key_frames().try_for_each(|frame| frame.map(drop))
+    }
+
+    /// Reads and checks the `count` slots in the footer.
+    fn read_slots(&self, count: usize) -> Result<Vec<Slot>> {
+        let encoded = self.file.read_vec(self.end, count * SLOT)?;
+        if crc32c::crc32c(&encoded) != self.footer.slots_crc {
+            return Err(self.file.damaged("the slots in its footer are damaged"));
+        }
+        let slots = encoded.chunks_exact(SLOT).map(|mut fields| Slot {
+            main: fields.get_u32(),
+            sub: fields.get_u32(),
+            offset: fields.get_u32(),
+            crc: fields.get_u32(),
+        });
+        Ok(slots.collect())
+    }
+
+    /// Reads the records up to the offset `end`.
+    fn scan_records(&mut self, end: u64, keys: &mut KeyList) -> Result<()> {
+        let (file, mut unread) = (self.file.clone(), Bytes::new());
+        while self.end < end {
+            let mut fill = |length: u64| {
+                if length > end - self.end {
+                    let problem = format!("the record at offset {} is damaged", self.end);
+                    return Err(file.damaged(problem));
+                }
+                if (unread.len() as u64) < length {
+                    let length = length.max(SCAN_BYTES).min(end - self.end);
+                    unread = file.read_vec(self.end, length as usize)?.into();
+                }
+                Ok(unread.slice(..length as usize))
+            };
+            let summary = decode_header(&fill(HEADER as u64)?);
+            let record = fill(HEADER as u64 + u64::from(summary.length))?;
+            check_record(&file, summary, &record)?;
+            keys.push(&summary.key, record.slice(HEADER..))?;
+            self.push(summary)?;
+            unread.advance(record.len());
+        }
+        Ok(())
+    }
+}

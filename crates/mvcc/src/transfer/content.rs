@@ -1,0 +1,149 @@
+//! Reads the whole content as of one commit, piece by piece, for snapshots and backups.
+//!
+//! A scan is not a snapshot. But records never change, so it is enough to stop at a
+//! fixed revision and to hold back compaction.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+
+use crate::backend::schema::Table;
+use crate::error::{Error, Result};
+use crate::options::Position;
+use crate::revision::{RevKey, Revision};
+use crate::storage::ledger::Entries;
+use crate::storage::records::{HoldGuard, Records};
+
+/// Number of records read from the store at once.
+const RECORDS_AT_ONCE: usize = 500;
+
+/// Reads the store's content as of the time when this was created.
+///
+/// Compaction removes no records while this exists. The methods block on the disk, so async threads
+/// must not call them.
+pub struct Content {
+    records: Records,
+    position: Position,
+    /// The newest revision that belongs to the content.
+    revision: Revision,
+    tables: Entries,
+    /// The revision of the next record, or `None` after the last.
+    next: Option<Revision>,
+    size_hint: u64,
+    /// Number of times that the content had been replaced when the tables were read.
+    installs: u64,
+    _hold: HoldGuard,
+}
+
+impl Content {
+    /// Returns the argument `installs` of [`new`](Content::new). The caller must read it before the
+    /// tables.
+    pub(crate) fn installs(records: &Records) -> u64 {
+        records.write_back.installs.load(Ordering::Acquire)
+    }
+
+    /// Creates the content at `position`: these tables, and all records up to `revision`. The
+    /// caller must take `hold` before it reads them, so that no record is removed.
+    pub(crate) fn new(
+        records: Records,
+        hold: HoldGuard,
+        installs: u64,
+        tables: Entries,
+        revision: i64,
+        position: Position,
+    ) -> Result<Self> {
+        // Finishes deletions that were requested before the hold, so that the content does not
+        // include a part of them.
+        records.write_back.write_out()?;
+        let size_hint = records.size_in_use();
+        Ok(Content {
+            records,
+            position,
+            revision: Revision::new(revision, i64::MAX),
+            tables,
+            next: Some(Revision::default()),
+            size_hint,
+            installs,
+            _hold: hold,
+        })
+    }
+
+    /// Leaves out the records up to a revision.
+    pub(crate) fn after(mut self, revision: i64) -> Self {
+        self.next = Revision::new(revision, i64::MAX).next();
+        self
+    }
+
+    /// The position of the content.
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+
+    /// The store's revision at that position.
+    pub fn revision(&self) -> i64 {
+        self.revision.main
+    }
+
+    /// The newest revision that a record of the content can have.
+    pub(crate) fn last(&self) -> Revision {
+        self.revision
+    }
+
+    /// All entries of the small tables, ordered by table and key.
+    pub fn tables(&self) -> &[(Table, Bytes, Bytes)] {
+        &self.tables
+    }
+
+    /// Takes the [`tables`](Content::tables) out.
+    pub(crate) fn take_tables(&mut self) -> Entries {
+        std::mem::take(&mut self.tables)
+    }
+
+    /// Approximate size of the content in bytes.
+    pub fn size_hint(&self) -> u64 {
+        self.size_hint
+    }
+
+    /// Calls `each` with the key and the length of every record that [`next_records`](Content::next_records)
+    /// will return, until it returns false. Reads no values.
+    ///
+    /// Errors: [`Error::Engine`], as for `next_records`.
+    pub fn visit_lengths(self, mut each: impl FnMut(&RevKey, usize) -> bool) -> Result<Self> {
+        let mut next = self.next;
+        while let Some(from) = next {
+            let page = self.records.summaries(from, self.revision);
+            self.check_not_replaced()?;
+            let goes_on = page.iter().all(|it| each(&it.key, it.length as usize));
+            next = page.last().and_then(|last| last.key.revision().next());
+            next = next.filter(|_| goes_on);
+        }
+        Ok(self)
+    }
+
+    fn check_not_replaced(&self) -> Result<()> {
+        if Content::installs(&self.records) != self.installs {
+            return Err(Error::Engine {
+                action: "read the content to its end",
+                message: "a snapshot of another member replaced it: try again".to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the next records in order of revision, at most some MiB. The result is empty after
+    /// the last record.
+    ///
+    /// Errors: [`Error::Corrupt`] if a record is damaged, and [`Error::Engine`] if another member's
+    /// snapshot has replaced the content, so that the rest is gone.
+    pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
+        let Some(from) = self.next else {
+            return Ok(Vec::new());
+        };
+        let page = self
+            .records
+            .scan_page(from, self.revision, RECORDS_AT_ONCE)?;
+        self.check_not_replaced()?;
+        self.next = page.last().and_then(|(key, _)| key.revision().next());
+        Ok(page)
+    }
+}

@@ -1,0 +1,306 @@
+//! Copies the history of another store, with its revisions.
+//!
+//! [`Writer::txn`] numbers its changes itself. Here the records have their revisions already, so that a
+//! copy has the same content and the same `HashKV`.
+
+use bytes::Bytes;
+
+use crate::error::{Error, Result};
+use crate::index::IndexContent;
+use crate::index::restore::restore_record;
+use crate::revision::RevKey;
+use crate::write::Writer;
+
+impl Writer {
+    /// Adds records as they are. They must be whole revisions above the current one, in order.
+    ///
+    /// Watchers get the events at once. With `is_partial` they get none until [`Writer::end_copy`],
+    /// because the store lacks revisions that are compacted at the source.
+    ///
+    /// Returns the revisions that only deleted keys of one lease, as its end does.
+    ///
+    /// Errors: [`Error::Corrupt`] if a record is out of order or cannot be decoded.
+    pub fn copy(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<Vec<i64>> {
+        self.check_order(records)?;
+        let mut expired = Vec::new();
+        for revision in records.chunk_by(|(a, _), (b, _)| a.revision().main == b.revision().main) {
+            if self.copy_revision(revision, is_partial)? {
+                expired.push(self.store().current_revision());
+            }
+        }
+        Ok(expired)
+    }
+
+    fn check_order(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
+        let newest = self.store().current_revision();
+        let is_newer = |(key, _): &(RevKey, Bytes)| key.revision().main > newest;
+        match records.iter().all(is_newer) && records.is_sorted_by(|(a, _), (b, _)| a < b) {
+            true => Ok(()),
+            false => Err(Error::corrupt("copied records", "they are out of order")),
+        }
+    }
+
+    /// Adds what a source keeps of the revisions up to `compacted`, which it has compacted. Readers see all
+    /// of it at once. A watcher that would miss events ends.
+    ///
+    /// Errors: those of [`Writer::copy`].
+    pub fn copy_gap(&mut self, records: &[(RevKey, Bytes)], compacted: i64) -> Result<()> {
+        self.check_order(records)?;
+        self.open_unit();
+        let parts = self.parts();
+        parts.records.stage(records.to_vec(), Vec::new());
+        let mut content = parts.index.lock();
+        for (key, pair) in records {
+            restore_record(&mut content, key, pair.clone())?;
+        }
+        content.raise_current(compacted);
+        let previous = content.compacted();
+        content.set_compacted(compacted);
+        parts.index.unlock(content);
+        parts.hub.reset(compacted);
+        // The revisions of the gap are incomplete, so a backup must not continue over them.
+        parts.edits.begin_removal(compacted);
+        self.schedule(compacted, previous);
+        Ok(())
+    }
+
+    /// Returns true if the revision only deleted keys of one lease.
+    fn copy_revision(&mut self, records: &[(RevKey, Bytes)], is_partial: bool) -> Result<bool> {
+        self.open_unit();
+        let parts = self.parts();
+        // As for every change, a watcher that comes later reads the records from the store.
+        let watched = parts.hub.is_listened_to() && !is_partial;
+        let watched = watched.then(|| records.to_vec());
+        // The records come first, because readers look for what the index names.
+        parts.records.stage(records.to_vec(), Vec::new());
+        let mut content = parts.index.lock();
+        let ends_lease = ends_lease(&content, records)?;
+        for (key, pair) in records {
+            restore_record(&mut content, key, pair.clone())?;
+        }
+        let main = content.current();
+        parts.index.unlock(content);
+        if !is_partial {
+            parts.hub.publish(main, watched);
+        }
+        Ok(ends_lease)
+    }
+
+    /// Compacts at `revision`, as the source did. Its newest records may be gone, so that the current
+    /// revision is raised if it is lower. Does nothing at or below the compacted revision.
+    ///
+    /// Errors: only faults of this member.
+    pub fn copy_compaction(&mut self, revision: i64) -> Result<()> {
+        let store = self.store();
+        if revision <= store.compacted_revision() {
+            return Ok(());
+        }
+        if revision > store.current_revision() {
+            let index = &self.parts().index;
+            let mut content = index.lock();
+            content.raise_current(revision);
+            index.unlock(content);
+            self.parts().edits.begin_removal(revision);
+        }
+        self.compact(revision)
+    }
+
+    /// Lets watchers continue after a partial copy. A watcher that has missed compacted events ends, and a
+    /// backup that has missed them begins again.
+    pub fn end_copy(&mut self) {
+        let parts = self.parts();
+        parts.edits.begin_removal(parts.index.compacted());
+        parts.hub.reset(parts.index.current());
+    }
+}
+
+/// Returns true if the records delete keys of one lease and do nothing else.
+fn ends_lease(content: &IndexContent, records: &[(RevKey, Bytes)]) -> Result<bool> {
+    let mut ended = 0;
+    for (key, pair) in records {
+        if !key.is_tombstone() {
+            return Ok(false);
+        }
+        let lease = content.lease(&key.decode_pair(pair.clone())?.key);
+        if lease == 0 || (ended != 0 && ended != lease) {
+            return Ok(false);
+        }
+        ended = lease;
+    }
+    Ok(ended != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::pb::mvccpb::KeyValue;
+    use prost::Message;
+
+    use super::*;
+    use crate::{EngineKind, Options, Position, RangeOptions, Revision, Store};
+
+    fn opened(dir: &tempfile::TempDir) -> (Store, Writer) {
+        let options = Options {
+            engine: EngineKind::Redb,
+            ..Options::default()
+        };
+        crate::open(dir.path(), options).expect("opens")
+    }
+
+    fn commit(writer: &mut Writer, index: u64) {
+        writer.commit(Position {
+            index,
+            ..Position::default()
+        });
+    }
+
+    /// A history with deletions, transactions, leases and a compaction.
+    fn write_history(writer: &mut Writer) {
+        for round in 0..40_u64 {
+            let key = |n: u64| Bytes::from(format!("k{}", n % 7));
+            let mut txn = writer.txn();
+            txn.put(key(round), format!("v{round}").into(), (round % 3) as i64)
+                .expect("put");
+            txn.put(key(round + 1), "x".into(), 0).expect("put");
+            txn.end();
+            if round % 5 == 4 {
+                let mut txn = writer.txn();
+                txn.delete_range(&key(round), b"", false).expect("delete");
+                txn.end();
+            }
+        }
+        commit(writer, 1);
+    }
+
+    fn records(store: &Store) -> Vec<(RevKey, Bytes)> {
+        let mut content = store.content().expect("content");
+        let mut all = Vec::new();
+        loop {
+            let some = content.next_records().expect("records");
+            if some.is_empty() {
+                return all;
+            }
+            all.extend(some);
+        }
+    }
+
+    #[test]
+    fn a_copy_has_the_history_and_the_hash_of_its_source_also_after_a_restart() {
+        let (source_dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (source, mut writer) = opened(&source_dir);
+        write_history(&mut writer);
+        writer.compact(20).expect("compacts");
+        commit(&mut writer, 2);
+        source.wait_compacted(20);
+
+        let (copy, mut copier) = opened(&copy_dir);
+        for (number, records) in records(&source)
+            .chunk_by(|(a, _), (b, _)| a.revision().main / 8 == b.revision().main / 8)
+            .enumerate()
+        {
+            copier.copy(records, true).expect("copies");
+            commit(&mut copier, number as u64 + 1);
+        }
+        copier.copy_compaction(20).expect("compacts");
+        copier.end_copy();
+        commit(&mut copier, 100);
+        copy.wait_compacted(20);
+        let compare = |copy: &Store| {
+            let everything = RangeOptions::default();
+            assert_eq!(copy.current_revision(), source.current_revision());
+            assert_eq!(
+                copy.range(b"", b"\0", &everything).unwrap(),
+                source.range(b"", b"\0", &everything).unwrap()
+            );
+            assert_eq!(copy.leased_keys(), source.leased_keys());
+            for revision in [0, 21, 30] {
+                assert_eq!(
+                    copy.hash_kv(revision).unwrap().hash,
+                    source.hash_kv(revision).unwrap().hash
+                );
+            }
+        };
+        compare(&copy);
+        copy.flush().expect("flush");
+        drop((copy, copier));
+        compare(&opened(&copy_dir).0);
+    }
+
+    #[test]
+    fn a_copy_that_missed_compacted_revisions_gets_the_rest_at_once() {
+        let (source_dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (source, mut writer) = opened(&source_dir);
+        let (copy, mut copier) = opened(&copy_dir);
+        write_history(&mut writer);
+        copier.copy(&records(&source), false).expect("copies");
+        commit(&mut copier, 1);
+        let copied = copy.current_revision();
+
+        write_history(&mut writer);
+        let compacted = source.current_revision() - 5;
+        writer.compact(compacted).expect("compacts");
+        commit(&mut writer, 2);
+        source.wait_compacted(compacted);
+        let rest = records(&source);
+        let (rest, later) =
+            rest.split_at(rest.partition_point(|(key, _)| key.revision().main <= compacted));
+        // The source has no records of keys that were deleted before.
+        let name = |pair: &Bytes| KeyValue::decode(pair.clone()).expect("a pair").key;
+        let kept: Vec<Bytes> = rest.iter().map(|(_, pair)| name(pair)).collect();
+        let everything = RangeOptions::default();
+        let there = copy.range(b"", b"\0", &everything).expect("reads").kvs;
+        let gone = there.iter().map(name).filter(|key| !kept.contains(key));
+        let gone = (1000..).zip(gone).map(|(sub, key)| {
+            let deletion = KeyValue {
+                key,
+                ..KeyValue::default()
+            };
+            let at = RevKey::new(Revision::new(compacted, sub), true);
+            (at, Bytes::from(deletion.encode_to_vec()))
+        });
+        let rest = &rest[rest.partition_point(|(key, _)| key.revision().main <= copied)..];
+        let rest: Vec<_> = rest.iter().cloned().chain(gone).collect();
+        copier.copy_gap(&rest, compacted).expect("copies");
+        copier.copy(later, false).expect("copies");
+        commit(&mut copier, 2);
+        copy.wait_compacted(compacted);
+        assert_eq!(
+            copy.range(b"", b"\0", &everything).unwrap(),
+            source.range(b"", b"\0", &everything).unwrap()
+        );
+        let hash = |store: &Store| store.hash_history(0).unwrap().hash;
+        assert_eq!(hash(&copy), hash(&source));
+        assert!(
+            copy.range(
+                b"",
+                b"\0",
+                &RangeOptions {
+                    revision: copied,
+                    ..everything
+                }
+            )
+            .is_err()
+        );
+    }
+
+    #[test]
+    fn records_that_are_not_newer_are_refused_and_change_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, mut writer) = opened(&dir);
+        let record = |main, sub| {
+            let pair = KeyValue {
+                key: "k".into(),
+                create_revision: main,
+                mod_revision: main,
+                version: 1,
+                ..KeyValue::default()
+            };
+            let key = RevKey::new(Revision::new(main, sub), false);
+            (key, Bytes::from(pair.encode_to_vec()))
+        };
+        assert!(writer.copy(&[record(1, 0)], false).is_err());
+        assert!(writer.copy(&[record(5, 1), record(5, 0)], false).is_err());
+        assert_eq!(store.current_revision(), 1);
+        writer.copy(&[record(5, 0)], false).expect("copies");
+        assert_eq!(store.current_revision(), 5);
+    }
+}

@@ -1,0 +1,365 @@
+//! The last changes of the small tables, and the revisions that a continuous backup still needs.
+//!
+//! A record tells its revision, but an entry of a table is overwritten in place. So the writer keeps each
+//! change of a table, with the revision after the command that made it, until the owner of the backup says
+//! that it is [backed up](crate::Store::note_backup). With that, leases and users can be restored as of any
+//! revision.
+//!
+//! ```text
+//!  Writer::table_put ─► open ── Writer::end_command ─► edits ── Store::changes ─► backup
+//!                                                        └───── Store::note_backup removes them
+//! ```
+//!
+//! A compaction waits a while for the backup before it removes records. If the backup is too slow, the
+//! records are gone, and [`Store::changes`](crate::Store::changes) says so. After a restart it waits again.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::backend::schema::Table;
+use crate::transfer::content::Content;
+
+/// Maximum size of the kept edits. Above it, the oldest ones are dropped.
+const BYTES_MAX: usize = 64 << 20;
+/// Maximum number of kept times: a day of writes every second.
+const TIMES_MAX: usize = 86_400;
+/// Size of an edit besides its key and value.
+const OVERHEAD: usize = 112;
+/// Maximum time that a compaction waits for the backup.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// A change of a small table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableEdit {
+    /// The log index of the command.
+    pub index: u64,
+    /// The store's revision after the command.
+    pub revision: i64,
+    /// The table.
+    pub table: Table,
+    /// The key of the entry.
+    pub key: Bytes,
+    /// The new value, or `None` if the entry was removed.
+    pub value: Option<Bytes>,
+}
+
+impl TableEdit {
+    fn size(&self) -> usize {
+        OVERHEAD + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The changes since a revision and a log index.
+pub struct Changes {
+    /// The records after the revision. It has all tables if `edits` is `None`, and otherwise none.
+    pub content: Content,
+    /// The changes of the tables after the log index, or `None` if some of them are not kept any more.
+    pub edits: Option<Vec<TableEdit>>,
+    /// Revisions after the given one with the time when they were written, in seconds since 1970. There is
+    /// one a second at most.
+    pub times: Vec<(i64, i64)>,
+}
+
+/// The kept edits.
+#[derive(Debug)]
+pub(crate) struct Edits {
+    is_on: bool,
+    /// True while no member uploads, so that a compaction would wait in vain.
+    is_paused: AtomicBool,
+    state: Mutex<Kept>,
+}
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// The edits of the current command, without index and revision.
+    open: Vec<TableEdit>,
+    closed: VecDeque<TableEdit>,
+    bytes: usize,
+    /// Revisions with their times. They are finer than those in the tables.
+    times: VecDeque<(i64, i64)>,
+    /// The time of the last command that has one, and the revision after the last command.
+    latest_seconds: i64,
+    current: i64,
+    /// All edits after this log index are kept.
+    complete_after: u64,
+    /// The revision up to which everything is backed up. `None` until the owner of the backup has said it.
+    backed_up: Option<i64>,
+    /// Records up to this revision may be removed.
+    removed: i64,
+}
+
+impl Kept {
+    /// Adds the time of a new revision, unless one of the same second is there.
+    fn note_revision(&mut self, revision: i64) {
+        let is_new = revision > self.current;
+        self.current = revision;
+        let last = self.times.back().map_or(0, |(_, last)| *last);
+        if is_new && self.latest_seconds > 0 && self.latest_seconds != last {
+            self.times.push_back((revision, self.latest_seconds));
+        }
+        if self.times.len() > TIMES_MAX {
+            self.times.pop_front();
+        }
+    }
+}
+
+impl Edits {
+    /// Keeps nothing if `is_on` is false.
+    pub(crate) fn new(is_on: bool) -> Edits {
+        Edits {
+            is_on,
+            is_paused: AtomicBool::new(false),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Forgets everything except how far the backup is. The store has the content of log index `index`, and
+    /// the compaction at revision `compacted` may have removed records. `current` is its revision.
+    pub(crate) fn reset(&self, index: u64, compacted: i64, current: i64) {
+        let mut state = self.state.lock();
+        *state = Kept {
+            complete_after: index,
+            removed: compacted,
+            current,
+            backed_up: state.backed_up,
+            ..Kept::default()
+        };
+    }
+
+    /// Adds an edit of the current command.
+    pub(crate) fn add(&self, table: Table, key: &Bytes, value: Option<&Bytes>) {
+        // A restored cluster has members of its own, but a restore checks if it is one of the former ones.
+        let is_needed = !matches!(table, Table::MembersRemoved | Table::Cluster);
+        if self.is_on && is_needed {
+            self.state.lock().open.push(TableEdit {
+                index: 0,
+                revision: 0,
+                table,
+                key: key.clone(),
+                value: value.cloned(),
+            });
+        }
+    }
+
+    /// Notes the time of a command, which may change nothing. The next revision has it, too.
+    pub(crate) fn tell_time(&self, seconds: i64) {
+        if self.is_on {
+            // Not the maximum, so that one clock that is ahead does not date all later revisions.
+            self.state.lock().latest_seconds = seconds;
+        }
+    }
+
+    /// Returns the times of the revisions after one.
+    pub(crate) fn times_after(&self, revision: i64) -> Vec<(i64, i64)> {
+        let state = self.state.lock();
+        let times = state.times.iter().copied();
+        times.filter(|(noted, _)| *noted > revision).collect()
+    }
+
+    /// Ends the command at a log index, which has led to `revision`.
+    pub(crate) fn end_command(&self, index: u64, revision: i64) {
+        if !self.is_on {
+            return;
+        }
+        let mut state = self.state.lock();
+        state.note_revision(revision);
+        let Kept {
+            open,
+            closed,
+            bytes,
+            complete_after,
+            ..
+        } = &mut *state;
+        for edit in open.drain(..) {
+            *bytes += edit.size();
+            closed.push_back(TableEdit {
+                index,
+                revision,
+                ..edit
+            });
+        }
+        while *bytes > BYTES_MAX
+            && let Some(edit) = closed.pop_front()
+        {
+            *bytes -= edit.size();
+            *complete_after = edit.index;
+        }
+    }
+
+    /// Returns the edits after a log index, or `None` if some are missing.
+    pub(crate) fn after(&self, index: u64) -> Option<Vec<TableEdit>> {
+        let state = self.state.lock();
+        if !self.is_on || index < state.complete_after {
+            return None;
+        }
+        let first = state.closed.partition_point(|edit| edit.index <= index);
+        Some(state.closed.range(first..).cloned().collect())
+    }
+
+    /// Returns true if there are edits after a log index, or were.
+    pub(crate) fn has_after(&self, index: u64) -> bool {
+        let state = self.state.lock();
+        index < state.complete_after || state.closed.back().is_some_and(|edit| edit.index > index)
+    }
+
+    /// Removes what is backed up.
+    pub(crate) fn note_backup(&self, index: u64, revision: i64) {
+        let mut state = self.state.lock();
+        state.backed_up = state.backed_up.max(Some(revision));
+        state.times.retain(|(noted, _)| *noted > revision);
+        while let Some(edit) = state.closed.front()
+            && edit.index <= index
+        {
+            let (size, index) = (edit.size(), edit.index);
+            state.bytes -= size;
+            // An upload that began from an earlier state must not miss this edit without noticing.
+            state.complete_after = state.complete_after.max(index);
+            state.closed.pop_front();
+        }
+    }
+
+    /// Returns true if the backup needs records that a compaction at `revision` removes, or may need them.
+    pub(crate) fn needs(&self, revision: i64) -> bool {
+        // A backup that has nothing begins with a full copy, which does not need them.
+        let is_behind = |backed_up| (1..revision).contains(&backed_up);
+        self.is_on && !self.is_paused.load(Ordering::Relaxed) && {
+            let state = self.state.lock();
+            state.removed < revision && state.backed_up.is_none_or(is_behind)
+        }
+    }
+
+    /// Sets whether the backup pauses.
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
+    }
+
+    /// Notes that a compaction begins to remove records.
+    pub(crate) fn begin_removal(&self, revision: i64) {
+        let mut state = self.state.lock();
+        state.removed = state.removed.max(revision);
+    }
+
+    /// The revision up to which records may be removed.
+    pub(crate) fn removed(&self) -> i64 {
+        self.state.lock().removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use bytes::Bytes;
+
+    use crate::{Error, Options, Position, Revision, Store, Table, Writer, open};
+
+    fn put(writer: &mut Writer, index: u64) {
+        let mut txn = writer.txn();
+        txn.put("k".into(), Bytes::from(index.to_string()), 0)
+            .expect("put");
+        txn.end();
+        let value = Bytes::from(index.to_string());
+        writer.table_put(Table::Lease, "l".into(), value);
+        writer.end_command(index);
+        writer.commit(Position {
+            index,
+            ..Position::default()
+        });
+    }
+
+    fn compact(writer: &mut Writer, revision: i64) {
+        writer.compact(revision).expect("is new");
+        writer.end_command(5);
+        writer.commit(Position {
+            index: 5,
+            ..Position::default()
+        });
+    }
+
+    fn wait_awaited(store: &Store) {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !store.backup_is_awaited() {
+            assert!(Instant::now() < deadline, "the compaction does not wait");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    fn revisions(store: &Store, after: i64) -> Vec<Revision> {
+        let mut changes = store.changes(after, 0).expect("not compacted");
+        let mut revisions = Vec::new();
+        loop {
+            let page = changes.content.next_records().expect("readable");
+            if page.is_empty() {
+                return revisions;
+            }
+            revisions.extend(page.iter().map(|(key, _)| key.revision()));
+        }
+    }
+
+    #[test]
+    fn changes_are_kept_until_they_are_backed_up_and_a_compaction_waits_for_that() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let options = Options {
+            is_backed_up: true,
+            ..Options::default()
+        };
+        let (store, mut writer) = open(dir.path(), options).expect("open");
+        (1..=4).for_each(|index| put(&mut writer, index));
+        let edits = store.changes(0, 2).expect("changes").edits.expect("kept");
+        let stamps: Vec<_> = edits
+            .iter()
+            .map(|edit| (edit.index, edit.revision))
+            .collect();
+        assert_eq!(stamps, [(3, 4), (4, 5)]);
+        store.note_backup(2, 3);
+        assert!(store.changes(3, 2).expect("changes").edits.is_some());
+
+        compact(&mut writer, 5);
+        wait_awaited(&store);
+        assert_eq!(
+            revisions(&store, 3),
+            [(4, 0), (5, 0)].map(|(a, b)| Revision::new(a, b))
+        );
+        store.note_backup(5, 5);
+        store.wait_compacted(5);
+        assert!(matches!(store.changes(3, 2), Err(Error::Compacted { .. })));
+        assert!(!store.has_changed(5, 5));
+        put(&mut writer, 6);
+        assert!(store.has_changed(5, 5));
+    }
+
+    #[test]
+    fn a_compaction_that_waited_for_the_backup_waits_again_after_a_restart() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let options = Options {
+            is_backed_up: true,
+            ..Options::default()
+        };
+        let (store, mut writer) = open(dir.path(), options.clone()).expect("open");
+        (1..=4).for_each(|index| put(&mut writer, index));
+        store.note_backup(2, 3);
+        compact(&mut writer, 5);
+        wait_awaited(&store);
+        drop(writer);
+        store.close();
+
+        // The member does not know at first how far the backup is.
+        let (store, writer) = open(dir.path(), options.clone()).expect("open");
+        wait_awaited(&store);
+        assert_eq!(revisions(&store, 3).len(), 2);
+        store.note_backup(2, 3);
+        assert!(store.backup_is_awaited());
+        store.note_backup(5, 5);
+        store.wait_compacted(5);
+        assert!(matches!(store.changes(3, 2), Err(Error::Compacted { .. })));
+        drop(writer);
+        store.close();
+
+        let (store, _writer) = open(dir.path(), options).expect("open");
+        assert!(matches!(store.changes(3, 2), Err(Error::Compacted { .. })));
+    }
+}

@@ -1,0 +1,82 @@
+//! Replaces a damaged store, which cannot be opened, by the snapshot of another member.
+//!
+//! The damaged files stay until the new ones were read back from the disk and checked.
+
+use std::io::Read;
+use std::path::Path;
+
+use crate::error::Result;
+use crate::integrity::engine_check;
+use crate::options::{Options, Position};
+use crate::storage::directory::Directory;
+use crate::storage::generation::{Generation, open_engine, reload_engine};
+use crate::transfer::snapshot_file;
+
+/// A new store beside a damaged one. Dropping this before [`install`](Replacement::install) removes it.
+pub struct Replacement {
+    directory: Directory,
+    options: Options,
+}
+
+impl Replacement {
+    /// Locks the store in `dir`, which may be missing or damaged in any way.
+    ///
+    /// Errors: [`Locked`](crate::Error::Locked), and those of the file system.
+    pub fn begin(dir: &Path, options: &Options) -> Result<Replacement> {
+        let directory = Directory::lock(dir)?;
+        // The copy of a killed process takes the room for this one.
+        directory.discard_replacement()?;
+        Ok(Replacement {
+            directory,
+            options: options.clone(),
+        })
+    }
+
+    /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position of
+    /// their content.
+    ///
+    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete; faults of this
+    /// machine.
+    pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
+        self.directory.begin_replacement()?;
+        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
+        snapshot_file::load(snapshot, &mut generation, None)?;
+        generation.engine.close()?;
+        Ok(generation.committed.unwrap_or_default().position)
+    }
+
+    /// Reads the new files back from the disk, and checks that they hold the content of `position`.
+    ///
+    /// Errors: [`Corrupt`](crate::Error::Corrupt) if the disk has not kept them; other faults of this
+    /// machine.
+    pub fn check(&self, position: &Position) -> Result<()> {
+        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        reload_engine(&dir, &mut || true)?;
+        let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
+        generation.segments.check_strictly()?;
+        generation.engine.close()?;
+        match generation
+            .committed
+            .is_some_and(|it| it.position == *position)
+        {
+            true => Ok(()),
+            false => Err(engine_check::wrong_position()),
+        }
+    }
+
+    /// Switches to the new files, and removes the damaged ones.
+    ///
+    /// Errors: those of the file system. The store must then be replaced again.
+    pub fn install(mut self) -> Result<()> {
+        self.directory.finish_replacement(self.options.engine)
+    }
+}
+
+impl Drop for Replacement {
+    fn drop(&mut self) {
+        if let Err(error) = self.directory.discard_replacement() {
+            tracing::warn!(%error, "cannot remove an unused copy of the store");
+        }
+    }
+}

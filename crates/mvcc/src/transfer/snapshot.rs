@@ -1,0 +1,159 @@
+//! Writes the whole content at one revision as a [snapshot file](crate::transfer::snapshot_file), in chunks.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::error::Result;
+use crate::options::Position;
+use crate::transfer::content::Content;
+use crate::transfer::snapshot_file::{
+    END, Frames, HEAD, MAGIC, RECORDS, TABLES, VERSION, put_bytes,
+};
+
+/// Maximum size of a chunk from [`SnapshotReader::next_chunk`].
+const CHUNK_BYTES: usize = 1 << 20;
+/// Size at which a frame ends. It may be longer by one entry.
+const FRAME_BYTES: usize = 512 << 10;
+
+/// Reads the store's content as of the time when the reader was created, in chunks.
+///
+/// Compaction removes no records while this exists. The methods block on the disk, so async threads
+/// must not call them.
+pub struct SnapshotReader {
+    content: Content,
+    stage: Stage,
+    frames: Frames,
+    /// Encoded bytes that were not returned yet.
+    ready: Bytes,
+    records_count: u64,
+    tables_count: u64,
+}
+
+#[derive(PartialEq)]
+enum Stage {
+    Head,
+    Tables,
+    Records,
+    End,
+    Done,
+}
+
+impl SnapshotReader {
+    /// Creates a reader for `content`.
+    pub(crate) fn new(content: Content) -> Self {
+        SnapshotReader {
+            content,
+            stage: Stage::Head,
+            frames: Frames::default(),
+            ready: Bytes::new(),
+            records_count: 0,
+            tables_count: 0,
+        }
+    }
+
+    /// Returns the next chunk of at most 1 MiB, or `None` after the last. The chunks in order are
+    /// the snapshot file.
+    ///
+    /// Errors: [`Error::Corrupt`](crate::Error::Corrupt) if a record is damaged. The snapshot is
+    /// then useless.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        while self.ready.is_empty() {
+            if self.stage == Stage::Done {
+                return Ok(None);
+            }
+            self.ready = self.next_frame()?;
+        }
+        Ok(Some(self.ready.split_to(self.ready.len().min(CHUNK_BYTES))))
+    }
+
+    /// The position of the content.
+    pub fn position(&self) -> &Position {
+        self.content.position()
+    }
+
+    /// Approximate size of all chunks together.
+    pub fn size_hint(&self) -> u64 {
+        self.content.size_hint()
+    }
+
+    /// Returns the bytes of the next frame. May be empty between two stages.
+    fn next_frame(&mut self) -> Result<Bytes> {
+        match self.stage {
+            Stage::Head => {
+                self.stage = Stage::Tables;
+                Ok(self.head())
+            }
+            Stage::Tables => {
+                self.stage = Stage::Records;
+                Ok(self.table_frames())
+            }
+            Stage::Records => self.record_frame(),
+            Stage::End => {
+                self.stage = Stage::Done;
+                let mut body = BytesMut::new();
+                body.put_u64(self.records_count);
+                body.put_u64(self.tables_count);
+                body.put_u64(self.frames.count);
+                Ok(self.frames.seal(END, &body))
+            }
+            Stage::Done => Ok(Bytes::new()),
+        }
+    }
+
+    fn head(&mut self) -> Bytes {
+        let (position, revision) = (self.content.position(), self.content.last());
+        let mut body = BytesMut::new();
+        body.put_u64(position.index);
+        body.put_i64(revision.main);
+        body.put_i64(revision.sub);
+        body.put_slice(&position.bytes);
+        let mut start = BytesMut::from(&MAGIC[..]);
+        start.put_u8(VERSION);
+        start.put(self.frames.seal(HEAD, &body));
+        start.freeze()
+    }
+
+    fn table_frames(&mut self) -> Bytes {
+        let (mut out, mut body) = (BytesMut::new(), BytesMut::new());
+        for (table, key, value) in self.content.take_tables() {
+            body.put_u8(table as u8);
+            put_bytes(&mut body, &key);
+            put_bytes(&mut body, &value);
+            self.tables_count += 1;
+            if body.len() >= FRAME_BYTES {
+                out.put(self.frames.seal(TABLES, &body));
+                body.clear();
+            }
+        }
+        if !body.is_empty() {
+            out.put(self.frames.seal(TABLES, &body));
+        }
+        out.freeze()
+    }
+
+    fn record_frame(&mut self) -> Result<Bytes> {
+        let mut body = BytesMut::with_capacity(FRAME_BYTES + (FRAME_BYTES >> 2));
+        // Reads only as many records as a frame needs, because the others would have to be read
+        // again.
+        while body.len() < FRAME_BYTES {
+            let page = self.content.next_records()?;
+            if page.is_empty() {
+                self.stage = Stage::End;
+                break;
+            }
+            for (key, value) in page {
+                body.put_u8(key.as_bytes().len() as u8);
+                body.put_slice(key.as_bytes());
+                put_bytes(&mut body, &value);
+                self.records_count += 1;
+            }
+        }
+        Ok(if body.is_empty() {
+            Bytes::new()
+        } else {
+            self.frames.seal(RECORDS, &body)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,331 @@
+//! openraft's network, built on a [`Peer`] for each member. `openraft.md` lists its duties.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::adapter::type_config::{PeerNode, TypeConfig, Vote};
+use crate::limits::Purpose;
+use crate::log_store::LogStore;
+use crate::options::ProtocolLevel;
+use crate::snapshot::{self, Snapshot, SnapshotData};
+use crate::transport::append::{Link, Purged, Session};
+use crate::transport::client::{Peer, Peers};
+use crate::transport::codec;
+
+/// Pause after a peer was not found to support the protocol level. openraft would ask again at once.
+const LEVEL_PAUSE: Duration = Duration::from_millis(80);
+
+/// Creates openraft's connections to members.
+pub(crate) struct NetworkFactory {
+    peers: Arc<Peers>,
+    log: LogStore,
+    level: ProtocolLevel,
+}
+
+impl NetworkFactory {
+    pub(crate) fn new(peers: Arc<Peers>, log: LogStore, level: ProtocolLevel) -> NetworkFactory {
+        NetworkFactory { peers, log, level }
+    }
+
+    fn network(&self, target: u64, node: &PeerNode, purpose: Purpose) -> Network {
+        Network {
+            peer: self.peers.get(target, node),
+            purpose,
+            log: self.log.clone(),
+            level: self.level.clone(),
+            link: Mutex::new(None),
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = Network;
+
+    async fn new_client(&mut self, target: u64, node: &PeerNode) -> Network {
+        self.network(target, node, Purpose::Append)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> Network {
+        self.network(target, node, Purpose::Control)
+    }
+
+    async fn new_snapshot_client(&mut self, target: u64, node: &PeerNode) -> Network {
+        self.network(target, node, Purpose::Snapshot)
+    }
+}
+
+/// openraft's connection to one member, for one purpose.
+pub(crate) struct Network {
+    peer: Arc<Peer>,
+    purpose: Purpose,
+    log: LogStore,
+    level: ProtocolLevel,
+    /// Never locked. openraft requires a type that can be shared but uses it from one task.
+    link: Mutex<Option<Link>>,
+}
+
+impl RaftNetworkV2<TypeConfig> for Network {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let last = request
+            .entries
+            .last()
+            .map(|entry| entry.log_id)
+            .or(request.prev_log_id);
+        let mut replies = self.stream_append(stream::iter([request]), option).await?;
+        match replies.next().await {
+            Some(Ok(Ok(matching))) if matching == last => Ok(AppendEntriesResponse::Success),
+            Some(Ok(Ok(matching))) => Ok(AppendEntriesResponse::PartialSuccess(matching)),
+            Some(Ok(Err(StreamAppendError::Conflict(_)))) => Ok(AppendEntriesResponse::Conflict),
+            Some(Ok(Err(StreamAppendError::HigherVote(vote)))) => {
+                Ok(AppendEntriesResponse::HigherVote(vote))
+            }
+            Some(Err(error)) => Err(error),
+            None => Err(NetworkError::from_string("the stream ended without a reply").into()),
+        }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<
+        's,
+        Result<
+            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            RPCError<TypeConfig>,
+        >,
+    >
+    where
+        S: stream::Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let log = self.log.clone();
+        let is_heartbeat = self.purpose == Purpose::Control;
+        let input = input.map(move |request| match is_heartbeat {
+            true => Ok(request),
+            false => checked(request, &log),
+        });
+        let link = self.link.get_mut();
+        let session = Session::new(&self.peer, self.purpose, link, input);
+        let session: BoxStream<'s, _> = if is_heartbeat {
+            // The answer may wait for the follower's disk. The next heartbeat must come before its timer
+            // ends.
+            Box::pin(session.take_until(sleep(self.peer.limits.lease())))
+        } else {
+            Box::pin(session)
+        };
+        let checking = check_level(&self.peer, (self.level)());
+        Box::pin(async move { checking.await.map(|()| session) })
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_for_vote(&request, false).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.ask_for_vote(&request, true).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        check_level(&self.peer, (self.level)()).await?;
+        let started = Instant::now();
+        self.peer.events().snapshot_sending(self.peer.id);
+        let sending = snapshot::send(&self.peer, &vote, snapshot);
+        let result = tokio::select! {
+            result = sending => result.map_err(StreamingError::from),
+            closed = cancel => Err(closed.into()),
+        };
+        self.peer
+            .events()
+            .snapshot_sent(self.peer.id, started.elapsed(), result.is_ok());
+        result
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut client = self.peer.client(Purpose::Control);
+        let message = self.peer.request(codec::transfer_out(&request));
+        let call = client.transfer_leader(message);
+        let reply = self.peer.call(call).await?;
+        match reply.accepted {
+            true => Ok(Ok(())),
+            false => Err(NetworkError::from_string(reply.reason).into()),
+        }
+    }
+
+    /// Returns the delays between failed tries. They are short, so that a member is reached soon
+    /// after it returns. They are longer for snapshots, because a failed transfer may have cost
+    /// both sides much, and the next try costs the same.
+    fn backoff(&self) -> Option<Backoff> {
+        let pauses = match self.purpose {
+            Purpose::Snapshot => [100, 200, 400, 800, 1_600],
+            _ => [10, 20, 40, 80, 80],
+        };
+        let steps = pauses.into_iter().chain(std::iter::repeat(pauses[4]));
+        Some(Backoff::new(steps.map(Duration::from_millis)))
+    }
+}
+
+/// Refuses to send data to a peer below the protocol `level`. So that peer never catches up, and gets no vote
+/// that raises the quorum.
+async fn check_level(peer: &Peer, level: u32) -> Result<(), RPCError<TypeConfig>> {
+    if level > 0 && peer.report().is_none() {
+        // The prober reports failures.
+        drop(timeout(peer.limits.answer(), peer.probe(0)).await);
+    }
+    if peer.supports(level) {
+        return Ok(());
+    }
+    sleep(LEVEL_PAUSE).await;
+    Err(Unreachable::from_string("the member has not confirmed the protocol level").into())
+}
+
+/// Repairs or refuses a request that openraft made while this member's log or leadership changed.
+///
+/// - openraft reads the commit position after it has checked that this member still leads, so the
+///   position may be a later leader's. A follower that knows no later leader would apply its own
+///   entries up to there, which may differ. The request is sent without it.
+/// - If the next entry was purged, the request cannot continue the follower's log.
+///
+/// Errors: [`Purged`]. openraft then plans again, and sends a snapshot.
+fn checked(
+    mut request: AppendEntriesRequest<TypeConfig>,
+    log: &LogStore,
+) -> Result<AppendEntriesRequest<TypeConfig>, Purged> {
+    let next = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+    if request.entries.is_empty() && log.is_purged(next) {
+        return Err(Purged(next));
+    }
+    if log.vote_after(request.vote.leader_id.term).is_some() {
+        request.leader_commit = None;
+    }
+    Ok(request)
+}
+
+impl Network {
+    async fn ask_for_vote(
+        &self,
+        request: &VoteRequest<TypeConfig>,
+        pre_vote: bool,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let mut client = self.peer.client(Purpose::Control);
+        let message = self
+            .peer
+            .request(codec::vote_request_out(request, pre_vote));
+        let call = client.request_vote(message);
+        let limits = self.peer.limits;
+        let limit = if pre_vote {
+            limits.answer()
+        } else {
+            limits.vote()
+        };
+        let started = Instant::now();
+        let reply = self.peer.call_within(limit, call).await?;
+        if reply.granted && !pre_vote {
+            self.log.vote_pause.extend(started.elapsed());
+            self.peer.evidence.voted(request.vote.leader_id.term);
+        }
+        codec::vote_reply_in(reply).map_err(|error| NetworkError::new(&error).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use openraft::storage::RaftLogStorage;
+
+    use super::*;
+    use crate::adapter::type_config::{Entry, EntryPayload, LogId, log_id};
+    use crate::disk::SimDisk;
+    use crate::wal;
+
+    /// Returns the log of a member that led in term 3 and holds the entries 5 to 9.
+    async fn log() -> LogStore {
+        let mut options = wal::Options::new("/log", 1, 1);
+        options.disk = Arc::new(SimDisk::new());
+        let mut log = LogStore::open(options).expect("an empty log");
+        log.save_vote(&Vote::new_committed(3, 1))
+            .await
+            .expect("saved");
+        log.purge(log_id(2, 4)).await.expect("purged");
+        for index in 4..9 {
+            let last = log_id(3, index);
+            log.append_and_sync(last, EntryPayload::Blank)
+                .await
+                .expect("written");
+        }
+        log
+    }
+
+    fn request(prev: LogId, entries: Vec<Entry>) -> AppendEntriesRequest<TypeConfig> {
+        AppendEntriesRequest {
+            vote: Vote::new_committed(3, 1),
+            prev_log_id: Some(prev),
+            entries,
+            leader_commit: Some(log_id(3, 9)),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_request_of_an_earlier_term_carries_no_commit() {
+        let mut log = log().await;
+        let sent = checked(request(log_id(3, 9), Vec::new()), &log).expect("can be sent");
+        assert_eq!(sent.leader_commit, Some(log_id(3, 9)));
+        log.save_vote(&Vote::new_committed(5, 2))
+            .await
+            .expect("saved");
+        let sent = checked(request(log_id(3, 9), Vec::new()), &log).expect("can be sent");
+        assert_eq!(sent.leader_commit, None);
+    }
+
+    #[tokio::test]
+    async fn purged_entries_are_neither_read_nor_skipped() {
+        use openraft::storage::RaftLogReader;
+        let mut log = log().await;
+        let read = log.limited_get_log_entries(3, 9).await.expect("readable");
+        assert!(
+            read.is_empty(),
+            "entry 3 was purged, so no entry can follow 2"
+        );
+        assert!(checked(request(log_id(2, 2), read), &log).is_err());
+        let read = log.limited_get_log_entries(5, 9).await.expect("readable");
+        let indexes: BTreeSet<u64> = read.iter().map(|entry| entry.log_id.index).collect();
+        assert_eq!(indexes, BTreeSet::from([5, 6, 7, 8]));
+        assert!(checked(request(log_id(2, 4), read), &log).is_ok());
+    }
+}

@@ -1,0 +1,109 @@
+//! Every type parameter of openraft, chosen once. They are not visible outside this crate.
+
+use std::fmt;
+
+use openraft::RaftTypeConfig;
+use openraft::impls::leader_id_std;
+use openraft::raft::responder::Responder;
+use openraft::vote::RaftLeaderId;
+
+use crate::adapter::runtime::Runtime;
+use crate::proposal::commands::Commands;
+
+/// kvd's type parameters: one leader a term (as in the Raft thesis and in etcd), 64-bit member IDs
+/// and terms, and framed commands as the content of an entry.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TypeConfig;
+
+impl RaftTypeConfig for TypeConfig {
+    type D = Commands;
+    type R = ();
+    type NodeId = u64;
+    type Node = PeerNode;
+    type Term = u64;
+    type LeaderId = LeaderId;
+    type Vote = Vote;
+    type Payload = EntryPayload;
+    type Entry = Entry;
+    type AsyncRuntime = Runtime;
+    type Responder<T>
+        = Callback<T>
+    where
+        T: Send + 'static;
+    type Batch<T>
+        = openraft::impls::InlineBatch<T>
+    where
+        T: Send + 'static;
+    type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+pub(crate) type LeaderId = leader_id_std::LeaderId<u64, u64>;
+pub(crate) type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
+pub(crate) type LogId = openraft::LogId<CommittedLeaderId>;
+pub(crate) type Vote = openraft::Vote<LeaderId>;
+pub(crate) type EntryPayload = openraft::EntryPayload<Commands, u64, PeerNode>;
+pub(crate) type Entry = openraft::Entry<CommittedLeaderId, EntryPayload>;
+pub(crate) type Membership = openraft::Membership<u64, PeerNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, PeerNode>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, PeerNode>;
+
+/// Builds a log ID from a term and an index.
+pub(crate) fn log_id(term: u64, index: u64) -> LogId {
+    LogId::new(CommittedLeaderId::from(term), index)
+}
+
+/// A member's data in the Raft membership, besides its ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PeerNode {
+    pub(crate) name: String,
+    /// URLs for peers, as configured. Names are resolved at every connect.
+    pub(crate) peer_urls: Vec<String>,
+    /// True for a learner that must be promoted to vote. A member that is neither a learner nor
+    /// among the voters gets its vote as soon as it has caught up (`membership/promoter.rs`).
+    pub(crate) learner: bool,
+}
+
+impl fmt::Display for PeerNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}={}", self.name, self.peer_urls.join(","))
+    }
+}
+
+type OnCommit = Box<dyn FnOnce() + Send>;
+type OnComplete<T> = Box<dyn FnOnce(T) + Send>;
+
+/// Runs callbacks on openraft's own tasks, so an answer wakes no channel and no task of this crate.
+/// A stopping openraft drops the callbacks without calling them. The values that they own must
+/// notice that.
+pub(crate) struct Callback<T> {
+    on_commit: Option<OnCommit>,
+    on_complete: OnComplete<T>,
+}
+
+impl<T> Callback<T> {
+    /// Creates a callback for when the entry is applied on this member, or cannot be.
+    pub(crate) fn on_complete(call: impl FnOnce(T) + Send + 'static) -> Callback<T> {
+        Callback {
+            on_commit: None,
+            on_complete: Box::new(call),
+        }
+    }
+
+    /// Adds a callback for when a quorum has the entry, before it is applied.
+    pub(crate) fn with_on_commit(mut self, call: impl FnOnce() + Send + 'static) -> Callback<T> {
+        self.on_commit = Some(Box::new(call));
+        self
+    }
+}
+
+impl<T: Send + 'static> Responder<TypeConfig, T> for Callback<T> {
+    fn on_commit(&mut self, _log_id: LogId) {
+        if let Some(call) = self.on_commit.take() {
+            call();
+        }
+    }
+
+    fn on_complete(self, result: T) {
+        (self.on_complete)(result);
+    }
+}

@@ -1,0 +1,85 @@
+//! The memberships that may be in force: the newest committed one, and all later ones.
+//!
+//! A later one may have been replaced by another leader's entry. It counts until an entry with a higher log
+//! ID is committed. So knowledge only grows, and that of several members can be merged in any order.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvd_api::pb::kvdpeerpb as pb;
+
+use crate::adapter::type_config::{LogId, PeerNode, StoredMembership};
+use crate::transport::codec::{position_in, position_out};
+
+/// The memberships that one or more members know of.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Memberships {
+    committed: Option<LogId>,
+    /// The membership at `committed`.
+    base: StoredMembership,
+    later: BTreeMap<Option<LogId>, StoredMembership>,
+}
+
+impl Memberships {
+    /// Notes that `entry` is committed, and that `membership` is in force there.
+    pub(crate) fn commit(&mut self, entry: Option<LogId>, membership: &StoredMembership) {
+        if entry > self.committed {
+            self.committed = entry;
+            self.base = membership.clone();
+            self.later.retain(|id, _| *id > entry);
+        }
+    }
+
+    /// Notes a membership that is in some log.
+    pub(crate) fn append(&mut self, membership: &StoredMembership) {
+        if *membership.log_id() > self.committed {
+            self.later.insert(*membership.log_id(), membership.clone());
+        }
+    }
+
+    /// Adds the knowledge of another member.
+    pub(crate) fn merge(&mut self, other: &Memberships) {
+        self.commit(other.committed, &other.base);
+        other.later.values().for_each(|later| self.append(later));
+    }
+
+    /// Returns the memberships, oldest first.
+    fn all(&self) -> impl Iterator<Item = &StoredMembership> {
+        let base = self.committed.map(|_| &self.base);
+        base.into_iter().chain(self.later.values())
+    }
+
+    /// Returns the log IDs of the memberships.
+    pub(crate) fn ids(&self) -> Vec<Option<LogId>> {
+        self.all().map(|it| *it.log_id()).collect()
+    }
+
+    /// Returns the voters of each membership.
+    pub(crate) fn voter_sets(&self) -> impl Iterator<Item = &BTreeSet<u64>> {
+        self.all().flat_map(|it| it.get_joint_config())
+    }
+
+    /// Returns the voters of all memberships, with their newest URLs.
+    pub(crate) fn voters(&self) -> BTreeMap<u64, PeerNode> {
+        let nodes = self.all().flat_map(|it| it.membership().nodes());
+        let voters = nodes.filter(|(id, _)| self.voter_sets().any(|set| set.contains(id)));
+        voters.map(|(id, node)| (*id, node.clone())).collect()
+    }
+
+    pub(crate) fn to_message(&self) -> pb::Memberships {
+        pb::Memberships {
+            committed: Some(position_out(self.committed.as_ref(), &self.base)),
+            later: Vec::from_iter(self.later.values().map(|it| position_out(None, it))),
+        }
+    }
+
+    /// Returns `None` if the message is malformed.
+    pub(crate) fn from_message(message: pb::Memberships) -> Option<Memberships> {
+        let mut memberships = Memberships::default();
+        let (entry, base) = position_in(message.committed?).ok()?;
+        memberships.commit(entry, &base);
+        for position in message.later {
+            memberships.append(&position_in(position).ok()?.1);
+        }
+        Some(memberships)
+    }
+}

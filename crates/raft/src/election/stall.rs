@@ -1,0 +1,101 @@
+//! Hands over leadership while the disk under this member's log stalls.
+//!
+//! Members may share a disk or its storage, and then all stall at once. So the leader hands over
+//! only while one of its writes takes too long, and only if another voter's disk works at that
+//! moment. A leader that hands over takes no more writes, so it must not do that if no other member
+//! can lead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use crate::context::NodeContext;
+use crate::election::transfer;
+use crate::error::Error;
+use crate::transport::prober::{self, Reach};
+
+/// Delay between two tries to hand over. It is also the time, besides the round trip, that other
+/// voters have to store the latest entries.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(context: Arc<NodeContext>, mut stalled: watch::Receiver<bool>) {
+    let after = context.options.stall.after;
+    while stalled.changed().await.is_ok() {
+        let is_stalled = *stalled.borrow_and_update();
+        if is_stalled {
+            tracing::error!(
+                limit = ?after,
+                "the disk under the write-ahead log stalls: this member leads only if no other \
+                 can; check the disk, or raise --storage-stall-timeout if it is always so \
+                 slow"
+            );
+            hand_over(&context, &stalled).await;
+        } else {
+            tracing::info!("the disk under the write-ahead log has recovered");
+        }
+    }
+    // The log's thread has ended, and the node with it.
+    std::future::pending().await
+}
+
+async fn hand_over(context: &NodeContext, stalled: &watch::Receiver<bool>) {
+    while *stalled.borrow() {
+        if context.is_stuck()
+            && let Some(successor) = successor(context).await
+        {
+            match transfer::transfer_leadership(context, Some(successor)).await {
+                Ok(leader) => {
+                    let new_leader = format!("{leader:x}");
+                    tracing::info!(new_leader, "leadership handed over because the disk stalls");
+                }
+                Err(Error::NotLeader { .. }) => {}
+                Err(Error::Stopped { .. }) => return,
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "cannot hand over leadership although the disk stalls"
+                    );
+                }
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Returns a voter whose disk is better than that of this leader.
+async fn successor(context: &NodeContext) -> Option<u64> {
+    for id in up_to_date_voters(context).await {
+        let peer = context.peer(id)?;
+        let reach = prober::reach(context, &peer, context.limits.answer()).await;
+        if reach == Reach::Answers && peer.may_lead() {
+            return Some(id);
+        }
+    }
+    None
+}
+
+/// Returns the other voters that have stored all that the log here had a moment ago, if this member leads.
+async fn up_to_date_voters(context: &NodeContext) -> Vec<u64> {
+    let last = {
+        let metrics = context.raft().metrics();
+        let last = metrics.borrow_watched().last_log_index;
+        last.unwrap_or(0)
+    };
+    tokio::time::sleep(PAUSE + context.peers.round_trip()).await;
+    let receiver = context.raft().metrics();
+    let metrics = receiver.borrow_watched();
+    let Some(progress) = metrics.replication.as_ref() else {
+        return Vec::new();
+    };
+    let has_it = |id: &u64| {
+        let matched = progress.get(id).copied().flatten();
+        matched.is_some_and(|matched| matched.index >= last)
+    };
+    let voters = metrics.membership_config.voter_ids();
+    voters
+        .filter(|id| *id != context.options.member_id && has_it(id))
+        .collect()
+}

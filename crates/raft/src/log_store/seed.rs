@@ -1,0 +1,142 @@
+//! Creates the log of a member whose store comes from a backup, and reads stored positions. Works
+//! offline.
+//!
+//! For a restored cluster, etcd writes one entry per member and a snapshot after them. kvd writes
+//! no entry: the log begins as if all its entries were purged, and the store's position says that
+//! it has applied them. All members of the new cluster are seeded alike, so they agree on their
+//! position.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::mpsc;
+
+use bytes::Bytes;
+
+use crate::adapter::type_config::{EntryPayload, Membership, StoredMembership, log_id};
+use crate::error::{Error, Result};
+use crate::log_store::entry_in;
+use crate::membership::{self, Member};
+use crate::state_machine::{Payload, Position};
+use crate::transport::codec::{PositionEncoder, decode_position};
+use crate::wal::{self, Wal};
+
+/// The term of everything before the new cluster's first election.
+const TERM: u64 = 1;
+
+/// The content of a stored position.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredPosition {
+    /// The index of the last entry applied.
+    pub index: u64,
+    /// The term of that entry.
+    pub term: u64,
+    /// The members at that entry, ascending by ID.
+    pub members: Vec<Member>,
+}
+
+/// Reads a position as [`StateMachine::position`](crate::StateMachine::position) returned it.
+///
+/// Errors: [`Error::Unusable`] if it is damaged.
+pub fn read_position(bytes: Bytes) -> Result<StoredPosition> {
+    let (applied, stored) = decode_position(bytes).map_err(Error::position)?;
+    Ok(StoredPosition {
+        index: applied.map_or(0, |id| id.index),
+        term: applied.map_or(0, |id| id.leader_id.term),
+        members: membership::to_members(stored.membership()),
+    })
+}
+
+/// Returns true for a position that [`seed_log`] has returned: the store has applied nothing since.
+pub fn is_seeded(bytes: Bytes) -> bool {
+    decode_position(bytes).is_ok_and(|(applied, stored)| {
+        let seeded = Some(log_id(TERM, stored.membership().nodes().count() as u64));
+        applied == seeded && *stored.log_id() == seeded
+    })
+}
+
+/// Decodes an entry of the log.
+///
+/// Errors: [`Error::Unusable`] if its format is unknown.
+pub fn read_entry(entry: wal::Entry) -> Result<Payload> {
+    let entry = entry_in(entry).map_err(Error::position)?;
+    Ok(match entry.payload {
+        EntryPayload::Blank => Payload::Blank,
+        EntryPayload::Normal(commands) => Payload::Commands(commands),
+        EntryPayload::Membership(members) => Payload::Membership(membership::to_members(&members)),
+    })
+}
+
+/// Creates the log of member `member_id` in `dir`, which must not contain one. The log is that of a
+/// new cluster of `members`. Returns the position that the store has to start with. The log is
+/// durable on return. Blocks on the disk.
+///
+/// Errors: [`Error::Membership`] if the members cannot form a cluster, [`Error::Wal`].
+pub fn seed_log(
+    dir: &Path,
+    cluster_id: u64,
+    member_id: u64,
+    members: &[Member],
+) -> Result<Position> {
+    let nodes: BTreeMap<_, _> = members.iter().map(|m| (m.id, m.node())).collect();
+    let voters = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
+    let membership = Membership::new(vec![voters], nodes)
+        .map_err(|error| Error::Membership(error.to_string()))?;
+    let last = log_id(TERM, members.len() as u64);
+    let stored = StoredMembership::new(Some(last), membership);
+    let wal = Wal::open(wal::Options::new(dir, cluster_id, member_id))?;
+    // Votes are durable before anything of their term. All members vote for the lowest ID among the
+    // first members, as in etcd. No member has won.
+    let vote = wal::Vote {
+        term: TERM,
+        node: members.iter().map(|member| member.id).min().unwrap_or(0),
+        committed: false,
+    };
+    let (done, durable) = mpsc::sync_channel(1);
+    wal.save_vote(
+        vote,
+        Box::new(move |outcome| {
+            // The receiver waits below.
+            let _ = done.send(outcome);
+        }),
+    )?;
+    let voted = durable.recv().map_err(|_| Error::Stopped { fault: None })?;
+    voted.map_err(|error| Error::Stopped {
+        fault: Some(error.to_string()),
+    })?;
+    wal.purge(wal::LogId {
+        term: TERM,
+        index: last.index,
+    })?;
+    wal.close()?;
+    Ok(Position {
+        index: last.index,
+        bytes: PositionEncoder::new(&stored).encode(&last),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seeded_log_is_empty_after_the_position_it_gave() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = |id: u64| Member {
+            id,
+            name: format!("m{id}"),
+            peer_urls: vec![format!("http://m{id}:2380")],
+            voter: true,
+        };
+        let members = [member(3), member(1), member(2)];
+        let position = seed_log(dir.path(), 7, 2, &members).unwrap();
+        let place = read_position(position.bytes).unwrap();
+        assert_eq!((place.index, place.term), (3, 1));
+        assert_eq!(place.members, [member(1), member(2), member(3)]);
+        let wal = Wal::open(wal::Options::new(dir.path(), 7, 2)).unwrap();
+        let id = wal::LogId { term: 1, index: 3 };
+        assert_eq!(wal.bounds(), (Some(id), Some(id)));
+        assert_eq!(wal.vote().unwrap().term, 1);
+        assert!(Wal::open(wal::Options::new(dir.path(), 8, 2)).is_err());
+        assert!(seed_log(&dir.path().join("other"), 7, 2, &[]).is_err());
+    }
+}

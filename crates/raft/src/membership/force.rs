@@ -1,0 +1,95 @@
+//! Makes a new cluster of one member out of an old cluster's data, after the old cluster has lost
+//! its quorum for good.
+//!
+//! The member keeps its whole log, including entries that it does not know to be committed, because
+//! some of them may have been acknowledged. One more entry makes it the only member. That entry is
+//! written before consensus starts. It commits itself, because no other member has to agree.
+
+use futures_util::StreamExt;
+use openraft::storage::{RaftLogReader, RaftLogStorage};
+
+use crate::adapter::type_config::{EntryPayload, Membership, StoredMembership, log_id};
+use crate::error::{Error, Result};
+use crate::log_store::LogStore;
+use crate::membership::{self, Member};
+use crate::proposal::apply::Applier;
+
+/// Makes `member` the only member, unless it already is. `stored` is the state machine's
+/// membership.
+///
+/// Errors: if the log cannot be read or written.
+pub(crate) async fn alone(
+    log: &mut LogStore,
+    stored: &StoredMembership,
+    member: &Member,
+) -> Result<()> {
+    let state = log.get_log_state().await.map_err(failed)?;
+    let Some(last) = state.last_log_id else {
+        return Err(Error::Membership(
+            "--force-new-cluster: this member has no data".into(),
+        ));
+    };
+    let membership = last_membership(log, stored).await.map_err(failed)?;
+    if membership::split(&membership).0 == [member.id] && membership.nodes().count() == 1 {
+        return Ok(());
+    }
+    let mut node = membership
+        .get_node(&member.id)
+        .cloned()
+        .unwrap_or_else(|| member.node());
+    node.learner = false;
+    let others: Vec<String> = membership
+        .nodes()
+        .filter(|(id, _)| **id != member.id)
+        .map(|(id, node)| format!("{id:x}={node}"))
+        .collect();
+    let nodes = std::collections::BTreeMap::from([(member.id, node)]);
+    let voters = std::collections::BTreeSet::from([member.id]);
+    let alone = Membership::new(vec![voters], nodes)
+        .map_err(|error| Error::Membership(error.to_string()))?;
+    log.append_and_sync(last, EntryPayload::Membership(alone))
+        .await
+        .map_err(failed)?;
+    tracing::warn!(
+        member = format!("{:x}", member.id),
+        removed = ?others,
+        "--force-new-cluster: this member is now the only one; never start the removed members \
+         again with their old data"
+    );
+    Ok(())
+}
+
+/// Applies the whole log of a member that is [`alone`], and lets the state machine fork.
+///
+/// Errors: those of the log and of the state machine.
+pub(crate) async fn fork(log: &mut LogStore, applier: &mut Applier) -> Result<()> {
+    let Some(last) = log.get_log_state().await.map_err(failed)?.last_log_id else {
+        return Ok(());
+    };
+    log.save_committed(Some(last)).await.map_err(failed)?;
+    applier.replay(log).await?;
+    applier
+        .fork(log_id(last.leader_id.term, last.index + 1))
+        .map_err(failed)?;
+    // A start after a crash does the same, because it finds the store ahead of the log.
+    log.reconcile(applier.applied())
+}
+
+fn failed(error: std::io::Error) -> Error {
+    Error::io("--force-new-cluster: the log", error)
+}
+
+/// Returns the last membership in the log, or the state machine's if the log has none.
+async fn last_membership(
+    log: &mut LogStore,
+    stored: &StoredMembership,
+) -> std::io::Result<Membership> {
+    let mut last = stored.membership().clone();
+    let mut entries = log.entries_stream(0..u64::MAX).await;
+    while let Some(entry) = entries.next().await {
+        if let EntryPayload::Membership(membership) = entry?.payload {
+            last = membership;
+        }
+    }
+    Ok(last)
+}

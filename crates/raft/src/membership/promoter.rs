@@ -1,0 +1,67 @@
+//! Gives votes to [pending](crate::membership) members.
+//!
+//! A vote that raises the quorum waits until its member has caught up: it has the last change of the
+//! membership, and all that was committed an election timeout ago. Source: Raft thesis, section 4.2.1.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use crate::adapter::type_config::{LogId, StoredMembership};
+use crate::context::NodeContext;
+use crate::error::Error;
+use crate::membership;
+use crate::membership::change;
+use crate::ticks::ticks;
+
+/// Interval between two checks.
+const TICK: Duration = Duration::from_millis(100);
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(context: Arc<NodeContext>) {
+    let mut promoter = Promoter::default();
+    let mut ticks = ticks(TICK);
+    loop {
+        ticks.tick().await;
+        let Some((stored, id)) = promoter.due(&context) else {
+            continue;
+        };
+        let member = format!("{id:x}");
+        match change::give_vote(&context, &stored, id).await {
+            Ok(_) => tracing::info!(member, "a new member got its vote"),
+            Err(Error::Superseded | Error::NotLeader { .. }) => {}
+            Err(error) => tracing::warn!(member, %error, "cannot give a new member its vote"),
+        }
+    }
+}
+
+/// The commit positions at the recent checks, oldest first.
+#[derive(Default)]
+struct Promoter {
+    commits: VecDeque<(Instant, Option<LogId>)>,
+}
+
+impl Promoter {
+    /// Returns the membership and a member that is due for its vote, if this member leads.
+    fn due(&mut self, context: &NodeContext) -> Option<(Arc<StoredMembership>, u64)> {
+        let receiver = context.raft().metrics();
+        let metrics = receiver.borrow_watched();
+        let progress = metrics.replication.as_ref()?;
+        let stored = &metrics.membership_config;
+        let pending = membership::pending(stored.membership());
+        let matched = |id: &u64| progress.get(id).copied().flatten();
+        let id = pending
+            .into_iter()
+            .max_by_key(|id| (context.peers.is_connected(*id), matched(id)))?;
+        let lag_max = context.options.election + context.peers.round_trip();
+        self.commits.retain(|(at, _)| at.elapsed() <= lag_max);
+        self.commits
+            .push_back((Instant::now(), metrics.local_committed));
+        let goal = self.commits[0].1.max(*stored.log_id());
+        let has_caught_up = matched(&id) >= goal && context.peers.is_connected(id);
+        let is_due = has_caught_up || !membership::next_vote_raises_quorum(stored.membership());
+        is_due.then(|| (Arc::clone(stored), id))
+    }
+}

@@ -1,0 +1,458 @@
+//! Connects openraft to the application's [`StateMachine`]: passes on entries and snapshots.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+use openraft::RaftLogReader as _;
+use openraft::storage::{
+    ApplyResponder, EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine,
+};
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::watch;
+
+use crate::adapter::type_config::{
+    EntryPayload, LogId, SnapshotMeta, StoredMembership, TypeConfig,
+};
+use crate::error::{Error, Result};
+use crate::events::Events;
+use crate::log_store::LogStore;
+use crate::longest_turn;
+use crate::membership;
+use crate::proposal::verdicts::Verdicts;
+use crate::snapshot::{Snapshot, SnapshotData};
+use crate::state_machine::{Committed, Fault, Payload, Position, StateMachine};
+use crate::status::Status;
+use crate::transport::codec::{self, PositionEncoder};
+use crate::wal;
+
+/// Maximum number of entries in one call of the state machine.
+const ENTRIES_MAX: usize = 64;
+/// Maximum number of bytes of commands in one call, unless one entry is larger. Consensus waits on
+/// the same thread.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The last applied entry, readable without a lock.
+#[derive(Default)]
+pub(crate) struct Progress {
+    index: AtomicU64,
+    term: AtomicU64,
+}
+
+impl Progress {
+    fn advance(&self, applied: &LogId) {
+        let (previous, index) = (self.index.load(Ordering::Relaxed), applied.index);
+        assert!(
+            index >= previous,
+            "the applied index goes back from {previous} to {index}"
+        );
+        self.index.store(index, Ordering::Release);
+        self.term.store(applied.leader_id.term, Ordering::Release);
+    }
+
+    /// Returns the index of the last applied entry if it is of `term`.
+    pub(crate) fn in_term(&self, term: u64) -> Option<u64> {
+        (self.term.load(Ordering::Acquire) == term).then(|| self.index.load(Ordering::Acquire))
+    }
+}
+
+/// openraft's state machine. It keeps the position and passes everything else to the application.
+pub(crate) struct Applier {
+    /// Taken only by openraft's apply task, and by the thread that installs a snapshot for it.
+    machine: Arc<Mutex<Box<dyn StateMachine>>>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
+    encoder: PositionEncoder,
+    status: Arc<watch::Sender<Status>>,
+    progress: Arc<Progress>,
+    verdicts: Arc<Verdicts>,
+    log: LogStore,
+    events: Arc<dyn Events>,
+    /// True once peers may ask for snapshots. During the start openraft only needs the position.
+    serving: bool,
+}
+
+impl Applier {
+    /// Takes over a state machine at its stored position.
+    pub(crate) fn new(
+        machine: Box<dyn StateMachine>,
+        status: Arc<watch::Sender<Status>>,
+        progress: Arc<Progress>,
+        log: LogStore,
+        events: Arc<dyn Events>,
+    ) -> Result<Applier> {
+        let (applied, membership) = match machine.position() {
+            Some(bytes) => codec::decode_position(bytes).map_err(Error::position)?,
+            None => (None, StoredMembership::default()),
+        };
+        let encoder = PositionEncoder::new(&membership);
+        let machine = Arc::new(Mutex::new(machine));
+        let applier = Applier {
+            machine,
+            applied,
+            membership,
+            encoder,
+            status,
+            progress,
+            verdicts: Arc::default(),
+            log,
+            events,
+            serving: false,
+        };
+        applier.publish();
+        Ok(applier)
+    }
+
+    /// Applies the entries that are known to be committed. openraft would do it at its start, but it
+    /// reads 64 entries at once, however large. Then brings the copy of the memberships up to date.
+    ///
+    /// Errors: [`Error::Stopped`] if an entry cannot be read or applied.
+    pub(crate) async fn replay(&mut self, log: &mut LogStore) -> Result<()> {
+        let replayed = async {
+            let committed = log.read_committed().await?;
+            let first = self.applied.map_or(0, |applied| applied.index + 1);
+            let end = committed.map_or(0, |committed| committed.index + 1);
+            let entries = log.entries_stream(first..end.max(first)).await;
+            self.apply(entries.map_ok(|entry| (entry, None))).await?;
+            self.copy_membership()?;
+            let mut uncommitted = log.entries_stream(end.max(first)..).await;
+            while let Some(entry) = uncommitted.try_next().await? {
+                self.log.copy_membership(&entry)?;
+            }
+            self.log.memberships.resume().map_err(wal::Error::into_io)
+        };
+        replayed.await.map_err(|error| Error::Stopped {
+            fault: Some(error.to_string()),
+        })
+    }
+
+    /// Calls [`StateMachine::fork`] with the position `next`.
+    pub(crate) fn fork(&mut self, next: LogId) -> io::Result<()> {
+        let position = Position {
+            index: next.index,
+            bytes: self.encoder.encode(&next),
+        };
+        let forked = self.machine.lock().fork(position);
+        if forked.map_err(|fault| self.fault(&fault))? {
+            self.applied = Some(next);
+            self.publish();
+        }
+        Ok(())
+    }
+
+    /// Allows snapshots with content, at the end of the start.
+    pub(crate) fn serve(&mut self) {
+        self.serving = true;
+    }
+
+    /// The last entry that the state machine has.
+    pub(crate) fn applied(&self) -> Option<LogId> {
+        self.applied
+    }
+
+    /// The verdicts that follow from the entries that this applies.
+    pub(crate) fn verdicts(&self) -> Arc<Verdicts> {
+        Arc::clone(&self.verdicts)
+    }
+
+    /// The membership at that entry.
+    pub(crate) fn membership(&self) -> &StoredMembership {
+        &self.membership
+    }
+
+    /// Notes the applied membership in the copy beside the vote.
+    fn copy_membership(&self) -> io::Result<()> {
+        let copy = &self.log.memberships;
+        copy.update(|it| it.commit(self.applied, &self.membership))
+            .map_err(wal::Error::into_io)
+    }
+
+    fn meta(&self) -> SnapshotMeta {
+        let last_membership = self.membership.clone();
+        SnapshotMeta {
+            last_log_id: self.applied,
+            last_membership,
+        }
+    }
+
+    /// Applies several entries with one call.
+    fn apply_run(&mut self, run: &mut Run) -> io::Result<()> {
+        let Some(last) = run.last else { return Ok(()) };
+        assert!(
+            self.log.is_committed(last.index),
+            "entry {} is applied before it is committed",
+            last.index
+        );
+        let is_new_term = self.applied.is_none_or(|it| it.leader_id != last.leader_id);
+        let decides_membership = is_new_term || run.membership.is_some();
+        if let Some(membership) = run.membership.take() {
+            self.membership = membership;
+            self.encoder = PositionEncoder::new(&self.membership);
+        }
+        let position = Position {
+            index: last.index,
+            bytes: self.encoder.encode(&last),
+        };
+        let mut machine = self.machine.lock();
+        let applied = catch_panic(|| match machine.is_behind() {
+            true => let_others_run(|| machine.apply(&run.entries, position)),
+            false if self.serving => {
+                longest_turn::measure(Instant::now(), || machine.apply(&run.entries, position))
+            }
+            false => machine.apply(&run.entries, position),
+        });
+        drop(machine);
+        applied.map_err(|fault| self.fault(&fault))?;
+        self.applied = Some(last);
+        if decides_membership {
+            self.copy_membership()?;
+        }
+        self.publish();
+        self.verdicts.note_applied(&run.entries);
+        for responder in run.responders.drain(..) {
+            responder.send(());
+        }
+        run.entries.clear();
+        run.bytes = 0;
+        run.last = None;
+        Ok(())
+    }
+
+    /// Stops the member if an entry would be applied twice or left out. Stopping is better than
+    /// diverging from the other members.
+    fn check_follows(&self, last: Option<LogId>, index: u64) -> io::Result<()> {
+        let expected = last.map_or(0, |last| last.index.saturating_add(1));
+        if index == expected {
+            return Ok(());
+        }
+        let what = format!("entry {index} was to be applied, but entry {expected} is next");
+        Err(self.fault(&Fault::new(what)))
+    }
+
+    fn publish(&self) {
+        let Some(applied) = self.applied else { return };
+        self.progress.advance(&applied);
+        self.status.send_if_modified(|status| {
+            status.applied_index = applied.index;
+            status.commit_index = status.commit_index.max(applied.index);
+            status.last_index = status.last_index.max(applied.index);
+            // The watcher signals it later. Each entry would wake all subscribers.
+            false
+        });
+    }
+
+    /// Publishes a fault. openraft stops when it gets the error.
+    fn fault(&self, fault: &Fault) -> io::Error {
+        tracing::error!(%fault, "the state machine has failed: this member stops");
+        self.status
+            .send_modify(|status| status.fail(fault.to_string()));
+        io::Error::other(fault.to_string())
+    }
+}
+
+/// Turns a panic of the state machine into a fault. openraft would notice it only with the next entry.
+fn catch_panic<T>(
+    call: impl FnOnce() -> std::result::Result<T, Fault>,
+) -> std::result::Result<T, Fault> {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|_| {
+        Err(Fault::new(
+            "the state machine panicked; the log has the location",
+        ))
+    })
+}
+
+/// Entries that are applied together.
+#[derive(Default)]
+struct Run {
+    entries: Vec<Committed>,
+    /// Size of their commands.
+    bytes: usize,
+    responders: Vec<ApplyResponder<TypeConfig>>,
+    membership: Option<StoredMembership>,
+    last: Option<LogId>,
+}
+
+impl Run {
+    fn push(&mut self, (entry, responder): EntryResponder<TypeConfig>) {
+        let log_id = entry.log_id;
+        let payload = match entry.payload {
+            EntryPayload::Blank => Payload::Blank,
+            EntryPayload::Normal(commands) => {
+                self.bytes += commands.as_bytes().len();
+                Payload::Commands(commands)
+            }
+            EntryPayload::Membership(membership) => {
+                let members = membership::to_members(&membership);
+                self.membership = Some(StoredMembership::new(Some(log_id), membership));
+                Payload::Membership(members)
+            }
+        };
+        self.entries.push(Committed {
+            index: log_id.index,
+            term: log_id.leader_id.term,
+            payload,
+        });
+        self.responders.extend(responder);
+        self.last = Some(log_id);
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for Applier {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = PositionBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    /// Applies all entries that are ready with one call. Waits only if none is.
+    async fn apply<Entries>(&mut self, mut entries: Entries) -> io::Result<()>
+    where
+        Entries: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
+    {
+        let mut run = Run::default();
+        loop {
+            let next = match entries.next().now_or_never() {
+                Some(next) => next,
+                None => {
+                    self.apply_run(&mut run)?;
+                    entries.next().await
+                }
+            };
+            let Some(entry) = next else {
+                return self.apply_run(&mut run);
+            };
+            let entry = entry?;
+            self.check_follows(run.last.or(self.applied), entry.0.log_id.index)?;
+            run.push(entry);
+            if run.entries.len() >= ENTRIES_MAX || run.bytes >= BYTES_MAX {
+                self.apply_run(&mut run)?;
+                // A long replay must leave time for heartbeats.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    async fn get_snapshot_builder(&mut self) -> PositionBuilder {
+        PositionBuilder { meta: self.meta() }
+    }
+
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMeta,
+        snapshot: SnapshotData,
+    ) -> io::Result<()> {
+        let (SnapshotData::Received(loaded), Some(last)) = (snapshot, meta.last_log_id) else {
+            return Err(io::Error::other("a snapshot without content or position"));
+        };
+        if let Some(applied) = self.applied.filter(|applied| last.index < applied.index) {
+            return Err(self.fault(&Fault::new(format!(
+                "the leader's snapshot ends at entry {}, but entry {} is applied: the leader has lost \
+                 committed entries",
+                last.index, applied.index
+            ))));
+        }
+        let encoder = PositionEncoder::new(&meta.last_membership);
+        let position = Position {
+            index: last.index,
+            bytes: encoder.encode(&last),
+        };
+        let machine = self.machine.clone();
+        let started = Instant::now();
+        tracing::info!(index = last.index, "installing a snapshot");
+        self.events.snapshot_installing(true);
+        let installed =
+            tokio::task::spawn_blocking(move || machine.lock().install(loaded, position)).await;
+        self.events.snapshot_installing(false);
+        installed
+            .map_err(io::Error::other)?
+            .map_err(|fault| self.fault(&fault))?;
+        tracing::info!(index = last.index, took = ?started.elapsed(), "installed a snapshot");
+        self.applied = Some(last);
+        self.membership = meta.last_membership.clone();
+        self.encoder = encoder;
+        self.copy_membership()?;
+        self.verdicts.note_snapshot();
+        self.publish();
+        Ok(())
+    }
+
+    /// Returns a new snapshot. It may be newer than the one that openraft knows. The member that
+    /// receives it continues from the snapshot's position.
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        if self.applied.is_none() {
+            return Ok(None);
+        }
+        let snapshot = match self.serving {
+            true => {
+                let source = catch_panic(|| let_others_run(|| self.machine.lock().snapshot()));
+                SnapshotData::Source(source.map_err(|fault| self.fault(&fault))?)
+            }
+            false => SnapshotData::PositionOnly,
+        };
+        Ok(Some(Snapshot {
+            meta: self.meta(),
+            snapshot,
+        }))
+    }
+}
+
+/// Makes a call that takes long or waits for the disk, and lets another thread run this thread's
+/// tasks during it. Otherwise heartbeats would be late, which share the thread.
+pub fn let_others_run<T>(call: impl FnOnce() -> T) -> T {
+    let flavor = Handle::try_current().map(|handle| handle.runtime_flavor());
+    match flavor {
+        Ok(RuntimeFlavor::MultiThread) => {
+            longest_turn::interrupt();
+            tokio::task::block_in_place(call)
+        }
+        _ => call(),
+    }
+}
+
+/// Returns the applied position as a snapshot. The state machine is durable by itself, so openraft
+/// needs only the position up to which the log may be purged.
+pub(crate) struct PositionBuilder {
+    meta: SnapshotMeta,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for PositionBuilder {
+    type SnapshotData = SnapshotData;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        Ok(Snapshot {
+            meta: self.meta.clone(),
+            snapshot: SnapshotData::PositionOnly,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::adapter::type_config::log_id;
+
+    /// A sole voter answers reads by this. Entries committed in earlier terms lie below the first
+    /// entry of its own term.
+    #[test]
+    fn progress_counts_in_a_term_only_with_an_entry_of_it() {
+        let progress = Progress::default();
+        progress.advance(&log_id(3, 7));
+        assert_eq!(progress.in_term(4), None);
+        assert_eq!(progress.in_term(3), Some(7));
+        progress.advance(&log_id(4, 8));
+        assert_eq!(progress.in_term(4), Some(8));
+    }
+
+    #[test]
+    #[should_panic(expected = "the applied index goes back from 7 to 6")]
+    fn the_applied_index_does_not_go_back() {
+        let progress = Progress::default();
+        progress.advance(&log_id(3, 7));
+        progress.advance(&log_id(4, 6));
+    }
+}

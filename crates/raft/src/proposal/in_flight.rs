@@ -1,0 +1,278 @@
+//! Proposes a batch to a leader, and follows it to its end.
+//!
+//! | The batch is | Then |
+//! |---|---|
+//! | applied | the state machine answers |
+//! | refused, or not sent | it goes back to the batcher, which pauses |
+//! | [lost](super::verdicts) with its leader | it goes back to the batcher, and to the next leader |
+//! | of unknown fate | its request IDs go to [`Options::on_failed`](crate::Options) |
+//!
+//! The fate stays unknown if a snapshot comes before the verdict, if the connection breaks and the leader
+//! stays, if no successor is elected, or if the leader is of a version that ignores the term. Such a batch is
+//! never proposed again, because it could then be applied twice.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvd_api::pb::kvdpeerpb::{ProposeOutcome, ProposeReply};
+use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::adapter::type_config::{Callback, TypeConfig};
+use crate::context::NodeContext;
+use crate::options::ProposeFailure;
+use crate::proposal::commands::Commands;
+use crate::proposal::verdicts::{Ticket, Verdict};
+use crate::status::Status;
+use crate::transport::channel::{innermost, was_not_sent};
+use crate::transport::client::Peer;
+
+/// Delay before a batch that a leader refused is tried again. A leader refuses if it has no lease
+/// from a quorum at the moment, is handing over leadership, or has just lost it.
+const REFUSED_PAUSE: Duration = Duration::from_millis(5);
+
+/// Delay before a batch that could not be sent to the leader is tried again.
+const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// A member that leads in a term.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Leader {
+    pub(crate) id: u64,
+    pub(crate) term: u64,
+}
+
+impl Leader {
+    /// Returns the leader that `status` names.
+    pub(crate) fn of(status: &Status) -> Option<Leader> {
+        let term = status.term;
+        status.leader.map(|id| Leader { id, term })
+    }
+}
+
+/// Commands that are proposed as one entry, with the slot that allows the entry to be in flight.
+pub(crate) struct Batch {
+    pub(crate) commands: Commands,
+    /// The latest deadline of its commands. No caller waits after it.
+    pub(crate) deadline: Instant,
+    pub(crate) pause: Option<Pause>,
+    pub(crate) _slot: OwnedSemaphorePermit,
+}
+
+/// The pause before a batch goes to the same leader again.
+pub(crate) struct Pause {
+    pub(crate) leader: Leader,
+    pub(crate) end: Instant,
+}
+
+/// The end of one try to propose a batch.
+enum Outcome {
+    /// The batch was or will be applied.
+    Committed,
+    /// The batch will never be applied from this try. The next one waits this long.
+    Refused(Duration),
+    /// The batch may or may not be applied.
+    Unknown(ProposeFailure),
+}
+
+impl From<Verdict> for Outcome {
+    fn from(verdict: Verdict) -> Outcome {
+        match verdict {
+            Verdict::Applied => Outcome::Committed,
+            Verdict::Lost => Outcome::Refused(REFUSED_PAUSE),
+        }
+    }
+}
+
+/// A batch that is being proposed. Its slot becomes free however that ends. If it is dropped
+/// without an outcome, the node has stopped, and the batch is reported as failed.
+pub(crate) struct InFlight {
+    context: Arc<NodeContext>,
+    batch: Option<Batch>,
+    refuse: mpsc::UnboundedSender<Batch>,
+}
+
+impl InFlight {
+    /// Takes a batch. If a leader refuses it, it goes to `refuse`.
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        batch: Batch,
+        refuse: mpsc::UnboundedSender<Batch>,
+    ) -> InFlight {
+        InFlight {
+            context,
+            batch: Some(batch),
+            refuse,
+        }
+    }
+
+    /// Appends the batch to the log of this member, which is the `leader`.
+    pub(crate) async fn append(self, leader: Leader) {
+        if !self.context.log.has_room() {
+            return self.end(leader, Outcome::Refused(REFUSED_PAUSE));
+        }
+        let (context, commands) = (Arc::clone(&self.context), self.commands());
+        let ticket = context.verdicts.track(&commands, leader.term);
+        let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
+        let write = context.raft().write(commands).with_leader(leader.term);
+        if let Err(error) = write.responder(callback).await {
+            // openraft dropped the callback, which reported the batch as failed.
+            tracing::debug!(%error, "cannot propose a batch");
+        }
+    }
+
+    /// Handles openraft's answer to a proposal on this member.
+    fn complete(self, leader: Leader, ticket: Ticket, result: ClientWriteResult<TypeConfig>) {
+        let outcome = match result {
+            Ok(_) => Outcome::Committed,
+            Err(ClientWriteError::ForwardToLeader(_)) => Outcome::Refused(REFUSED_PAUSE),
+            // Another member may still have the entry, and commit it.
+            Err(ClientWriteError::LogEntryDiscarded(_)) => {
+                let runtime = self.context.runtime.clone();
+                return drop(runtime.spawn(async move {
+                    let limit = self.context.limits.verdict();
+                    let verdict = timeout(limit, ticket.verdict()).await.ok().flatten();
+                    let unknown = Outcome::Unknown(ProposeFailure::LeaderChanged);
+                    self.end(leader, verdict.map_or(unknown, Outcome::from));
+                }));
+            }
+            Err(error) => {
+                tracing::error!(%error, "openraft refused a batch of commands");
+                Outcome::Unknown(ProposeFailure::Dropped)
+            }
+        };
+        self.end(leader, outcome);
+    }
+
+    /// Sends the batch to the `leader`, and waits for its reply or for the verdict.
+    pub(crate) async fn forward(self, leader: Leader) {
+        let (context, commands) = (Arc::clone(&self.context), self.commands());
+        let Some(peer) = context.peer(leader.id) else {
+            return self.end(leader, Outcome::Refused(UNREACHABLE_PAUSE));
+        };
+        let term = peer.checks_terms().then_some(leader.term);
+        let ticket = term.map(|term| context.verdicts.track(&commands, term));
+        let mut reply = pin!(peer.forwards.propose(commands.as_bytes().clone(), term));
+        let mut has_reply = false;
+        let answer = async {
+            let reply = (&mut reply).await;
+            has_reply = true;
+            read_reply(&context, &peer, leader, reply).await
+        };
+        let patience = match ticket {
+            Some(_) => context.limits.verdict(),
+            None => context.limits.answer(),
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = answer => outcome,
+            verdict = verdict(ticket) => verdict.into(),
+            () = deposed(&context, leader, patience) => Outcome::Unknown(ProposeFailure::LeaderChanged),
+        };
+        let is_reply_due = !has_reply && matches!(outcome, Outcome::Committed);
+        self.end(leader, outcome);
+        if is_reply_due {
+            // The entry has overtaken the reply. A server ends a connection on which many calls are
+            // cancelled.
+            drop(timeout(context.limits.answer(), reply).await);
+        }
+    }
+
+    fn commands(&self) -> Commands {
+        let batch = self.batch.as_ref();
+        batch.map(|it| it.commands.clone()).unwrap_or_default()
+    }
+
+    /// Ends the proposal without a report, because its deadline has passed.
+    pub(crate) fn done(mut self) {
+        self.batch = None;
+    }
+
+    fn end(mut self, leader: Leader, outcome: Outcome) {
+        let Some(mut batch) = self.batch.take() else {
+            return;
+        };
+        match outcome {
+            Outcome::Committed => {}
+            Outcome::Refused(pause) => {
+                let end = Instant::now() + pause;
+                batch.pause = Some(Pause { leader, end });
+                // Without a batcher, dropping this reports the batch.
+                self.batch = self.refuse.send(batch).err().map(|error| error.0);
+            }
+            Outcome::Unknown(failure) => {
+                let ids = batch.commands.request_ids();
+                self.context.proposals_failed(&ids, failure);
+            }
+        }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        if let Some(batch) = self.batch.take() {
+            self.context
+                .proposals_failed(&batch.commands.request_ids(), ProposeFailure::Stopped);
+        }
+    }
+}
+
+/// Returns the outcome that a leader's reply means. If the reply leaves it open, waits as long as a verdict
+/// may come.
+async fn read_reply(
+    context: &NodeContext,
+    peer: &Peer,
+    leader: Leader,
+    reply: Result<ProposeReply, tonic::Status>,
+) -> Outcome {
+    let failure = match reply {
+        Ok(reply) => {
+            peer.answered();
+            match reply.outcome() {
+                ProposeOutcome::ProposeCommitted => return Outcome::Committed,
+                ProposeOutcome::ProposeRefused => return Outcome::Refused(REFUSED_PAUSE),
+                ProposeOutcome::ProposeLost => ProposeFailure::LeaderChanged,
+            }
+        }
+        Err(status) => {
+            peer.failed(&status);
+            if was_not_sent(&status) || status.code() == tonic::Code::FailedPrecondition {
+                return Outcome::Refused(UNREACHABLE_PAUSE);
+            }
+            let error = innermost(&status);
+            tracing::debug!(error, "lost the leader's answer to a proposal");
+            ProposeFailure::ConnectionLost
+        }
+    };
+    // A leader of an older version gets one wait, in which its successor may commit the batch.
+    let wait = context.options.election / 2;
+    loop {
+        sleep(wait).await;
+        let is_heard = context.contact.age().is_some_and(|age| age < wait / 2);
+        let stays = is_heard && Leader::of(&context.status.borrow()) == Some(leader);
+        if stays || !peer.checks_terms() {
+            return Outcome::Unknown(failure);
+        }
+    }
+}
+
+/// Waits for the verdict. Never returns if there will be none.
+async fn verdict(ticket: Option<Ticket>) -> Verdict {
+    if let Some(ticket) = ticket
+        && let Some(verdict) = ticket.verdict().await
+    {
+        return verdict;
+    }
+    pending().await
+}
+
+/// Returns when `leader` has lost leadership, and `patience` has passed since.
+async fn deposed(context: &NodeContext, leader: Leader, patience: Duration) {
+    let mut status = context.status.subscribe();
+    // An error means that the node has stopped. The call to the leader then fails, too.
+    let _ = status.wait_for(|now| Leader::of(now) != Some(leader)).await;
+    sleep(patience).await;
+}

@@ -1,0 +1,153 @@
+//! Decides if a batch that was proposed in a term is applied, or never can be.
+//!
+//! A batch is appended only in the term that it was proposed for, and terms never go down in the log. So a
+//! member that applies an entry of a later term without having seen its batch knows that the batch is lost.
+//! It can then propose the batch again, and the commands are applied exactly once. This needs no replicated
+//! table of request IDs.
+//!
+//! ```text
+//!   applied here    … │ 4: a │ 4: b │ 5: blank │ …
+//!   batch b, term 4          Applied
+//!   batch c, term 4                  Lost
+//! ```
+//! A snapshot skips entries, so it ends all open questions without a verdict.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::planted::Bug;
+use crate::proposal::commands::Commands;
+use crate::state_machine::{Committed, Payload};
+
+/// The fate of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// This member has applied it.
+    Applied,
+    /// No member has applied it, and none will.
+    Lost,
+}
+
+/// The batches of this member that wait for a verdict. The batcher's slots limit their number.
+#[derive(Default)]
+pub(crate) struct Verdicts {
+    open: Mutex<Vec<OpenBatch>>,
+}
+
+struct OpenBatch {
+    first_id: Option<u64>,
+    term: u64,
+    verdict: oneshot::Sender<Verdict>,
+}
+
+/// The wait for the verdict on one batch.
+pub(crate) struct Ticket {
+    verdicts: Arc<Verdicts>,
+    verdict: oneshot::Receiver<Verdict>,
+}
+
+impl Verdicts {
+    /// Begins to look for `commands` among the entries of `term`. Call it before they are proposed.
+    pub(crate) fn track(self: &Arc<Self>, commands: &Commands, term: u64) -> Ticket {
+        let (sender, verdict) = oneshot::channel();
+        self.open.lock().push(OpenBatch {
+            first_id: commands.first_id(),
+            term,
+            verdict: sender,
+        });
+        let verdicts = Arc::clone(self);
+        Ticket { verdicts, verdict }
+    }
+
+    /// Gives the verdicts that follow from `entries`, which this member has just applied.
+    pub(crate) fn note_applied(&self, entries: &[Committed]) {
+        let mut open = self.open.lock();
+        for entry in entries {
+            let first_id = match &entry.payload {
+                _ if Bug::OverlookedBatch.is_planted() => None,
+                Payload::Commands(commands) => commands.first_id(),
+                Payload::Blank | Payload::Membership(_) => None,
+            };
+            let is_decided =
+                |batch: &mut OpenBatch| batch.first_id == first_id || batch.term < entry.term;
+            for batch in open.extract_if(.., is_decided) {
+                let verdict = match batch.first_id == first_id {
+                    true => Verdict::Applied,
+                    false => Verdict::Lost,
+                };
+                // The ticket may be gone.
+                let _ = batch.verdict.send(verdict);
+            }
+        }
+    }
+
+    /// Gives up on all batches, because this member has installed a snapshot that may contain them.
+    pub(crate) fn note_snapshot(&self) {
+        if !Bug::OverlookedSnapshot.is_planted() {
+            self.open.lock().clear();
+        }
+    }
+}
+
+impl Ticket {
+    /// Waits for the verdict. Returns `None` if a snapshot came first.
+    pub(crate) async fn verdict(mut self) -> Option<Verdict> {
+        (&mut self.verdict).await.ok()
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.verdict.close();
+        let mut open = self.verdicts.open.lock();
+        open.retain(|batch| !batch.verdict.is_closed());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::proposal::commands::CommandsBuilder;
+
+    fn batch(id: u64) -> Commands {
+        let mut builder = CommandsBuilder::default();
+        builder.push(id, b"command");
+        builder.finish()
+    }
+
+    /// Returns the verdict on batch 7 of term 4 after `entries`, each a term and a batch.
+    fn verdict_after(entries: &[(u64, u64)]) -> Option<Verdict> {
+        let verdicts = Arc::new(Verdicts::default());
+        let ticket = verdicts.track(&batch(7), 4);
+        for (index, (term, id)) in (1..).zip(entries.iter().copied()) {
+            let payload = Payload::Commands(batch(id));
+            verdicts.note_applied(&[Committed {
+                index,
+                term,
+                payload,
+            }]);
+        }
+        let verdict = ticket.verdict().now_or_never().flatten();
+        assert!(verdicts.open.lock().is_empty(), "the ticket is gone");
+        verdict
+    }
+
+    #[test]
+    fn a_batch_is_lost_only_if_a_later_term_comes_first() {
+        assert_eq!(verdict_after(&[(3, 1), (4, 2)]), None);
+        assert_eq!(verdict_after(&[(4, 7), (5, 2)]), Some(Verdict::Applied));
+        assert_eq!(verdict_after(&[(4, 1), (5, 2)]), Some(Verdict::Lost));
+    }
+
+    #[test]
+    fn a_snapshot_leaves_no_verdict() {
+        let verdicts = Arc::new(Verdicts::default());
+        let ticket = verdicts.track(&batch(7), 4);
+        verdicts.note_snapshot();
+        assert_eq!(ticket.verdict().now_or_never(), Some(None));
+    }
+}

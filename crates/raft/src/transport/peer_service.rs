@@ -1,0 +1,430 @@
+//! Answers the requests of other members. The server mounts this service on its peer port.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use futures_util::stream::{BoxStream, FuturesOrdered};
+use futures_util::{Stream, StreamExt, TryStreamExt};
+use kvd_api::call::PeerInfo;
+use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
+use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
+use openraft::raft::AppendEntriesResponse;
+use prost::Message;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::context::NodeContext;
+use crate::election::failover;
+use crate::log_store::{id_in, id_out};
+use crate::proposal::forwarded;
+use crate::snapshot::Receiver;
+use crate::status::Damage;
+use crate::transport::prober;
+use crate::transport::sender_check::Sender;
+use crate::transport::{MESSAGE_BYTES_MAX, codec};
+use crate::watcher;
+
+/// Maximum number of requests of one stream that openraft has and has not answered.
+const UNANSWERED_MAX: usize = 256;
+
+/// Answers the peers of one node.
+pub struct PeerService {
+    context: Arc<NodeContext>,
+    snapshots: Arc<Receiver>,
+}
+
+impl PeerService {
+    pub(crate) fn server(
+        context: Arc<NodeContext>,
+        snapshots: Arc<Receiver>,
+    ) -> PeerServer<PeerService> {
+        PeerServer::new(PeerService { context, snapshots })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
+    }
+}
+
+/// Returns the member ID of a request's sender.
+fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
+    let sender = request.extensions().get::<Sender>();
+    sender
+        .map(|it| it.0)
+        .ok_or_else(|| peer_refused("the sender was not checked"))
+}
+
+/// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
+fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
+    match context
+        .log
+        .doubt()
+        .is_some_and(|doubt| doubt.has_lost_vote())
+    {
+        true => Err(peer_unavailable(
+            "this member has lost its vote, and waits until all voters answer",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// A snapshot that is being received. Counts as failed unless [`Receiving::succeed`] is called.
+struct Receiving {
+    context: Arc<NodeContext>,
+    from: u64,
+    started: Instant,
+    ok: bool,
+}
+
+impl Receiving {
+    fn begin(context: Arc<NodeContext>, from: u64) -> Receiving {
+        context.options.events.snapshot_receiving(from);
+        Receiving {
+            context,
+            from,
+            started: Instant::now(),
+            ok: false,
+        }
+    }
+
+    fn succeed(mut self) {
+        self.ok = true;
+    }
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        let events = &self.context.options.events;
+        events.snapshot_received(self.from, self.started.elapsed(), self.ok);
+    }
+}
+
+fn malformed(error: codec::Malformed) -> Status {
+    peer_malformed(error.to_string())
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    type AppendStream = Replies;
+    type ForwardStream = BoxStream<'static, Result<pb::ForwardReply, Status>>;
+
+    async fn append(
+        &self,
+        request: Request<Streaming<pb::AppendRequest>>,
+    ) -> Result<Response<Replies>, Status> {
+        let from = sender(&request)?;
+        check_vote_is_known(&self.context)?;
+        Ok(Response::new(Replies {
+            context: self.context.clone(),
+            from,
+            requests: Some(request.into_inner()),
+            under_way: FuturesOrdered::new(),
+            carries_entries: false,
+            room: None,
+        }))
+    }
+
+    async fn request_vote(
+        &self,
+        request: Request<pb::VoteRequest>,
+    ) -> Result<Response<pb::VoteReply>, Status> {
+        let from = sender(&request)?;
+        let request = request.into_inner();
+        let (pre_vote, leader_is_gone) = (request.pre_vote, request.leader_is_gone);
+        let request = codec::vote_request_in(request).map_err(malformed)?;
+        // A candidate stores its own vote before it asks others.
+        if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
+            evidence.voted(request.vote.leader_id.term);
+        }
+        let is_doubt_question = request.vote.leader_id.term == 0;
+        let doubt = self.context.log.doubt();
+        let last = request.last_log_id.map(id_out);
+        let may_grant = doubt.is_none_or(|doubt| last >= Some(doubt.bound));
+        if leader_is_gone {
+            let granted = may_grant && failover::grants(&self.context, &request).await;
+            return Ok(Response::new(pb::VoteReply {
+                granted,
+                ..pb::VoteReply::default()
+            }));
+        }
+        let may_grant =
+            may_grant && !(pre_vote && failover::keeps_leader(&self.context, from).await);
+        // A pre-vote changes nothing, and has the same reply.
+        let vote = match pre_vote || !may_grant {
+            true => self.context.raft().pre_vote(request).await,
+            false => self.context.raft().vote(request).await,
+        };
+        let reply = vote.map_err(|error| peer_unavailable(error.to_string()))?;
+        let synced = doubt.and_then(|doubt| doubt.synced);
+        let synced = synced.map(|id| codec::log_id_out(&id_in(id)));
+        let recollection = is_doubt_question.then(|| self.context.log.memberships.get());
+        Ok(Response::new(pb::VoteReply {
+            granted: reply.vote_granted && may_grant,
+            doubt: Some(pb::LogDoubt { synced }),
+            has_lost_memberships: recollection.as_ref().is_some_and(|it| !it.is_whole),
+            memberships: recollection.map(|it| it.memberships.to_message()),
+            ..codec::vote_reply_out(&reply)
+        }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<pb::TransferRequest>,
+    ) -> Result<Response<pb::TransferReply>, Status> {
+        let request = codec::transfer_in(request.into_inner()).map_err(malformed)?;
+        let obstacle = match self.context.log.doubt() {
+            Some(_) => Some("the log of this member may lack entries"),
+            None => self
+                .context
+                .is_stuck()
+                .then_some("the disk of this member stalls"),
+        };
+        if let Some(reason) =
+            obstacle.filter(|_| request.to_node_id() == &self.context.options.member_id)
+        {
+            return Ok(Response::new(pb::TransferReply {
+                accepted: false,
+                reason: reason.to_owned(),
+            }));
+        }
+        let reply = self
+            .context
+            .raft()
+            .handle_transfer_leader(request)
+            .await
+            .map_err(|error| peer_unavailable(error.to_string()))?;
+        let reason = reply.err().map(|error| error.to_string());
+        let reply = pb::TransferReply {
+            accepted: reason.is_none(),
+            reason: reason.unwrap_or_default(),
+        };
+        Ok(Response::new(reply))
+    }
+
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<pb::SnapshotPart>>,
+    ) -> Result<Response<pb::SnapshotReply>, Status> {
+        let from = sender(&request)?;
+        check_vote_is_known(&self.context)?;
+        let receiving = Receiving::begin(self.context.clone(), from);
+        let parts = request.into_inner();
+        let vote = self.snapshots.receive(parts, from, &self.context).await?;
+        receiving.succeed();
+        Ok(Response::new(pb::SnapshotReply {
+            vote: Some(codec::vote_out(&vote)),
+        }))
+    }
+
+    async fn snapshot_offset(
+        &self,
+        request: Request<pb::SnapshotOffsetRequest>,
+    ) -> Result<Response<pb::SnapshotOffsetReply>, Status> {
+        let offset = self.snapshots.offset(request.get_ref().transfer_id);
+        Ok(Response::new(pb::SnapshotOffsetReply { offset }))
+    }
+
+    async fn propose(
+        &self,
+        request: Request<pb::ProposeRequest>,
+    ) -> Result<Response<pb::ProposeReply>, Status> {
+        let from = sender(&request)?;
+        let reply = forwarded::propose(&self.context, from, request.into_inner()).await?;
+        Ok(Response::new(reply))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<pb::ReadIndexRequest>,
+    ) -> Result<Response<pb::ReadIndexReply>, Status> {
+        let from = sender(&request)?;
+        let reply = forwarded::read_index(&self.context, from, request.into_inner()).await;
+        Ok(Response::new(reply))
+    }
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<pb::ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        let (context, from) = (self.context.clone(), sender(&request)?);
+        let replies = request
+            .into_inner()
+            .map_ok(move |request| forwarded::answer(context.clone(), from, request))
+            .try_buffer_unordered(UNANSWERED_MAX);
+        Ok(Response::new(replies.boxed()))
+    }
+
+    async fn probe(
+        &self,
+        request: Request<pb::ProbeRequest>,
+    ) -> Result<Response<pb::ProbeReply>, Status> {
+        let from = sender(&request)?;
+        let sender = request.extensions().get::<PeerInfo>();
+        let address = sender.and_then(|sender| sender.address);
+        let request = request.into_inner();
+        if let Some((peer, address)) = self.context.peer(from).zip(address) {
+            peer.note_caller(address);
+        }
+        self.context.peers.note_process(from, request.process);
+        if !request.lost.is_empty()
+            && let Some(peer) = self.context.peer(from)
+        {
+            let context = self.context.clone();
+            tokio::spawn(prober::report_loss(context, peer, request, address));
+        }
+        let evidence = self.context.peers.evidence(from);
+        Ok(Response::new(pb::ProbeReply {
+            process: self.context.process,
+            evidence: evidence.and_then(|evidence| evidence.message()),
+            checks_terms: true,
+            protocol_level: Some(kvd_api::PROTOCOL_LEVEL),
+            unreachable: self.context.peers.unreachable(),
+            is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
+        }))
+    }
+}
+
+/// A request in progress. A notice ends without a reply.
+type InFlight = Pin<Box<dyn Future<Output = Option<pb::AppendReply>> + Send>>;
+
+/// The replies to an append stream. openraft gets the requests in order as they come. Each is
+/// answered when its entries are on disk.
+pub struct Replies {
+    context: Arc<NodeContext>,
+    from: u64,
+    /// `None` once the peer has ended the stream.
+    requests: Option<Streaming<pb::AppendRequest>>,
+    under_way: FuturesOrdered<InFlight>,
+    /// True once the stream has carried entries. Heartbeats have their own stream and never wait
+    /// for the disk.
+    carries_entries: bool,
+    /// Set while the log's queue is full. No request is taken until it has room. Otherwise a slow
+    /// disk would block openraft, which would then answer no heartbeats.
+    room: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl Replies {
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Result<(), Status> {
+        while self.under_way.len() < UNANSWERED_MAX {
+            if self.carries_entries && self.room.is_none() && !self.context.log.has_room() {
+                let log = self.context.log.clone();
+                self.room = Some(Box::pin(async move { log.wait_for_half_room().await }));
+            }
+            if let Some(room) = &mut self.room {
+                if room.as_mut().poll(cx).is_pending() {
+                    break;
+                }
+                self.room = None;
+            }
+            let Some(requests) = &mut self.requests else {
+                break;
+            };
+            match requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(request)) => {
+                    let request = request?;
+                    self.carries_entries |= !request.entries.is_empty();
+                    let bytes = request.encoded_len() as u64;
+                    self.context.options.events.peer_received(self.from, bytes);
+                    let reply = match request.question {
+                        true => answer(&self.context, &request)?,
+                        false => append(self.context.clone(), request)?,
+                    };
+                    self.under_way.push_back(reply);
+                }
+                Poll::Ready(None) => self.requests = None,
+                Poll::Pending => break,
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Replies {
+    fn drop(&mut self) {
+        failover::note_close(&self.context, self.from);
+    }
+}
+
+/// Answers a leader's question if this member has voted after the leader's term. openraft saves a
+/// vote before it grants one, so the log knows every vote that another leader may have.
+fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight, Status> {
+    use pb::append_reply::Result::{HigherVote, Success};
+    let leader = codec::vote_in(request.vote).map_err(malformed)?;
+    let later = context.log.vote_after(leader.leader_id.term);
+    let reply = pb::AppendReply {
+        sequence: request.sequence,
+        result: Some(later.map_or(Success(true), |vote| HigherVote(codec::vote_out(&vote)))),
+        in_doubt: false,
+    };
+    Ok(Box::pin(std::future::ready(Some(reply))))
+}
+
+/// Hands one request to openraft when it is first polled. The caller polls the requests in the
+/// order in which they came.
+fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
+    let (sequence, wants_reply) = (request.sequence, !request.notice);
+    let is_heartbeat = request.heartbeat;
+    let request = codec::append_in(request).map_err(malformed)?;
+    let ids = request.entries.iter().map(|entry| entry.log_id);
+    let ids = request.prev_log_id.into_iter().chain(ids);
+    // openraft would take the leader's entry for its own, and the members would differ for good.
+    if let Some(fault) = context.log.contradiction(request.vote.leader_id.term, ids) {
+        context.status.send_modify(|status| {
+            status.damage.get_or_insert(Damage::Store);
+            status.fail(fault.clone());
+        });
+        return Err(peer_unavailable(fault));
+    }
+    Ok(Box::pin(async move {
+        // Read first, because the doubt may end while the reply waits.
+        let in_doubt = context.log.doubt().is_some();
+        // Noted before the wait for the disk, because a slow disk here is no silence of the leader.
+        let term = request.vote.leader_id.term;
+        let is_led = term >= context.log.voted_term();
+        let is_first = is_led && context.contact.note();
+        let result = tokio::select! {
+            biased;
+            result = context.raft().append_entries(request) => result,
+            () = pass_slow_sync(&context, term), if is_heartbeat => Ok(AppendEntriesResponse::Success),
+        };
+        if is_first {
+            watcher::refresh(&context);
+        }
+        wants_reply.then(|| pb::AppendReply {
+            in_doubt,
+            ..codec::append_reply_out(sequence, result.map_err(|error| error.to_string()))
+        })
+    }))
+}
+
+/// Returns when a heartbeat of `term` may be answered although entries wait for the disk. openraft would wait
+/// for them, and the leader would lose its lease at each slow sync. Does not return while the disk hangs.
+async fn pass_slow_sync(context: &NodeContext, term: u64) {
+    tokio::time::sleep(context.options.heartbeat).await;
+    let log = &context.log;
+    let has_voted = log.voted_term() == term && !log.vote_pause.is_saving();
+    if !has_voted || log.busy_for() > context.read_timeout() {
+        std::future::pending().await
+    }
+}
+
+impl Stream for Replies {
+    type Item = Result<pb::AppendReply, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        loop {
+            if let Err(status) = this.poll_requests(cx) {
+                this.requests = None;
+                return Poll::Ready(Some(Err(status)));
+            }
+            return match ready!(this.under_way.poll_next_unpin(cx)) {
+                Some(Some(reply)) => Poll::Ready(Some(Ok(reply))),
+                Some(None) => continue,
+                None if this.requests.is_some() => Poll::Pending,
+                None => Poll::Ready(None),
+            };
+        }
+    }
+}

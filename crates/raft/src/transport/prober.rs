@@ -1,0 +1,204 @@
+//! Probes every peer continuously: is it reachable, and does it still count this member among the
+//! members?
+//!
+//! Without probes only a leader talks to all peers. The results are used by
+//!
+//! - the checks before a change of the membership, and the metrics of connections;
+//! - a removed member, which learns of its removal this way, because it does not get the entry that
+//!   removes it;
+//! - a member whose disk is an older copy ([`evidence`](crate::transport::evidence));
+//! - the measurement of the [round trip](crate::transport::round_trip);
+//! - a leader that checks its [quorum](crate::election::quorum).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::kvdpeerpb as pb;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{sleep, timeout};
+
+use crate::context::NodeContext;
+use crate::election::failover;
+use crate::election::quorum::Quorum;
+use crate::limits::Purpose;
+use crate::ticks::ticks;
+use crate::transport::channel::was_refused;
+use crate::transport::client::Peer;
+use crate::transport::codec;
+
+/// Interval between two probes of a peer.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between two probes of a peer that does not answer. It is short to notice the peer's
+/// return early.
+const INTERVAL_LOST: Duration = Duration::from_millis(100);
+
+/// Shortest time limit for an answer. With a longer election timeout, that is the limit.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Time limit for telling a peer why this member must end.
+const FAREWELL: Duration = Duration::from_secs(1);
+
+/// Number of probes that [`reach`] sends. A process that exits closes its sockets one after the other, so a
+/// probe can still get a connection, which then breaks.
+const TRIES: u32 = 5;
+
+/// Pause after the first of those probes. It doubles with each.
+const TRY_PAUSE: Duration = Duration::from_millis(2);
+
+/// The result of [`reach`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reach {
+    Answers,
+    /// No process listens at the peer's address.
+    Refuses,
+    /// The peer is silent, or fails in another way.
+    Unknown,
+}
+
+/// Probes a peer now, for at most `limit`.
+pub(crate) async fn reach(context: &NodeContext, peer: &Peer, limit: Duration) -> Reach {
+    let probing = async {
+        for attempt in 0..TRIES {
+            match peer.probe(context.process).await {
+                Ok(reply) => {
+                    context.peers.note_process(peer.id, reply.process);
+                    return Reach::Answers;
+                }
+                Err(status) if was_refused(&status) => return Reach::Refuses,
+                Err(_) => sleep(TRY_PAUSE * (1 << attempt)).await,
+            }
+        }
+        Reach::Unknown
+    };
+    timeout(limit, probing).await.unwrap_or(Reach::Unknown)
+}
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(context: Arc<NodeContext>) {
+    let mut ticks = ticks(INTERVAL_LOST.min(context.options.heartbeat));
+    let mut probes = tokio::task::JoinSet::new();
+    let mut under_way = BTreeSet::new();
+    let mut quorum = Quorum::default();
+    let mut last_probes: BTreeMap<u64, Instant> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {
+                let peers = peers(&context);
+                quorum.check(&context);
+                context.allow_elections();
+                failover::check_leader(&context);
+                last_probes.retain(|id, _| peers.iter().any(|peer| peer.id == *id));
+                for peer in peers {
+                    let interval = if peer.is_connected() { INTERVAL } else { INTERVAL_LOST };
+                    let is_due = last_probes.get(&peer.id).is_none_or(|at| at.elapsed() >= interval);
+                    if is_due && under_way.insert(peer.id) {
+                        last_probes.insert(peer.id, Instant::now());
+                        probes.spawn(probe(context.clone(), peer));
+                    }
+                }
+            }
+            Some(probed) = probes.join_next() => {
+                // A probe does not panic. If one did, its peer would not be probed again.
+                if let Ok(id) = probed {
+                    under_way.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+/// Returns all other members. Forgets peers that are no longer members.
+fn peers(context: &NodeContext) -> Vec<Arc<Peer>> {
+    let receiver = context.raft().server_metrics();
+    let metrics = receiver.borrow_watched();
+    let membership = metrics.membership_config.membership();
+    // A member in doubt also asks voters that its log does not name.
+    if context.log.doubt().is_none() {
+        context
+            .peers
+            .forget_others(|id| membership.get_node(&id).is_some());
+    }
+    membership
+        .nodes()
+        .filter(|(id, _)| **id != context.options.member_id)
+        .map(|(id, node)| context.peers.get(*id, node))
+        .collect()
+}
+
+async fn probe(context: Arc<NodeContext>, peer: Arc<Peer>) -> u64 {
+    let started = Instant::now();
+    match timeout(
+        context.limits.answer().max(PATIENCE),
+        peer.probe(context.process),
+    )
+    .await
+    {
+        Ok(Ok(_)) if !peer.supports((context.options.protocol_level)()) => peer.connected(false),
+        Ok(Ok(reply)) => {
+            let took = started.elapsed();
+            context.peers.note_process(peer.id, reply.process);
+            check_own_log(&context, &peer, reply.evidence).await;
+            peer.answered();
+            peer.measured(took);
+        }
+        Ok(Err(status)) => {
+            peer.failed(&status);
+            peer.connected(false);
+        }
+        // A slow peer that has answered another request since then is connected.
+        Err(_) if peer.answered_since(started) => peer.events().peer_failed(peer.id),
+        Err(_) => {
+            peer.events().peer_failed(peer.id);
+            peer.connected(false);
+        }
+    }
+    peer.id
+}
+
+/// Compares this member's log with a peer's evidence. If data is missing, this member stops asking
+/// for votes and tells the peer. Its status then has the reason why it must end.
+async fn check_own_log(context: &NodeContext, peer: &Peer, evidence: Option<pb::Evidence>) {
+    let Some(pb::Evidence { term, last }) = evidence else {
+        return;
+    };
+    let Some(lost) = context.log.lost(term, last.map(codec::log_id_in)) else {
+        return;
+    };
+    context.log.vote_pause.extend(2 * FAREWELL);
+    context.allow_elections();
+    let message = pb::ProbeRequest {
+        process: context.process,
+        lost: lost.clone(),
+    };
+    let mut client = peer.client(Purpose::Control);
+    // The peer logs the member's name, too. If the call fails, only this member's log has the
+    // reason.
+    drop(timeout(FAREWELL, client.probe(peer.request(message))).await);
+    context.status.send_if_modified(|status| {
+        let is_news = status.outdated.is_none();
+        status.outdated.get_or_insert(lost);
+        is_news
+    });
+}
+
+/// Logs the `notice` of a process at `sender` that it has lost data of `peer`. If another process answers at
+/// the peer's URLs, the sender is a clone, and the member itself is not affected.
+pub(crate) async fn report_loss(
+    context: Arc<NodeContext>,
+    peer: Arc<Peer>,
+    notice: pb::ProbeRequest,
+    sender: Option<SocketAddr>,
+) {
+    match timeout(
+        context.limits.answer().max(PATIENCE),
+        peer.probe(context.process),
+    )
+    .await
+    {
+        Ok(Ok(reply)) if reply.process != notice.process => peer.has_clone(sender),
+        _ => peer.has_lost(&notice.lost, sender),
+    }
+}

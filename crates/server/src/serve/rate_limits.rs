@@ -1,0 +1,66 @@
+//! Applies the [rate limits](crate::state::rate_limits) to a call that was admitted.
+//!
+//! These calls are free:
+//! - health checks;
+//! - the calls of `kvctl limit` and the login of an administrator, so that a wrong limit can be undone;
+//! - the opening of a stream of watches or renewals. Their services look at each message.
+
+use std::sync::Arc;
+
+use kvd_api::pb::etcdserverpb::AuthenticateRequest;
+use prost::Message;
+
+use super::count::Count;
+use super::head::Head;
+use crate::error::Result;
+use crate::replica::rate_limiter::Bill;
+use crate::services::call::Call;
+use crate::state::auth::{Caller, Rule};
+use crate::state::rate_limits::Sender;
+
+const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
+
+impl Head {
+    /// Waits until a call with this message fits into the rates of its client. Has `count` charge the answer.
+    ///
+    /// Errors: those of [`throttle`](crate::replica::context::MemberContext::throttle).
+    pub(super) async fn throttle(
+        &self,
+        call: &Call,
+        message: &[u8],
+        count: &mut Count,
+    ) -> Result<()> {
+        if is_free(call, message) {
+            return Ok(());
+        }
+        // The name is not proven, so a login must not use up the rate of that user.
+        call.member.check_not_shut_out(|| Sender {
+            user: login_name(call, message),
+            address: None,
+        })?;
+        let (sender, bytes) = (call.sender(), message.len() as u64);
+        let deadline = self.deadline();
+        call.member.throttle(&sender, bytes, deadline).await?;
+        count.bill = Some(Bill::new(&call.member, sender, deadline));
+        Ok(())
+    }
+}
+
+/// Returns the user of a login, or `None` for another call.
+fn login_name(call: &Call, message: &[u8]) -> Option<Arc<str>> {
+    let login = (call.rpc == LOGIN).then(|| AuthenticateRequest::decode(message))?;
+    Some(login.ok()?.name.into())
+}
+
+fn is_free(call: &Call, message: &[u8]) -> bool {
+    match call.rpc {
+        "/kvdpb.Operations/SetRateLimit"
+        | "/kvdpb.Operations/DeleteRateLimit"
+        | "/kvdpb.Operations/ListRateLimits" => true,
+        LOGIN => login_name(call, message).is_some_and(|name| {
+            let user = Caller::lasting(name);
+            call.member.auth.view().admin(Some(&user)).is_ok()
+        }),
+        _ => matches!(call.rule, Rule::Public | Rule::Messages),
+    }
+}

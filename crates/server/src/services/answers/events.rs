@@ -1,0 +1,174 @@
+//! Sends many or large events to a watcher in [pieces](super::long).
+//!
+//! All watchers share the events. A piece is copied from them, and its previous pairs are read, only when the
+//! client has room for it. So a watcher holds one piece, however large the revision is.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use kvd_api::wire::WatchResponse;
+use kvd_mvcc::{Event, Hold, LongRange};
+use prost::Message;
+
+use super::fragments::fragments;
+use super::long::{Answer, Pieces, begin_field, cuts, field_length, read_lent};
+use crate::admission::ClientId;
+use crate::admission::budget::Use;
+use crate::admission::loans::Loan;
+use crate::error::Result;
+use crate::limits;
+use crate::replica::off_thread::in_turn;
+use crate::services::call::Call;
+
+/// Number of the field `events` in a `WatchResponse`.
+const EVENTS: u32 = 11;
+/// Number of the field `prev_kv` in an `Event`.
+const PREV_KV: u32 = 3;
+
+/// Pairs that stay in the store until the watcher has read them.
+struct PreviousPairs {
+    range: LongRange,
+    history: Loan<Vec<Hold>>,
+}
+
+/// The events of one delivery.
+pub(crate) struct LongEvents {
+    events: Arc<[Arc<Event>]>,
+    /// The previous pair of each event, if the watcher wants them.
+    previous: Option<PreviousPairs>,
+    /// The length of each event's field.
+    lengths: Vec<usize>,
+}
+
+impl LongEvents {
+    /// Measures the events, and their previous pairs if `wants_previous`.
+    ///
+    /// Errors: those of [`in_turn`].
+    pub(crate) async fn new(
+        call: &Call,
+        client: ClientId,
+        events: Arc<[Arc<Event>]>,
+        wants_previous: bool,
+    ) -> Result<LongEvents> {
+        let store = call.member.store.clone();
+        let lender = call.lender();
+        let count = events.len();
+        let measure = move || {
+            let previous = wants_previous.then(|| {
+                let mut range = store.previous_pairs(&events);
+                let history = lender.history(range.hold.take().into_iter().collect());
+                PreviousPairs { range, history }
+            });
+            Ok(LongEvents::measure(events, previous))
+        };
+        match count <= limits::INLINE_RANGE_KEYS {
+            true => measure(),
+            false => {
+                in_turn(
+                    client,
+                    count as u64 * limits::LONG_ANSWER_KEY_BYTES,
+                    measure,
+                )
+                .await
+            }
+        }
+    }
+
+    fn measure(events: Arc<[Arc<Event>]>, previous: Option<PreviousPairs>) -> LongEvents {
+        let mut long = LongEvents {
+            events,
+            previous,
+            lengths: Vec::new(),
+        };
+        let places = 0..long.events.len();
+        long.lengths = places.map(|at| field_length(long.content(at))).collect();
+        long
+    }
+
+    /// Returns the size of all events.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.lengths.iter().sum::<usize>() as u64
+    }
+
+    fn previous_length(&self, place: usize) -> usize {
+        (self.previous.as_ref()).map_or(0, |pairs| pairs.range.lengths[place] as usize)
+    }
+
+    fn content(&self, place: usize) -> usize {
+        let event = self.events[place].as_bytes().len();
+        match self.previous_length(place) {
+            0 => event,
+            pair => event + field_length(pair),
+        }
+    }
+
+    /// Returns the responses: one, or fragments below `fragment_limit` bytes. `empty` has their other fields.
+    ///
+    /// Errors: those of [`Pieces::new`].
+    pub(crate) fn responses(
+        self,
+        call: &Call,
+        client: ClientId,
+        empty: &WatchResponse,
+        fragment_limit: usize,
+    ) -> Result<Vec<Answer<WatchResponse>>> {
+        let (long, member) = (Arc::new(self), &call.member);
+        let copies = if call.peer.gateway {
+            limits::JSON_ANSWER_FACTOR
+        } else {
+            1
+        };
+        let respond = |(empty, places): (WatchResponse, Range<usize>)| {
+            let (head, lengths) = (empty.encode_to_vec(), &long.lengths[places.clone()]);
+            let length = head.len() + lengths.iter().sum::<usize>();
+            let cuts = cuts(lengths.iter().copied(), limits::EVENTS_PIECE_BYTES);
+            let (long, budget) = (Arc::clone(&long), Arc::clone(&member.budget));
+            let pieces = stream::iter(cuts).then(move |cut| {
+                let cut = places.start + cut.start..places.start + cut.end;
+                let (long, budget) = (Arc::clone(&long), Arc::clone(&budget));
+                async move {
+                    let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
+                    let share = budget
+                        .wait(client, Use::Events, bytes as u64 * copies)
+                        .await;
+                    let piece = match long.previous {
+                        Some(_) => {
+                            in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await
+                        }
+                        None => long.encode(cut, bytes),
+                    };
+                    Ok(share.attach(piece?))
+                }
+            });
+            let pieces = stream::iter([Ok(Bytes::from(head))]).chain(pieces);
+            Ok(Answer::Long(Pieces::new(length as u64, pieces, None)?))
+        };
+        let parts = fragments(empty, long.lengths.iter().copied(), fragment_limit);
+        parts.into_iter().map(respond).collect()
+    }
+
+    /// Encodes the events at `places`, which have so many `bytes`.
+    fn encode(&self, places: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
+        let (mut piece, mut starts) = (Vec::with_capacity(bytes), Vec::with_capacity(places.len()));
+        for place in places.clone() {
+            begin_field(EVENTS, self.content(place), &mut piece);
+            piece.extend_from_slice(self.events[place].as_bytes());
+            let pair = self.previous_length(place);
+            if pair > 0 {
+                begin_field(PREV_KV, pair, &mut piece);
+            }
+            starts.push(piece.len());
+            piece.resize(piece.len() + pair, 0);
+        }
+        if let Some(previous) = &self.previous {
+            let first = places.start;
+            let read = previous.range.read(places, |place, pair| {
+                piece[starts[place - first]..][..pair.len()].copy_from_slice(pair);
+            });
+            read_lent(&previous.history, read.map_err(Into::into))?;
+        }
+        Ok(piece)
+    }
+}

@@ -1,0 +1,7 @@
+//! Builds and sends answers that may be large.
+
+pub(crate) mod events;
+pub(crate) mod fragments;
+pub(crate) mod layout;
+pub(crate) mod long;
+pub(crate) mod reads;

@@ -1,0 +1,289 @@
+//! etcd's election service. The oldest key of a queue is the leader, and its value is the
+//! proclamation.
+//!
+//! Source: etcd `server/etcdserver/api/v3election/election.go`,
+//! `client/v3/concurrency/election.go`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream;
+use kvd_api::error::{WireError, internal};
+use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_api::pb::mvccpb::{self, KeyValue};
+use kvd_api::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::on_behalf::{OnBehalf, pairs_of};
+use super::queue::{self, QueuedKey};
+use crate::services::call::Call;
+use crate::services::leader_check::{self, LeaderCheck, Replies};
+use crate::state::auth::{Held, View};
+
+/// Answers Campaign.
+pub(crate) async fn campaign(
+    call: Call,
+    request: CampaignRequest,
+) -> Result<CampaignResponse, Status> {
+    let caller = &OnBehalf::new(call);
+    let CampaignRequest { name, lease, value } = request;
+    let lease = caller.session(lease).await?;
+    let (mut waiting, entered) = queue::enter(caller, &name, lease, value.clone(), None).await?;
+    waiting.begin();
+    let place = waiting.place().clone();
+    let has_value = entered.succeeded
+        || pairs_of(&entered, 0)?
+            .pop()
+            .is_some_and(|kv| kv.value == value);
+    if !has_value && let Err(error) = proclaim_in(caller, &place, value).await {
+        waiting.leave().await;
+        return Err(error);
+    }
+    match queue::wait_for_turn(caller, &name, &place).await {
+        Ok(Some(_)) => {
+            waiting.keep();
+        }
+        Ok(None) => {
+            waiting.keep();
+            return Err(WireError::ElectionNotLeader.into());
+        }
+        Err(error) if error.code() == Code::Unavailable => {
+            waiting.leave().await;
+            return Err(error);
+        }
+        // As in etcd, the candidate stays in the queue and may campaign again.
+        Err(error) => {
+            waiting.keep();
+            return Err(error);
+        }
+    }
+    Ok(CampaignResponse {
+        header: entered.header,
+        leader: Some(LeaderKey {
+            name,
+            key: place.key,
+            rev: place.revision,
+            lease,
+        }),
+    })
+}
+
+async fn proclaim_in(
+    caller: &OnBehalf,
+    place: &QueuedKey,
+    value: Bytes,
+) -> Result<Option<ResponseHeader>, Status> {
+    let written = queue::write(caller, place, value).await?;
+    if !written.succeeded {
+        return Err(WireError::ElectionNotLeader.into());
+    }
+    Ok(written.header)
+}
+
+/// Answers Proclaim.
+pub(crate) async fn proclaim(
+    call: Call,
+    request: ProclaimRequest,
+) -> Result<ProclaimResponse, Status> {
+    let caller = &OnBehalf::new(call);
+    let Some(leader) = request.leader else {
+        return Err(WireError::ElectionLeaderMissing.into());
+    };
+    let place = QueuedKey {
+        lease: caller.session(leader.lease).await?,
+        key: leader.key,
+        revision: leader.rev,
+    };
+    let header = proclaim_in(caller, &place, request.value).await?;
+    Ok(ProclaimResponse { header })
+}
+
+/// Answers Resign.
+pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
+    let caller = &OnBehalf::new(call);
+    let Some(leader) = request.leader else {
+        return Err(WireError::ElectionLeaderMissing.into());
+    };
+    let place = QueuedKey {
+        key: leader.key,
+        revision: leader.rev,
+        lease: leader.lease,
+    };
+    let header = queue::leave(caller, &place).await?.header;
+    Ok(ResignResponse { header })
+}
+
+/// Answers Leader.
+pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let caller = &OnBehalf::new(call);
+    let (header, mut pairs) = caller.range(queue::oldest(&request.name)).await?;
+    let Some(kv) = pairs.pop() else {
+        return Err(WireError::ElectionNoLeader.into());
+    };
+    Ok(LeaderResponse {
+        header: Some(header),
+        kv: Some(kv),
+    })
+}
+
+/// Returns every leader of an election and all of its proclamations.
+struct Observation {
+    caller: OnBehalf,
+    held: Held,
+    name: Bytes,
+    /// The watch on the leader's key. `None` until the leader is known.
+    following: Option<WatchStream>,
+    ready: VecDeque<LeaderResponse>,
+}
+
+impl Observation {
+    /// Waits for the next response. An error ends the stream.
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
+        loop {
+            if let Some(response) = self.ready.pop_front() {
+                // The watch does not check permissions.
+                let (prefix, end) = queue::bounds(&self.name);
+                self.held.check(&self.caller.member().auth, &prefix, &end)?;
+                return Ok(response);
+            }
+            let Some(watches) = &self.following else {
+                self.find_leader().await?;
+                continue;
+            };
+            match next_events(&self.caller, watches).await? {
+                Some((revision, events)) => self.follow(revision, &events)?,
+                // The next events are compacted, so the current leader is read again.
+                None => self.following = None,
+            }
+        }
+    }
+
+    /// Reads the leader or waits for one, and starts to watch its key.
+    async fn find_leader(&mut self) -> Result<(), Status> {
+        let (header, mut pairs) = self.caller.range(queue::oldest(&self.name)).await?;
+        let (revision, kv) = match pairs.pop() {
+            Some(kv) => (header.revision, kv),
+            None => match self.first_candidate(header.revision).await? {
+                Some(kv) => (kv.mod_revision, kv),
+                None => return Ok(()),
+            },
+        };
+        self.following = Some(watch(
+            &self.caller,
+            kv.key.clone(),
+            Bytes::new(),
+            revision + 1,
+        )?);
+        self.tell(revision, kv);
+        Ok(())
+    }
+
+    /// Waits for the first candidate after `revision`.
+    async fn first_candidate(&self, revision: i64) -> Result<Option<KeyValue>, Status> {
+        let (prefix, end) = queue::bounds(&self.name);
+        let watches = watch(&self.caller, prefix, end, revision + 1)?;
+        loop {
+            let Some((_, events)) = next_events(&self.caller, &watches).await? else {
+                return Ok(None);
+            };
+            if let Some(put) = events.iter().find(|event| !event.is_delete()) {
+                return pair(put).map(Some);
+            }
+        }
+    }
+
+    fn follow(&mut self, revision: i64, events: &[Arc<Event>]) -> Result<(), Status> {
+        for event in events {
+            if event.is_delete() {
+                self.following = None;
+                break;
+            }
+            self.tell(revision, pair(event)?);
+        }
+        Ok(())
+    }
+
+    fn tell(&mut self, revision: i64, kv: KeyValue) {
+        self.ready.push_back(LeaderResponse {
+            header: Some(self.caller.member().header(revision)),
+            kv: Some(kv),
+        });
+    }
+}
+
+fn watch(
+    caller: &OnBehalf,
+    key: Bytes,
+    range_end: Bytes,
+    start_revision: i64,
+) -> Result<WatchStream, Status> {
+    let mut watches = caller.member().store.watch_stream();
+    let options = WatchOptions {
+        key,
+        range_end,
+        start_revision,
+        ..WatchOptions::default()
+    };
+    let made = watches.watch(options);
+    made.map_err(|error| internal(error.to_string()))?;
+    Ok(watches)
+}
+
+/// Waits for the next events and their revision. Returns `None` if they are compacted.
+async fn next_events(
+    caller: &OnBehalf,
+    watches: &WatchStream,
+) -> Result<Option<(i64, Arc<[Arc<Event>]>)>, Status> {
+    loop {
+        let delivery = tokio::select! {
+            delivery = watches.next() => delivery,
+            () = caller.member().stopped() => None,
+        };
+        match delivery {
+            Some(Delivery::Events {
+                revision, events, ..
+            }) => return Ok(Some((revision, events))),
+            Some(Delivery::Compacted { .. }) => return Ok(None),
+            Some(Delivery::Progress { .. }) => {}
+            None => return Err(WireError::ServerStopped.into()),
+        }
+    }
+}
+
+fn pair(event: &Event) -> Result<KeyValue, Status> {
+    let decoded = mvccpb::Event::decode(event.encoded())
+        .map_err(|error| internal(format!("an event cannot be decoded: {error}")))?;
+    decoded.kv.ok_or_else(|| internal("an event has no pair"))
+}
+
+/// Answers Observe.
+pub(crate) async fn observe(
+    call: Call,
+    request: LeaderRequest,
+) -> Result<Replies<LeaderResponse>, Status> {
+    let leader = LeaderCheck::wanted(&call);
+    let (prefix, end) = queue::bounds(&request.name);
+    let check = |view: &View| view.read(call.caller.as_ref(), &prefix, &end);
+    call.member.authorize(check).await?;
+    let observation = Observation {
+        held: Held::new(&call.member.auth, call.caller.clone())?,
+        caller: OnBehalf::new(call),
+        name: request.name,
+        following: None,
+        ready: VecDeque::new(),
+    };
+    let responses = stream::unfold(Some(observation), |observation| async move {
+        let mut observation = observation?;
+        match observation.next().await {
+            Ok(response) => Some((Ok(response), Some(observation))),
+            Err(error) => Some((Err(error), None)),
+        }
+    });
+    Ok(leader_check::guard(leader, Box::pin(responses)))
+}
