@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use crate::escape::{self, shell_word};
 use crate::pb::etcdserverpb::Member;
 pub use crate::pb::kvdpb::Condition;
 pub use crate::pb::kvdpb::condition::State;
+use kvd_base::escape::{self, shell_word};
 
 /// The answer of a member to all calls while it replaces its store.
 pub const REPAIRING: &str = "this member repairs its damaged store from another member";

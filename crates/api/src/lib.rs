@@ -4,34 +4,23 @@
 //! written by hand, which are sent in their stored encoding. [`error`] has a row for every error
 //! that etcd's clients recognise by its text. [`call`] has the client and the deadline of a call.
 //! [`folders`] divides keys at slashes. [`standing`] has what members say about themselves.
-//! [`urls`] reads the URLs of members. [`secret`] keeps passwords out of messages.
-//! [`directory`] syncs directories. [`health`] has conditions and their remedies.
-//! [`escape`] makes text safe for terminals, logs and shells.
-//! [`go`] parses texts as Go does. [`follow`] has the status of a migration.
+//! [`health`] has conditions and their remedies. [`follow`] has the status of a migration.
 //!
 //! `Debug` of messages prints only the lengths of values, passwords and tokens.
 //!
 //! This crate has no other logic, and every other crate of the workspace may depend on it.
 
-pub mod amounts;
 pub mod call;
 mod debug;
-pub mod directory;
 pub mod error;
-pub mod escape;
 pub mod folders;
 pub mod follow;
-pub mod go;
 pub mod health;
 pub mod pb;
 pub mod quota;
-pub mod secret;
-pub mod settings_file;
 pub mod standing;
-pub mod text_file;
 #[cfg(feature = "server")]
 pub mod unread;
-pub mod urls;
 pub mod wire;
 
 /// The etcd release whose API this crate implements. Status and `/version` report it, because

@@ -1,7 +1,7 @@
 //! Writes the usage of a quota for people and programs.
 
-use crate::go;
 use crate::pb::kvdpb::QuotaUsage;
+use kvd_base::go;
 
 /// An amount that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
-use kvd_api::go::parse_duration;
+use kvd_base::go::parse_duration;
 
 /// Writes a time as `2026-12-24T11:59:00Z`.
 pub fn time(seconds: i64) -> String {

@@ -97,7 +97,7 @@ impl Keyring {
                 path: path.as_ref().display().to_string(),
                 problem,
             };
-            let text = kvd_api::text_file::load(path.as_ref());
+            let text = kvd_base::text_file::load(path.as_ref());
             let text = text.map_err(|error| wrong(error.to_string()))?;
             let advice =
                 "each line needs 64 hexadecimal digits; make one with: openssl rand -hex 32";

@@ -3,7 +3,7 @@
 //! Readline replaces only the end of a word: the part after an open quote, or after a character such as `:`
 //! or `=`. With several suggestions it inserts their common prefix.
 
-use kvd_api::escape::is_literal_in_shells;
+use kvd_base::escape::is_literal_in_shells;
 
 use crate::words::{Syntax, split};
 

@@ -10,7 +10,7 @@
 //! | zsh, fish, elvish | the shell |
 //! | PowerShell | nothing: it gets only suggestions that need no quotes |
 //!
-//! No shell gets a suggestion with a [special character](kvd_api::escape::is_special).
+//! No shell gets a suggestion with a [special character](kvd_base::escape::is_special).
 
 mod bash;
 mod shells;

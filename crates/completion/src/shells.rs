@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use clap::Command;
 use clap_complete::engine::{self, CompletionCandidate};
 use clap_complete::env::Shells;
-use kvd_api::escape::{self, is_literal_in_shells, is_special};
+use kvd_base::escape::{self, is_literal_in_shells, is_special};
 
 use crate::words::{Syntax, split, unquote};
 use crate::{bash, zsh};

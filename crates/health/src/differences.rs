@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kvd_api::escape;
 use kvd_api::pb::kvdpb::Timing;
+use kvd_base::escape;
 
 use crate::{Finding, MemberView};
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use kvd_api::amounts::{counted, size};
 use kvd_api::health::{
     Condition, FREE_SPACE, TIE_REMEDY, member_name, no_space_remedy, replacement,
 };
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
+use kvd_base::amounts::{counted, size};
 
 /// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
 pub const WATCH_LAG: i64 = 10_000;

@@ -6,9 +6,9 @@
 
 use std::net::IpAddr;
 
-use kvd_api::amounts::size;
-use kvd_api::escape::shell_word;
 use kvd_api::pb::kvdpb::RateLimit;
+use kvd_base::amounts::size;
+use kvd_base::escape::shell_word;
 
 use crate::{Finding, Judgement, Load, LoadRow};
 

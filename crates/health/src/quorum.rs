@@ -4,9 +4,9 @@
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
 //! others for a majority.
 
-use kvd_api::escape::shell_word;
 use kvd_api::health::{LACKS_ROOM, NOT_JOINED, REPAIRING, START_MISSING, replacement};
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::escape::shell_word;
 
 use crate::{ClusterView, Finding, MemberView, Presence};
 

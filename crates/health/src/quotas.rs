@@ -1,8 +1,8 @@
 //! Finds quotas that are nearly full.
 
-use kvd_api::escape::shell_word;
 use kvd_api::pb::kvdpb::QuotaUsage;
 use kvd_api::quota::{Level, Resource};
+use kvd_base::escape::shell_word;
 
 use crate::Finding;
 

@@ -5,8 +5,8 @@
 use std::io;
 
 use kvd_api::error::WireError;
-use kvd_api::escape;
 use kvd_api::health::no_space_remedy;
+use kvd_base::escape;
 use kvd_client::{Code, Error};
 
 pub(crate) const SUCCESS: u8 = 0;

@@ -9,8 +9,8 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kvd_api::directory::{NameSync, PART, replace_with};
-use kvd_api::escape::shell_word;
+use kvd_base::directory::{NameSync, PART, replace_with};
+use kvd_base::escape::shell_word;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
@@ -39,7 +39,7 @@ impl Profiles {
 
     fn read(path: &Path) -> Result<Profiles, Failure> {
         let wrong = |why: &str| Failure::error(format!("{}: {why}", path.display()));
-        let text = match kvd_api::text_file::read(path) {
+        let text = match kvd_base::text_file::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Profiles::default()),
             Err(error) => return Err(wrong(&error.to_string())),

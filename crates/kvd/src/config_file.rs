@@ -18,7 +18,7 @@ mod plain;
 use std::io;
 use std::path::Path;
 
-use kvd_api::secret::HIDDEN;
+use kvd_base::secret::HIDDEN;
 use serde_yaml_ng::{Mapping, Value};
 use strsim::levenshtein;
 use tracing::{info, warn};
@@ -68,7 +68,7 @@ pub fn read(path: &Path) -> Result<Assignments> {
 
 /// Reads the file. Refuses one that is too long for a config file.
 fn read_short(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = kvd_api::settings_file::load_at_most(path, BYTES_MAX + 1)?;
+    let bytes = kvd_base::settings_file::load_at_most(path, BYTES_MAX + 1)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io::Error::other("it is longer than 1 MiB"));
     }
@@ -95,7 +95,7 @@ fn check_depth(text: &str) -> io::Result<()> {
 
 /// Decodes a file, and refuses one that is nested too deeply.
 fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let text = kvd_api::text_file::decode(bytes)?;
+    let text = kvd_base::text_file::decode(bytes)?;
     check_depth(&text)?;
     Ok(text)
 }
@@ -357,7 +357,7 @@ fn bad_shape(key: &str, shape: &str, wanted: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use kvd_api::secret::Secret;
+    use kvd_base::secret::Secret;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use kvd_api::secret::hide_credentials_in;
+use kvd_base::secret::hide_credentials_in;
 use thiserror::Error;
 
 /// Exit code for a command line that cannot be read. Go's `flag` package uses the same.

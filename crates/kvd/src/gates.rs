@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvd_api::go::parse_bool;
+use kvd_base::go::parse_bool;
 use strsim::levenshtein;
 
 /// Name, default and stage of each gate.

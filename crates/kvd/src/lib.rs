@@ -50,4 +50,4 @@ pub mod signals;
 pub mod tls;
 pub mod version;
 
-pub use kvd_api::urls;
+pub use kvd_base::urls;

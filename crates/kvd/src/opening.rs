@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 use kvd_server::Server;
 use kvd_server::cluster::root_user;
 use kvd_server::replica::context::MemberContext;

@@ -15,7 +15,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use kvd_api::error::passed_on;
-use kvd_api::settings_file;
+use kvd_base::settings_file;
 use kvd_gateway::Waiting;
 use kvd_server::Config;
 use kvd_server::cluster::damage::repair;

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use kvd_api::go;
+use kvd_base::go;
 use kvd_bbolt::SnapshotStatus;
 use serde_json::json;
 

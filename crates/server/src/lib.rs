@@ -50,7 +50,7 @@ pub mod state;
 mod supervisor;
 mod tasks;
 pub mod telemetry;
-pub use kvd_api::urls;
+pub use kvd_base::urls;
 
 pub use config::Config;
 pub use error::{Error, Result};

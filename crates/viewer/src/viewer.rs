@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use kvd_api::amounts::size;
+use kvd_base::amounts::size;
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::schema::{BUILT_IN, OBJECT, Schema};

@@ -281,7 +281,7 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
         action: format!("use AWS_CA_BUNDLE {path:?}"),
         problem,
     };
-    let pem = kvd_api::text_file::load(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
+    let pem = kvd_base::text_file::load(path.as_ref()).map_err(|error| wrong(error.to_string()))?;
     let certificates =
         Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| wrong(describe(&error)))?;
     if certificates.is_empty() {
@@ -328,7 +328,7 @@ fn describe(error: &object_store::Error) -> String {
     }
     let (before, body) = text.split_once('<').unwrap_or((&text, ""));
     // The URL of an endpoint may have a password, and that of a request a signature.
-    let before = kvd_api::secret::hide_credentials_in(before);
+    let before = kvd_base::secret::hide_credentials_in(before);
     let field = |name: &str| {
         let (_, rest) = body.split_once(&format!("{name}>"))?;
         Some(rest.split_once('<')?.0.to_owned())

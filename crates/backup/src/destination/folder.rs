@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvd_api::directory::{NameSync, replace_with};
+use kvd_base::directory::{NameSync, replace_with};
 
 use crate::destination::objects::{ListedObject, Objects, UNFINISHED};
 use crate::error::{Error, Result};

@@ -134,7 +134,7 @@ fn read(variable: Variables<'_>, name: &str, usual: &str) -> io::Result<String> 
         Some((below, home)) => Path::new(&home).join(below),
         None => PathBuf::from(path),
     };
-    match kvd_api::text_file::read(&path) {
+    match kvd_base::text_file::read(&path) {
         // A service may be unable to enter its home directory.
         Err(_) if named.is_none() && !path.exists() => Ok(String::new()),
         text => text.map_err(|error| {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use kvd_api::folders::prefix_end;
-use kvd_api::go::{parse_bool, parse_duration};
+use kvd_base::go::{parse_bool, parse_duration};
 
 use super::PATH;
 use super::problem::{METHODS, Problem, Result};

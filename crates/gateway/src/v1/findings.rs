@@ -2,12 +2,12 @@
 
 use futures_util::future::join_all;
 use http::request::Parts;
-use kvd_api::escape::shell_word;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
     ListLimitsRequest, Quotas, RateLimits, RelayRequest, Report, ReportRequest,
 };
 use kvd_api::standing::Standing;
+use kvd_base::escape::shell_word;
 use kvd_health::{ClusterView, Load, MemberView, judge};
 use prost::Message;
 use serde_json::{Value, json};

@@ -19,13 +19,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method};
 use kvd_api::error::passed_on;
-use kvd_api::go::parse_duration;
 use kvd_api::pb::etcdserverpb::DefragmentRequest;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, ListLimitsRequest, Quotas, RelayRequest, Report,
     ReportRequest, TakeOverRequest, TakeOverResponse,
 };
+use kvd_base::go::parse_duration;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use kvd_api::go::escape_html;
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Node};
+use kvd_base::go::escape_html;
 use serde::Serialize;
 
 #[derive(Serialize)]

@@ -12,7 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
-use kvd_api::urls;
+use kvd_base::urls;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use tonic::Status;

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use http::Method;
-use kvd_api::go::parse_bool;
 use kvd_api::pb::kvdcommandpb::v2_request::Method as Change;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Request};
+use kvd_base::go::parse_bool;
 
 use super::error::{
     INDEX_NAN, INVALID_FIELD, PREV_VALUE_REQUIRED, REFRESH_TTL_REQUIRED, REFRESH_VALUE, TTL_NAN,

@@ -94,7 +94,7 @@ fn count(text: &str) -> Result<u64, String> {
 
 /// Reads bytes, or a number with a unit.
 fn size(text: &str) -> Result<u64, String> {
-    kvd_api::amounts::parse_size(text).ok_or_else(|| kvd_api::amounts::SIZE_ADVICE.to_owned())
+    kvd_base::amounts::parse_size(text).ok_or_else(|| kvd_base::amounts::SIZE_ADVICE.to_owned())
 }
 
 /// Renames the `--user` that names the limited user of `limit set` or `limit delete`. `sorted` has the names

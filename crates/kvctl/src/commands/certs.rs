@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use kvd_api::escape::shell_word;
+use kvd_base::escape::shell_word;
 use rustls::pki_types::DnsName;
 
 use crate::args::{CertsArgs, CertsCommand, MEMBER_COMMON_NAME};

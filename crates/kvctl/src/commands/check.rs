@@ -68,7 +68,7 @@ pub(crate) async fn perf(globals: &Globals, args: &PerfArgs, to: &mut Streams<'_
         let message = format!(
             "prefix {} has keys. Delete with 'kvctl del --prefix {}' first",
             quote(args.prefix.as_bytes()),
-            kvd_api::escape::shell_word(&args.prefix)
+            kvd_base::escape::shell_word(&args.prefix)
         );
         return Err(Failure::invalid_input(message));
     }

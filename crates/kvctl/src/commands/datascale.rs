@@ -57,7 +57,7 @@ pub(crate) async fn run(globals: &Globals, args: &DatascaleArgs, to: &mut Stream
         let prefix = quote(args.prefix.as_bytes());
         let message = format!(
             "prefix {prefix} has keys. Delete with kvctl del --prefix {} first",
-            kvd_api::escape::shell_word(&args.prefix)
+            kvd_base::escape::shell_word(&args.prefix)
         );
         return Err(Failure::invalid_input(message));
     }

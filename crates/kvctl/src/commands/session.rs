@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvd_api::go::format_duration;
+use kvd_base::go::format_duration;
 use kvd_client::{Client, TlsOptions};
 use serde::de::DeserializeOwned;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvd_api::go::parse_duration;
+use kvd_base::go::parse_duration;
 
 /// Reads a duration. A negative one counts as 0. The error is Go's.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::go::escape_html;
+use kvd_base::go::escape_html;
 
 /// A JSON object under construction. All methods but `raw` leave a zero value out, as `omitempty`
 /// does.

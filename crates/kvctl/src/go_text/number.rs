@@ -1,6 +1,6 @@
 //! Reads integers and booleans as Go's `strconv` does.
 
-use kvd_api::go;
+use kvd_base::go;
 
 /// Reads a signed 64-bit integer. The error is Go's.
 pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {

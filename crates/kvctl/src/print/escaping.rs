@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use kvd_api::escape;
+use kvd_base::escape;
 
 /// A writer of text or JSON that escapes [special characters](escape::is_special). Each write must
 /// hold whole characters, as those of `write!` do.

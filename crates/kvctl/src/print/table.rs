@@ -1,7 +1,7 @@
 //! `table`: boxes. The simple format prints the same rows with commas.
 
-use kvd_api::go;
 use kvd_autopilot::status::Status;
+use kvd_base::go;
 use kvd_client::pb::MemberListResponse;
 
 use super::autopilot;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::Duration;
 
-use kvd_api::go::parse_bool;
+use kvd_base::go::parse_bool;
 
 use super::failure::{Failure, NO_TOPIC, Outcome};
 use super::help;

@@ -1,7 +1,7 @@
 //! `member list`, `add`, `remove`, `update`.
 
 use http::Method;
-use kvd_api::urls::Url;
+use kvd_base::urls::Url;
 use serde::Deserialize;
 
 use super::args::Words;

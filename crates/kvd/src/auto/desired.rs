@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::StatusCode;
-use kvd_api::secret::{Secret, hide_credentials};
+use kvd_base::secret::{Secret, hide_credentials};
 use kvd_raft::{Dialer, PlainDialer};
 use kvd_server::features::autopilot::DesiredSource;
 use serde_json::Value;
@@ -47,7 +47,7 @@ impl DesiredSource for NumberFile {
         Box::pin(async {
             let text = tokio::fs::read(&self.path)
                 .await
-                .and_then(kvd_api::text_file::decode)
+                .and_then(kvd_base::text_file::decode)
                 .map_err(|error| error.to_string())?;
             let number = text.trim();
             number

@@ -143,7 +143,7 @@ impl Disk {
         let folder = self.data_dir.join("autopilot");
         let path = folder.join("disk.json");
         let text = json!({ "nonce": state.nonce, "promise": state.promise }).to_string();
-        kvd_api::directory::replace(&path, 0o666, text.as_bytes())
+        kvd_base::directory::replace(&path, 0o666, text.as_bytes())
             .with_context(|| path.display().to_string())
     }
 }
@@ -188,8 +188,8 @@ fn move_content_aside(path: &Path) -> io::Result<Option<PathBuf>> {
     for name in moved {
         fs::rename(path.join(&name), aside.join(&name))?;
     }
-    kvd_api::directory::sync(&aside)?;
-    kvd_api::directory::sync(path)?;
+    kvd_base::directory::sync(&aside)?;
+    kvd_base::directory::sync(path)?;
     Ok(Some(aside))
 }
 
@@ -202,7 +202,7 @@ fn make_room(aside: &Path) -> io::Result<()> {
 }
 
 fn sync(folder: &Path) -> anyhow::Result<()> {
-    kvd_api::directory::sync(folder).with_context(|| folder.display().to_string())
+    kvd_base::directory::sync(folder).with_context(|| folder.display().to_string())
 }
 
 fn parse(text: &str) -> Option<DiskRecord> {

@@ -55,7 +55,7 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
 async fn read(path: &str, port: u16) -> Result<Vec<(String, u16)>, String> {
     let text = tokio::fs::read(path)
         .await
-        .and_then(kvd_api::text_file::decode)
+        .and_then(kvd_base::text_file::decode)
         .map_err(|error| error.to_string())?;
     let lines = discovery::parse_lines(&text, port)
         .map_err(|line| format!("{line:?} is neither HOST nor HOST:PORT"))?;

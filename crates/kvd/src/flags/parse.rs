@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 use tracing::warn;
 
 use super::table::{Flag, Kind, Status, default_of, find};

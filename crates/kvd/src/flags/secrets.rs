@@ -1,10 +1,10 @@
 //! Keeps the secrets in flags out of logs, pages and errors.
 //!
 //! A flag with a secret has a [secret kind](Kind::is_secret). Its value can be read only as a
-//! [`Secret`](kvd_api::secret::Secret), and is printed only by [`shown`]. Any other flag refuses a URL with
+//! [`Secret`](kvd_base::secret::Secret), and is printed only by [`shown`]. Any other flag refuses a URL with
 //! credentials, so these never reach code that prints addresses.
 
-use kvd_api::secret::{HIDDEN, hide_credentials};
+use kvd_base::secret::{HIDDEN, hide_credentials};
 
 use super::table::{Flag, Kind, find};
 use super::value::Complaint;

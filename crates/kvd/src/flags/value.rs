@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kvd_api::amounts::{SIZE_ADVICE, parse_size};
-use kvd_api::go;
+use kvd_base::amounts::{SIZE_ADVICE, parse_size};
+use kvd_base::go;
 
 use super::table::Kind;
 use crate::gates::FeatureGates;

@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::SystemTime;
 
 use chrono::{DateTime, Local};
-use kvd_api::escape;
+use kvd_base::escape;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 

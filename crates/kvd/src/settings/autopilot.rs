@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_api::secret::{Secret, hide_credentials};
 use kvd_autopilot::discovery::{self, Source};
 use kvd_autopilot::name::ordinal;
 use kvd_autopilot::plan::Cleanup;
+use kvd_base::secret::{Secret, hide_credentials};
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 
 use super::reader::Reader;
 use crate::error::{Result, unusable};

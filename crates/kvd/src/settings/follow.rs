@@ -73,7 +73,7 @@ fn with_tls(read: &Reader<'_>, builder: Builder) -> Result<Builder> {
 /// Reads a TLS file. The client needs the text of a pipe, and of a file that was removed before a repair. It
 /// reads other files for each connection.
 fn load(path: &std::path::Path) -> Result<Vec<u8>> {
-    kvd_api::settings_file::load(path)
+    kvd_base::settings_file::load(path)
         .map_err(|error| unusable(format!("--follow: open {}: {error}", path.display())))
 }
 

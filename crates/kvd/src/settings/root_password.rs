@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 use kvd_server::state::auth::password::BYTES_MAX;
 
 use crate::error::{Result, unusable};
@@ -31,7 +31,7 @@ pub(crate) fn read(environment: &Environment) -> Result<Option<Secret>> {
     };
     let password = if name.ends_with("_FILE") {
         // The error leaves the path out, because it may be the password by mistake.
-        let text = kvd_api::text_file::load(Path::new(value))
+        let text = kvd_base::text_file::load(Path::new(value))
             .map_err(|error| unusable(format!("{name}: cannot read the file: {error}")))?;
         text.trim_end_matches(['\r', '\n']).to_owned()
     } else {

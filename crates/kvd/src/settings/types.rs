@@ -5,7 +5,7 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 use serde::Deserialize;
 
 use super::discovery::Discovery;

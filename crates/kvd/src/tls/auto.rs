@@ -131,13 +131,13 @@ fn generate(
         move |source| Error::Write { path, source }
     };
     create_dir(dir).map_err(writing(dir))?;
-    kvd_api::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
+    kvd_base::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
         .map_err(writing(cert_path))?;
     info!(path = %cert_path.display(), "created cert file");
-    kvd_api::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
+    kvd_base::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
         .map_err(writing(key_path))?;
     info!(path = %key_path.display(), "created key file");
-    kvd_api::directory::sync(dir).map_err(writing(dir))
+    kvd_base::directory::sync(dir).map_err(writing(dir))
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {

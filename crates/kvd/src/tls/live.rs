@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
-use kvd_api::settings_file;
+use kvd_base::settings_file;
 use kvd_server::telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tracing::{error, info, warn};

@@ -94,7 +94,7 @@ fn tell_source(
     for (id, member) in &cluster.members {
         let urls = member.peer_urls.as_deref().unwrap_or_default().join(",");
         let learner = if member.is_learner { ", learner" } else { "" };
-        let name = kvd_api::escape::line(&member.name);
+        let name = kvd_base::escape::line(&member.name);
         writeln!(out, "member: {id:x} {name}={urls}{learner}")?;
     }
     let database = &source.database;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use kvd_api::directory::{NameSync, PART, replace_with};
+use kvd_base::directory::{NameSync, PART, replace_with};
 use kvd_mvcc::Access;
 use kvd_raft::wal;
 use kvd_server::datadir::identity;

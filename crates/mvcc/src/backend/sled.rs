@@ -128,7 +128,7 @@ impl Sled {
             return Ok(());
         };
         fs::File::create_new(dir.join(format!("log_{:016x}", snapshot + 1)))?.sync_all()?;
-        kvd_api::directory::sync(&dir)
+        kvd_base::directory::sync(&dir)
     }
 
     fn open_handles(&self) -> Result<Handles> {

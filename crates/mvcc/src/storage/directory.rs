@@ -351,7 +351,7 @@ impl Directory {
     /// Replaces a small file by a new, synced one.
     fn replace(&self, name: &str, content: &str) -> Result<()> {
         let path = self.path(name);
-        kvd_api::directory::replace(&path, 0o666, content.as_bytes()).map_err(io_at(&path))
+        kvd_base::directory::replace(&path, 0o666, content.as_bytes()).map_err(io_at(&path))
     }
 
     fn damaged(&self, name: &str, problem: &str) -> Error {
@@ -484,7 +484,7 @@ pub(crate) fn remove_file(path: &Path) -> Result<bool> {
 }
 
 pub(crate) fn sync_dir(path: &Path) -> Result<()> {
-    kvd_api::directory::sync(path).map_err(io_at(path))
+    kvd_base::directory::sync(path).map_err(io_at(path))
 }
 
 pub(crate) fn io_at(path: &Path) -> impl FnOnce(io::Error) -> Error {

@@ -70,7 +70,7 @@ impl Disk for RealDisk {
         if self.skips_syncs {
             return Ok(());
         }
-        kvd_api::directory::sync(dir)
+        kvd_base::directory::sync(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

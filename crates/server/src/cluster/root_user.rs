@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use kvd_api::pb::kvdcommandpb::command::Request;
-use kvd_api::secret::Secret;
+use kvd_base::secret::Secret;
 
 use crate::admission::ClientId;
 use crate::error::{Error, Result};

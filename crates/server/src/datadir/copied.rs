@@ -7,8 +7,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_api::escape::shell_word;
 use kvd_backup::{Catalog, Location, Repository};
+use kvd_base::escape::shell_word;
 use kvd_mvcc::Store;
 
 use super::damage::Checks;

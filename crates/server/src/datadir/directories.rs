@@ -150,7 +150,7 @@ fn sync_above(dir: &Path) -> io::Result<()> {
             break;
         }
         match File::open(above) {
-            Ok(_) => kvd_api::directory::sync(above)?,
+            Ok(_) => kvd_base::directory::sync(above)?,
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
             Err(error) => return Err(error),
         }

@@ -21,9 +21,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kvd_api::escape::shell_word;
 use kvd_api::pb::etcdserverpb::Member as MemberRecord;
 use kvd_autopilot::bootstrap::Founder;
+use kvd_base::escape::shell_word;
 use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
@@ -410,7 +410,7 @@ pub(crate) fn write(path: &Path, identity: &Identity) -> Result<()> {
 
 /// Replaces a file of the member. It is durable on return.
 pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
-    kvd_api::directory::replace(path, 0o666, bytes).map_err(|source| Error::Io {
+    kvd_base::directory::replace(path, 0o666, bytes).map_err(|source| Error::Io {
         path: path.to_owned(),
         source,
     })
@@ -421,7 +421,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<()> {
     let Some(parent) = path.parent() else {
         return Ok(());
     };
-    let synced = kvd_api::directory::sync(parent);
+    let synced = kvd_base::directory::sync(parent);
     synced.map_err(|source| Error::Io {
         path: parent.to_owned(),
         source,

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use kvd_api::escape::shell_word;
+use kvd_base::escape::shell_word;
 
 use crate::config::Config;
 

@@ -6,9 +6,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use kvd_api::amounts::{counted, size};
 use kvd_api::health::{Condition, check_remedy};
 use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_base::amounts::{counted, size};
 use kvd_health::{Figures, WATCH_LAG};
 use parking_lot::RwLock;
 

@@ -341,7 +341,7 @@ fn write(file: &Path, text: &str, mode: u32) -> Outcome {
             .set_permissions(Permissions::from_mode(mode))?;
         new.as_file().sync_all()?;
         new.persist(file)?;
-        kvd_api::directory::sync(dir)
+        kvd_base::directory::sync(dir)
     };
     replace().map_err(failed(file))
 }

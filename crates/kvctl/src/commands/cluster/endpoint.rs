@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use kvd_api::error::WireError;
-use kvd_api::go::format_duration;
+use kvd_base::go::format_duration;
 use kvd_client::pb::{AlarmType, MemberListResponse};
 use kvd_client::{Client, Error, GetOptions};
 use tokio::task::JoinSet;

@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 use std::time::Instant;
 
-use kvd_api::go::format_duration;
+use kvd_base::go::format_duration;
 use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::targets;

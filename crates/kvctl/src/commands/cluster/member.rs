@@ -76,7 +76,7 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     let cluster = initial_cluster(&answer.members, added, name);
     // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
     let quoted = |text: &str| match text.contains(['$', '`', '!']) {
-        true => kvd_api::escape::shell_word(text),
+        true => kvd_base::escape::shell_word(text),
         false => quote(text.as_bytes()),
     };
     writeln!(to.out)?;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
-use kvd_api::escape;
 use kvd_api::follow::{Status, millis};
 use kvd_api::health::{Condition, State};
+use kvd_base::escape;
 use kvd_client::{Client, Code, Error, Subject};
 use serde_json::{Value, json};
 
@@ -126,7 +126,7 @@ async fn show_wait<T>(
 /// Returns the reason for which a request still waits, or `None` if the status does not tell one.
 fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
     let (wanted, quiet) = (millis(quiet_for), status.quiet_ms.unwrap_or(u64::MAX));
-    let wanted_text = kvd_api::go::format_duration(quiet_for);
+    let wanted_text = kvd_base::go::format_duration(quiet_for);
     let left = wanted.saturating_sub(quiet).div_ceil(1000);
     match &status.last_direct_write {
         _ if wanted == 0 || status.phase != "following" => None,

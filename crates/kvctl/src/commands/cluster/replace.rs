@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use kvd_api::escape::shell_word;
+use kvd_base::escape::shell_word;
 use kvd_client::pb::{AlarmType, Member};
 use kvd_client::{Client, Error, WireError};
 use kvd_health::initial_cluster;

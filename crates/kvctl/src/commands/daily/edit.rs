@@ -3,7 +3,7 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use kvd_api::escape::shell_word;
+use kvd_base::escape::shell_word;
 use kvd_client::{Compare, GetOptions, Op, PutOptions, Txn};
 use tempfile::NamedTempFile;
 

@@ -1,7 +1,7 @@
 //! limit set, limit list, limit delete.
 
-use kvd_api::escape::shell_word;
-use kvd_api::go;
+use kvd_base::escape::shell_word;
+use kvd_base::go;
 use kvd_client::{Client, Code, RateLimit};
 use kvd_health::operator_caveat;
 use serde_json::json;

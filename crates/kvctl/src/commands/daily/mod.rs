@@ -27,8 +27,8 @@ use std::io::{BufRead as _, IsTerminal as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-pub(crate) use kvd_api::amounts::{counted, size};
-use kvd_api::escape::is_special;
+pub(crate) use kvd_base::amounts::{counted, size};
+use kvd_base::escape::is_special;
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 

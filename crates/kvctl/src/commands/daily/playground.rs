@@ -148,7 +148,7 @@ pub(crate) async fn playground(args: &PlaygroundArgs, to: &mut Streams<'_>) -> O
     )?;
     writeln!(to.out, "export KVCTL_ENDPOINTS={}", clients.join(","))?;
     if let Some(authorities) = authorities {
-        let file = kvd_api::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
+        let file = kvd_base::escape::shell_word(authorities.as_os_str().as_encoded_bytes());
         writeln!(to.out, "export KVCTL_CACERT={file}")?;
     }
     notify(to, &format!("\n{}.", members.processes()))?;

@@ -11,7 +11,7 @@ use std::io::{self, BufRead, Cursor, Read};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use kvd_api::escape::is_special;
+use kvd_base::escape::is_special;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
@@ -88,7 +88,7 @@ impl Records {
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
             input.read_to_end(&mut bytes)?;
-            input = Box::new(Cursor::new(kvd_api::text_file::decode(bytes)?));
+            input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
         Ok(Records {
             input: Lines {

@@ -74,7 +74,7 @@ fn prettify(answer: &mut RangeResponse, viewer: &Viewer) -> Outcome {
         .map_err(|error| Failure::error(error.to_string()))?;
     for (encoded, mut kv) in answer.kvs.iter_mut().zip(pairs) {
         if let Some(yaml) = viewer.yaml(&kv.value) {
-            kv.value = kvd_api::escape::json(yaml.trim_end()).into_owned().into();
+            kv.value = kvd_base::escape::json(yaml.trim_end()).into_owned().into();
             *encoded = kv.encode_to_vec().into();
         }
     }

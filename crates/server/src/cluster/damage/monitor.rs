@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use kvd_api::amounts::counted;
 use kvd_api::health::{Condition, TIE_REMEDY};
+use kvd_base::amounts::counted;
 use parking_lot::Mutex;
 
 use super::compare::DigestVerdict;

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvd_api::amounts::{counted, size};
 use kvd_api::health::{LACKS_ROOM, REPAIRING};
 use kvd_api::pb::kvdpeerpb::FetchStoreRequest;
+use kvd_base::amounts::{counted, size};
 use kvd_mvcc::{Position, Recheck, Replacement, RevKey, Summary};
 use kvd_raft::wal;
 use parking_lot::Mutex;

@@ -1,9 +1,9 @@
 //! Notices a cluster that has started empty beside the backup of another one. After the loss of all volumes
 //! that is a mistake, and clients would silently see no keys.
 
-use kvd_api::escape::shell_word;
 use kvd_api::health::Condition;
 use kvd_backup::Catalog;
+use kvd_base::escape::shell_word;
 use kvd_mvcc::Table;
 
 use super::feature::{Backup, Settings};

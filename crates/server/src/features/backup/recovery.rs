@@ -94,11 +94,11 @@ impl Recovery {
                 fs::rename(file.path(), &moved).map_err(io_at(&moved))?;
             }
             remove(&staged_wal)?;
-            kvd_api::directory::sync(&wal_dir).map_err(io_at(&wal_dir))?;
+            kvd_base::directory::sync(&wal_dir).map_err(io_at(&wal_dir))?;
         }
         fs::rename(staging.join("member"), &member_dir).map_err(io_at(&member_dir))?;
         remove(&staging)?;
-        kvd_api::directory::sync(&config.data_dir).map_err(io_at(&config.data_dir))
+        kvd_base::directory::sync(&config.data_dir).map_err(io_at(&config.data_dir))
     }
 
     /// Chooses and reads as the restore of a whole cluster does, but writes nothing. Blocks.

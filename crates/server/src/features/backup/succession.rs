@@ -11,8 +11,8 @@ use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
-use kvd_api::escape::shell_word;
 use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
+use kvd_base::escape::shell_word;
 use kvd_mvcc::Table;
 
 use crate::error::{Error, Result};

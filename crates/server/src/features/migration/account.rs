@@ -8,8 +8,8 @@ use std::io;
 use std::path::PathBuf;
 
 use kvd_api::pb::kvdcommandpb::command::Request;
-use kvd_api::secret::Secret;
-use kvd_api::{settings_file, text_file};
+use kvd_base::secret::Secret;
+use kvd_base::{settings_file, text_file};
 use kvd_client::{Builder, Client, WireError};
 use parking_lot::Mutex;
 

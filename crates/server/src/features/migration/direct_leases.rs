@@ -9,10 +9,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvd_api::escape;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_api::standing::Standing;
+use kvd_base::escape;
 use kvd_client::Client;
 use tokio::time::{Instant, sleep};
 

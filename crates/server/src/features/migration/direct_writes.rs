@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_api::escape;
 use kvd_api::follow::{DirectWrite, millis};
 use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::standing::Standing;
+use kvd_base::escape;
 use kvd_mvcc::{RangeOptions, Store};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};

@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
-use kvd_api::escape;
 use kvd_api::follow::millis;
 use kvd_api::health::Condition;
 use kvd_api::pb::etcdserverpb::TxnRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdpeerpb::StandingReply;
+use kvd_base::escape;
 use kvd_mvcc::Store;
 use tokio::time::timeout;
 
@@ -139,7 +139,7 @@ impl Migration {
         let endpoints = source
             .client
             .endpoints()
-            .map(kvd_api::secret::hide_credentials_in);
+            .map(kvd_base::secret::hide_credentials_in);
         let endpoints = escape::shell_word(Vec::from_iter(endpoints).join(","));
         Some(Condition::bad(
             CONDITION,

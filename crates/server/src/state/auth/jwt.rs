@@ -146,7 +146,7 @@ pub(super) fn has_expired(token: &str) -> bool {
 }
 
 fn read(path: &Path) -> Result<KeyFile> {
-    let content = kvd_api::settings_file::load(path).map_err(|source| Error::Io {
+    let content = kvd_base::settings_file::load(path).map_err(|source| Error::Io {
         path: path.to_owned(),
         source,
     })?;

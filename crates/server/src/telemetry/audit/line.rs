@@ -47,7 +47,7 @@ impl Line<'_> {
     /// Returns the line as JSON, with a newline.
     pub(super) fn encode(&self) -> String {
         let json = serde_json::to_string(self).expect("texts and numbers are JSON");
-        kvd_api::escape::json(&json).into_owned() + "\n"
+        kvd_base::escape::json(&json).into_owned() + "\n"
     }
 }
 

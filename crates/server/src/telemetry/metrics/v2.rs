@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use kvd_api::go::format_duration;
 use kvd_api::pb::kvdcommandpb::V2Request;
 use kvd_api::pb::kvdcommandpb::v2_request::Method;
+use kvd_base::go::format_duration;
 use kvd_raft::{Role, Status};
 use parking_lot::Mutex;
 use serde_json::json;

@@ -12,8 +12,8 @@
 
 use std::collections::BTreeSet;
 
-use kvd_api::escape::{self, shell_word};
 use kvd_api::health::START_MISSING;
+use kvd_base::escape::{self, shell_word};
 use kvd_client::pb::StatusResponse;
 use kvd_client::{Client, Subject};
 

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use http::StatusCode;
-use kvd_api::escape;
 use kvd_api::health::{REPAIRING, START_MISSING};
+use kvd_base::escape;
 use kvd_client::Client;
 use kvd_health::{Finding, repair_remedy};
 

@@ -360,7 +360,7 @@ fn write_change(change: &Change, viewer: Option<&Viewer>, to: &mut Streams<'_>) 
 
 pub(crate) fn write_indented(text: &str, to: &mut Streams<'_>) -> Outcome {
     for line in text.lines() {
-        writeln!(to.out, "  {}", kvd_api::escape::json(line))?;
+        writeln!(to.out, "  {}", kvd_base::escape::json(line))?;
     }
     Ok(())
 }
@@ -429,7 +429,7 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
     for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {
         for change in hunk.iter_changes() {
             let line = change.value().trim_end_matches('\n');
-            let line = format!("{}{}", change.tag(), kvd_api::escape::json(line));
+            let line = format!("{}{}", change.tag(), kvd_base::escape::json(line));
             let sign = line.chars().next().unwrap_or(' ');
             writeln!(to.out, "  {}", coloured(sign, &line))?;
         }
