@@ -230,9 +230,10 @@ impl Run {
         };
         for one in &majority[..crashing] {
             let machine = &mut self.cluster.machines[*one];
-            match self.random.random() {
-                true => machine.kill(&self.cluster.world)?,
-                false => machine.cut_power(&self.cluster.world, self.random.random())?,
+            if self.random.random() {
+                machine.kill(&self.cluster.world)?
+            } else {
+                machine.cut_power(&self.cluster.world, self.random.random())?
             }
         }
         if !is_running {

@@ -37,9 +37,10 @@ struct Run {
 /// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
     let (net, card) = (Net::new(random.random()), Card::start()?);
-    let members = match random.random_ratio(1, FIVE_MEMBERS) {
-        true => 5,
-        false => 3,
+    let members = if random.random_ratio(1, FIVE_MEMBERS) {
+        5
+    } else {
+        3
     };
     let mut run = Run {
         cluster: Cluster::start(&net, 1..=members, Vec::new())?,

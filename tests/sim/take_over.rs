@@ -138,9 +138,10 @@ impl Run {
         let ways = pairs.enumerate().map(|(index, (old, new))| {
             let moved = Arc::clone(&moved);
             clients::way(&self.net, &self.card, move || {
-                match index < moved.load(Ordering::Acquire) {
-                    true => new,
-                    false => old,
+                if index < moved.load(Ordering::Acquire) {
+                    new
+                } else {
+                    old
                 }
             })
         });

@@ -98,9 +98,10 @@ fn search(history: &[(Operation, Alike)]) -> Result<(), String> {
         let operation = events.operation[event];
         if events.is_call[event] {
             let (what, alike) = &history[operation];
-            let next = match queues.is_next(*alike, operation) {
-                true => step(state, what),
-                false => None,
+            let next = if queues.is_next(*alike, operation) {
+                step(state, what)
+            } else {
+                None
             };
             let fresh = next.is_some_and(|next| {
                 explained[operation / 64] |= 1 << (operation % 64);
@@ -428,9 +429,10 @@ mod tests {
                             )
                         }
                     };
-                    match random.random_bool(0.4) {
-                        true => operation(input, Output::Unknown, call, u64::MAX),
-                        false => operation(input, output, call, call + random.random_range(1..20)),
+                    if random.random_bool(0.4) {
+                        operation(input, Output::Unknown, call, u64::MAX)
+                    } else {
+                        operation(input, output, call, call + random.random_range(1..20))
                     }
                 })
                 .collect();

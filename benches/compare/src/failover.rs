@@ -94,9 +94,10 @@ async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
     for (url, process) in cluster.urls().into_iter().zip(cluster.process_ids()) {
         let client = Client::builder([url]).request_timeout(PATIENCE).build()?;
         let status = client.any_status().await?;
-        match status.header.context("a header")?.member_id == status.leader {
-            true => leader = Pid::from_raw(i32::try_from(process)?),
-            false => followers.push(client),
+        if status.header.context("a header")?.member_id == status.leader {
+            leader = Pid::from_raw(i32::try_from(process)?);
+        } else {
+            followers.push(client)
         }
     }
     Ok((leader.context("a leader")?, followers))

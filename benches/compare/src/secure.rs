@@ -119,9 +119,10 @@ impl Setup {
                 "jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1h"
             ));
         }
-        let identities = match security.tls() {
-            true => Some(certificates(security, folder, &mut flags)?),
-            false => None,
+        let identities = if security.tls() {
+            Some(certificates(security, folder, &mut flags)?)
+        } else {
+            None
         };
         Ok(Setup {
             security,
@@ -138,10 +139,7 @@ impl Setup {
 
     /// `http` or `https`.
     pub fn scheme(&self) -> &'static str {
-        match self.security.tls() {
-            true => "https",
-            false => "http",
-        }
+        if self.security.tls() { "https" } else { "http" }
     }
 
     /// Connects the load to `address`.
@@ -163,9 +161,10 @@ impl Setup {
         let identity = self.identities.as_ref().map(|(_, root)| root);
         let mut auth = AuthClient::new(channel(identity, address).await?);
         for name in ["root", USER] {
-            let password = match self.security.has_passwords() {
-                true => PASSWORD,
-                false => "",
+            let password = if self.security.has_passwords() {
+                PASSWORD
+            } else {
+                ""
             };
             let user = AuthUserAddRequest {
                 name: name.to_owned(),

@@ -286,10 +286,11 @@ pub fn peer_malformed(text: impl Into<String>) -> Status {
 /// The answer to a message that is no valid protobuf.
 pub fn undecodable(error: &prost::DecodeError) -> Status {
     let text = error.to_string();
-    match text.ends_with("recursion limit reached") {
+    if text.ends_with("recursion limit reached") {
         // Only transactions can be nested.
-        true => WireError::TxnTooDeep.into(),
-        false => Status::internal(text),
+        WireError::TxnTooDeep.into()
+    } else {
+        Status::internal(text)
     }
 }
 

@@ -132,8 +132,9 @@ pub fn replacement(member: &Member) -> String {
 
 /// Returns the command that replaces a member, in backquotes.
 pub fn replace_command(name: &str, id: u64) -> String {
-    match name.is_empty() || name.starts_with('-') {
-        true => format!("`kvctl member replace {id:x}`"),
-        false => format!("`kvctl member replace {}`", shell_word(name)),
+    if name.is_empty() || name.starts_with('-') {
+        format!("`kvctl member replace {id:x}`")
+    } else {
+        format!("`kvctl member replace {}`", shell_word(name))
     }
 }

@@ -378,9 +378,10 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
         if let Some(promise) = promised.filter(|promise| promise.has(&this.founder.name)) {
             let names = promise.founders.iter().map(|f| f.name.clone());
             let (there, gone): (Vec<_>, Vec<_>) = names.partition(|name| has_answered(name));
-            return match gone.is_empty() {
-                true => Ok(there),
-                false => Err(missing(gone)),
+            return if gone.is_empty() {
+                Ok(there)
+            } else {
+                Err(missing(gone))
             };
         }
         names.truncate(expect);
@@ -408,14 +409,13 @@ fn universe(this: &ThisMember, expect: u32, others: &[&PeerIdentity]) -> Result<
         .filter(|name| !has_answered(name))
         .cloned()
         .collect();
-    match gone.is_empty() {
+    if gone.is_empty() {
         // Ascending as texts, in the order of the founders.
-        true => {
-            let mut names = names;
-            names.sort();
-            Ok(names)
-        }
-        false => Err(missing(gone)),
+        let mut names = names;
+        names.sort();
+        Ok(names)
+    } else {
+        Err(missing(gone))
     }
 }
 
@@ -447,14 +447,15 @@ fn kept(this: &ThisMember, founders: &[Founder]) -> Result<(), String> {
         .map(|founder| founder.name.as_str())
         .filter(|name| !has(name))
         .collect();
-    match lacks.is_empty() {
-        true => Ok(()),
-        false => Err(format!(
+    if lacks.is_empty() {
+        Ok(())
+    } else {
+        Err(format!(
             "this disk has promised to begin with {}, and they may have begun: it cannot begin \
              without {}; start them, or if that cluster was never used remove this data directory",
             old.names(),
             lacks.join(", ")
-        )),
+        ))
     }
 }
 

@@ -488,9 +488,10 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     }
     let voters = voters(view);
     let healthy = voters.iter().filter(|voter| voter.answers()).count();
-    match healthy >= quorum(voters.len()) {
-        true => Admission::Add,
-        false => Admission::Wait(format!("{healthy} of {} voters answer", voters.len())),
+    if healthy >= quorum(voters.len()) {
+        Admission::Add
+    } else {
+        Admission::Wait(format!("{healthy} of {} voters answer", voters.len()))
     }
 }
 

@@ -45,18 +45,20 @@ impl Location {
         }
         let host = rest.split('/').next().unwrap_or_default();
         if scheme == "file" {
-            return match rest.starts_with('/') {
-                true => Ok(location),
-                false => Err(wrong(url, "the folder must be an absolute path")),
+            return if rest.starts_with('/') {
+                Ok(location)
+            } else {
+                Err(wrong(url, "the folder must be an absolute path"))
             };
         }
         if rest.contains(['?', '#', '@']) {
             let problem = "credentials and options come from the environment, not from the URL";
             return Err(wrong(&format!("{scheme}://…"), problem));
         }
-        match host.is_empty() {
-            true => Err(wrong(url, "it names no bucket")),
-            false => Ok(location),
+        if host.is_empty() {
+            Err(wrong(url, "it names no bucket"))
+        } else {
+            Ok(location)
         }
     }
 

@@ -23,9 +23,10 @@ pub struct StoredSegment {
 impl StoredSegment {
     /// The time of its last revision, in seconds since 1970, or a later one if the clock was ahead.
     pub(crate) fn seconds(&self) -> i64 {
-        match self.segment.seconds > self.written + CLOCKS_DIFFER {
-            true => self.written,
-            false => self.segment.seconds,
+        if self.segment.seconds > self.written + CLOCKS_DIFFER {
+            self.written
+        } else {
+            self.segment.seconds
         }
     }
 

@@ -53,9 +53,10 @@ fn replace(
     }
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        match is_replaced(character) {
-            true => write(character, &mut escaped),
-            false => escaped.push(character),
+        if is_replaced(character) {
+            write(character, &mut escaped)
+        } else {
+            escaped.push(character)
         }
     }
     Cow::Owned(escaped)

@@ -179,9 +179,10 @@ impl Check<'_> {
             match child {
                 Some(child) if self.reached.has(child) => self.problem(child, "used twice"),
                 Some(child) => {
-                    let next = match index + 1 < count {
-                        true => Some(page.branch(index + 1)?.0),
-                        false => to.clone(),
+                    let next = if index + 1 < count {
+                        Some(page.branch(index + 1)?.0)
+                    } else {
+                        to.clone()
                     };
                     let child = Page::read(self.reader, child)?;
                     self.tree(child, Some(key.clone()), next, depth + 1);

@@ -95,9 +95,10 @@ impl SnapshotFile {
         let mut expected = [0; HASH_BYTES];
         reader.read_exact(&mut expected).map_err(at)?;
         let actual = hasher.finalize();
-        match actual[..] == expected {
-            true => Ok(()),
-            false => Err(Error::hash(&expected, &actual)),
+        if actual[..] == expected {
+            Ok(())
+        } else {
+            Err(Error::hash(&expected, &actual))
         }
     }
 

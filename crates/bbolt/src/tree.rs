@@ -68,9 +68,10 @@ impl Node {
     }
 
     fn cost(&self, entry: &Entry) -> usize {
-        let element = match self.is_leaf {
-            true => LEAF_ELEMENT,
-            false => BRANCH_ELEMENT,
+        let element = if self.is_leaf {
+            LEAF_ELEMENT
+        } else {
+            BRANCH_ELEMENT
         };
         element + entry.key.len() + entry.value_bytes
     }
@@ -88,10 +89,7 @@ impl Node {
 
     /// Returns true if `entry` must go to the next page.
     fn is_full_for(&self, entry: &Entry) -> bool {
-        let least = match self.is_leaf {
-            true => 1,
-            false => BRANCH_CHILDREN_MIN,
-        };
+        let least = if self.is_leaf { 1 } else { BRANCH_CHILDREN_MIN };
         let fits = self.bytes + self.cost(entry) <= PAGE_BYTES;
         self.entries.len() >= ENTRIES_MAX || (!fits && self.entries.len() >= least)
     }

@@ -121,11 +121,12 @@ impl Writer {
     ///
     /// Errors: [`Error::Invalid`] if the pairs do not have the planned layout. The database is then useless.
     pub fn finish(mut self) -> Result<Vec<u8>> {
-        match self.buckets.finish()? == self.layout {
-            true => Ok(self.take_pages()),
-            false => Err(Error::Invalid(
+        if self.buckets.finish()? == self.layout {
+            Ok(self.take_pages())
+        } else {
+            Err(Error::Invalid(
                 "the content has changed while the database was written".to_owned(),
-            )),
+            ))
         }
     }
 }

@@ -48,9 +48,10 @@ pub async fn srv_records(name: &str) -> std::result::Result<Vec<(String, u16)>, 
         .map_err(|err| format!("the system's resolver is not usable: {err}"))?;
     let answer = resolver.srv_lookup(name).await.map_err(|err| {
         let name = name.trim_end_matches('.');
-        match err.is_no_records_found() {
-            true => format!("lookup {name}: no such host"),
-            false => format!("lookup {name}: {err}"),
+        if err.is_no_records_found() {
+            format!("lookup {name}: no such host")
+        } else {
+            format!("lookup {name}: {err}")
         }
     })?;
     let mut records: Vec<_> = answer

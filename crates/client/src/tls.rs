@@ -143,9 +143,10 @@ impl TlsOptions {
     /// Errors: [`Error::Tls`].
     pub(crate) fn config(&self, protocol: &[u8]) -> Result<ClientConfig> {
         let provider = provider::shared();
-        let trust = match self.skips_verification {
-            true => ServerTrust::anyone(&provider),
-            false => self.trust(&provider)?,
+        let trust = if self.skips_verification {
+            ServerTrust::anyone(&provider)
+        } else {
+            self.trust(&provider)?
         };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()

@@ -102,9 +102,10 @@ pub(crate) async fn status(State(logins): State<Logins>, head: Parts) -> Respons
     let summary = Summary::of(&status);
     // The leader may know of users that this member has not received.
     let is_private = logins.member.requires_login() || summary.auth_enabled;
-    match is_private && !logins.is_user(&head).await {
-        true => json(summary.public()),
-        false => json(status),
+    if is_private && !logins.is_user(&head).await {
+        json(summary.public())
+    } else {
+        json(status)
     }
 }
 

@@ -126,8 +126,9 @@ fn field_schema(field: &FieldDescriptor) -> Value {
         let names: Vec<String> = oneof.fields().map(|it| it.name().to_owned()).collect();
         schema["description"] = format!("At most one of {}.", names.join(", ")).into();
     }
-    match field.is_list() {
-        true => json!({ "type": "array", "items": schema }),
-        false => schema,
+    if field.is_list() {
+        json!({ "type": "array", "items": schema })
+    } else {
+        schema
     }
 }

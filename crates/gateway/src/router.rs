@@ -117,9 +117,10 @@ pub fn client_router(
             Arc::new(access),
             access::control,
         ));
-    match member.is_audited() {
-        true => router.layer(axum::middleware::from_fn_with_state(member, audit::record)),
-        false => router,
+    if member.is_audited() {
+        router.layer(axum::middleware::from_fn_with_state(member, audit::record))
+    } else {
+        router
     }
 }
 
@@ -128,9 +129,10 @@ async fn front_door(headers: HeaderMap) -> Response {
     let accepted = headers
         .get(header::ACCEPT)
         .and_then(|value| value.to_str().ok());
-    match accepted.is_some_and(|accepted| accepted.contains("text/html")) {
-        true => error::elsewhere(HeaderValue::from_static("ui/")),
-        false => error::page_not_found(),
+    if accepted.is_some_and(|accepted| accepted.contains("text/html")) {
+        error::elsewhere(HeaderValue::from_static("ui/"))
+    } else {
+        error::page_not_found()
     }
 }
 

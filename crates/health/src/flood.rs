@@ -55,9 +55,10 @@ fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Opt
     if requests == 0 || bytes == 0 || requests <= ADVISED.0 && bytes <= ADVISED.1 {
         return None;
     }
-    let bytes = match bytes < ADVISED.1 {
-        true => bytes.to_string(),
-        false => "1MB".to_owned(),
+    let bytes = if bytes < ADVISED.1 {
+        bytes.to_string()
+    } else {
+        "1MB".to_owned()
     };
     Some(format!(
         "--requests={} --bytes={bytes}",

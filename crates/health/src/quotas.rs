@@ -22,18 +22,18 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
             Resource::Keys => "keys",
             Resource::History => "history-bytes",
         };
-        let limit = match is_tight(level) {
-            true => level.limit.max(level.used).saturating_mul(2),
-            false => level.limit,
+        let limit = if is_tight(level) {
+            level.limit.max(level.used).saturating_mul(2)
+        } else {
+            level.limit
         };
         raise.push_str(&format!(" --{flag}={limit}"));
     }
-    let effect = match quota.is_warn_only() {
-        true => {
-            raise.push_str(" --warn-only");
-            "it only warns"
-        }
-        false => "writes are refused at the limit",
+    let effect = if quota.is_warn_only() {
+        raise.push_str(" --warn-only");
+        "it only warns"
+    } else {
+        "writes are refused at the limit"
     };
     let free = match tight.resource {
         Resource::History => "Run `kvctl compaction now` and compact by time (kvd \

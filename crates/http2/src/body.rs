@@ -200,9 +200,10 @@ impl Inlet {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let mut state = self.state.lock();
         if !state.data.is_empty() {
-            let data = match state.data.len() > PIECE_MAX {
-                true => state.data.split_to(PIECE_MAX).freeze(),
-                false => std::mem::take(&mut state.data).freeze(),
+            let data = if state.data.len() > PIECE_MAX {
+                state.data.split_to(PIECE_MAX).freeze()
+            } else {
+                std::mem::take(&mut state.data).freeze()
             };
             self.take(&mut state, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));

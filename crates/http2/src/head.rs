@@ -92,9 +92,10 @@ impl<R> Heads<R> {
         }
         if parts.method.is_none() {
             let is_head = parts.path.is_some() || parts.scheme.is_some();
-            return Ok(match is_head || parts.authority.is_some() {
-                true => Block::Malformed,
-                false => Block::Trailers(parts.headers),
+            return Ok(if is_head || parts.authority.is_some() {
+                Block::Malformed
+            } else {
+                Block::Trailers(parts.headers)
             });
         }
         let Some((request, length)) = parts.request() else {
@@ -104,9 +105,10 @@ impl<R> Heads<R> {
         let expects_continue =
             expected.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"100-continue"));
         // Nobody reads the message of a short call before it is whole.
-        let route = match expects_continue {
-            true => None,
-            false => handler.route(&request),
+        let route = if expects_continue {
+            None
+        } else {
+            handler.route(&request)
         };
         let head = Arc::new(Head {
             request,

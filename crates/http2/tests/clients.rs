@@ -76,9 +76,10 @@ async fn run(client: SendRequest<Bytes>, call: Call) {
                 return sending.send_reset(h2::Reason::CANCEL);
             }
         }
-        match call.has_trailers {
-            true => sending.send_trailers(trailers.clone()).unwrap(),
-            false => sending.send_data(Bytes::new(), true).unwrap(),
+        if call.has_trailers {
+            sending.send_trailers(trailers.clone()).unwrap()
+        } else {
+            sending.send_data(Bytes::new(), true).unwrap()
         }
     };
     let received = async {

@@ -83,9 +83,10 @@ impl Profiles {
         let profile = self.profiles.get(name).map(Some);
         profile.ok_or_else(|| {
             let names: Vec<&str> = self.profiles.keys().map(String::as_str).collect();
-            let list = match names.is_empty() {
-                true => "none".to_owned(),
-                false => names.join(", "),
+            let list = if names.is_empty() {
+                "none".to_owned()
+            } else {
+                names.join(", ")
             };
             Failure::error(format!("there is no profile {name:?}; there are: {list}"))
         })

@@ -308,9 +308,10 @@ fn whole(value: &Value) -> Option<String> {
         return Some(number.to_string());
     }
     let number: f64 = digits.parse().ok()?;
-    match number.fract() == 0.0 {
-        true => Some(format!("{number:.0}")),
-        false => number.is_finite().then_some(digits),
+    if number.fract() == 0.0 {
+        Some(format!("{number:.0}"))
+    } else {
+        number.is_finite().then_some(digits)
     }
 }
 

@@ -21,9 +21,10 @@ pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
         .char_indices()
         .nth(CHARACTERS)
         .map_or(line.len(), |(place, _)| place);
-    match end == text.len() {
-        true => Cow::Borrowed(text),
-        false => Cow::Owned(format!("{}…", &text[..end])),
+    if end == text.len() {
+        Cow::Borrowed(text)
+    } else {
+        Cow::Owned(format!("{}…", &text[..end]))
     }
 }
 

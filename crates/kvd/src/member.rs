@@ -249,9 +249,10 @@ impl Member for ServedMember {
             common_name: None,
         };
         let caller = member.auth.identify(&credentials, member.applied_index());
-        line.called_by(match call.is_root {
-            true => Some(ROOT_USER.into()),
-            false => caller.ok().flatten().map(|caller| caller.user),
+        line.called_by(if call.is_root {
+            Some(ROOT_USER.into())
+        } else {
+            caller.ok().flatten().map(|caller| caller.user)
         });
         if let Some((op, key)) = call.op {
             line.note(About::of_key(op, &key));

@@ -109,9 +109,10 @@ impl Security {
             .filter(|live| live.has_files())
             .cloned()
             .collect();
-        let watch = match watched.is_empty() {
-            true => None,
-            false => Some(Watch::start(watched, settings.tls_recheck_interval)?),
+        let watch = if watched.is_empty() {
+            None
+        } else {
+            Some(Watch::start(watched, settings.tls_recheck_interval)?)
         };
         let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
         Ok(Security {

@@ -74,9 +74,10 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     let connections = limits::connections()?;
     let listeners = Listeners::bind(settings)?;
     let monitoring = &settings.monitoring;
-    let level = match monitoring.is_extensive {
-        true => Level::Extensive,
-        false => Level::Basic,
+    let level = if monitoring.is_extensive {
+        Level::Extensive
+    } else {
+        Level::Basic
     };
     let metrics = Arc::new(Metrics::new(level, kvd_api::ETCD_VERSION));
     metrics.slow_request.set_limit(monitoring.slow_request);

@@ -69,9 +69,10 @@ fn refused(error: &clap::Error) -> ExitCode {
         return ExitCode::from(failure::BAD_FEATURE);
     }
     let _ = error.print();
-    ExitCode::from(match error.use_stderr() {
-        true => failure::ERROR,
-        false => failure::SUCCESS,
+    ExitCode::from(if error.use_stderr() {
+        failure::ERROR
+    } else {
+        failure::SUCCESS
     })
 }
 

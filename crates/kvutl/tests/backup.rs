@@ -95,9 +95,10 @@ impl Source {
             for _ in 0..if random.random_ratio(1, 10) { 3 } else { 1 } {
                 let number = random.random_range(0..200);
                 if random.random_ratio(1, 5) {
-                    let end = match random.random_ratio(1, 10) {
-                        true => key(number + 4),
-                        false => Bytes::new(),
+                    let end = if random.random_ratio(1, 10) {
+                        key(number + 4)
+                    } else {
+                        Bytes::new()
                     };
                     txn.delete_range(&key(number), &end, false).unwrap();
                 } else {

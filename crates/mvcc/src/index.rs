@@ -284,9 +284,10 @@ impl Index {
         loop {
             let state = self.state.read();
             resume = state.slice(all, resume.as_deref(), SLICE, |key, entry| {
-                match entry.exists() {
-                    true => existing += entry.memory_bytes(key) as u64,
-                    false => deleted += entry.memory_bytes(key) as u64,
+                if entry.exists() {
+                    existing += entry.memory_bytes(key) as u64;
+                } else {
+                    deleted += entry.memory_bytes(key) as u64;
                 }
                 true
             });

@@ -169,9 +169,12 @@ pub(crate) fn range(
             revision: current,
         });
     }
-    retry_if_compacted(|| match options.keys_only {
-        true => keys_only(index, view, range, most, records),
-        false => pairs(index, view, range, most, options.bytes_max, records),
+    retry_if_compacted(|| {
+        if options.keys_only {
+            keys_only(index, view, range, most, records)
+        } else {
+            pairs(index, view, range, most, options.bytes_max, records)
+        }
     })
 }
 

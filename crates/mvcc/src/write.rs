@@ -256,9 +256,10 @@ impl WriteTxn<'_> {
     ///
     /// Errors: [`Error::Compacted`], [`Error::FutureRevision`].
     pub fn pin(&self, revision: i64) -> Result<Pin> {
-        let before = match revision <= 0 || revision == self.current() {
-            true => self.next(),
-            false => Revision::new(revision.saturating_add(1), 0),
+        let before = if revision <= 0 || revision == self.current() {
+            self.next()
+        } else {
+            Revision::new(revision.saturating_add(1), 0)
         };
         Pin::new(&self.writer.store.parts, before)
     }
@@ -460,9 +461,10 @@ impl Fetch for WriteTxn<'_> {
     }
 
     fn all(&self, revisions: &[Revision]) -> Result<Vec<Option<Bytes>>> {
-        match self.records.is_empty() {
-            true => self.writer.store.parts.records.all(revisions),
-            false => revisions.iter().map(|one| self.fetch(*one)).collect(),
+        if self.records.is_empty() {
+            self.writer.store.parts.records.all(revisions)
+        } else {
+            revisions.iter().map(|one| self.fetch(*one)).collect()
         }
     }
 }

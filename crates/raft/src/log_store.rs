@@ -242,9 +242,10 @@ impl LogStore {
     /// needs that space.
     fn save_space(&self, applied: wal::LogId) -> wal::Result<()> {
         let is_tight = self.wal.options().space_is_tight.load(Ordering::Relaxed);
-        match is_tight && self.segment_count() > 1 {
-            true => self.wal.purge(applied),
-            false => Ok(()),
+        if is_tight && self.segment_count() > 1 {
+            self.wal.purge(applied)
+        } else {
+            Ok(())
         }
     }
 
@@ -469,9 +470,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries = entries.into_iter().map(entry_out).collect();
         self.wal.room().await;
         let done = Box::new(move |outcome| callback.io_completed(outcome));
-        let appended = match is_lone_command && self.is_alone.load(Ordering::Relaxed) {
-            true => self.wal.append_here(entries, done),
-            false => self.wal.append(entries, done),
+        let appended = if is_lone_command && self.is_alone.load(Ordering::Relaxed) {
+            self.wal.append_here(entries, done)
+        } else {
+            self.wal.append(entries, done)
         };
         appended.map_err(wal::Error::into_io)
     }

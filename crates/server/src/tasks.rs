@@ -161,12 +161,13 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             // A separate task, because the answer may take seconds and this loop must see faults.
             setting.spawn(set_cluster_version(Arc::clone(&member)));
         }
-        let changed = match is_deaf {
+        let changed = if is_deaf {
             // The transfer may end without a further change.
-            true => tokio::time::timeout(RETRY, status.changed())
+            tokio::time::timeout(RETRY, status.changed())
                 .await
-                .unwrap_or(Ok(())),
-            false => status.changed().await,
+                .unwrap_or(Ok(()))
+        } else {
+            status.changed().await
         };
         if changed.is_err() {
             return;

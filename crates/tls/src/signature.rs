@@ -33,9 +33,10 @@ pub fn verify_tls12(
                 .verify_signature(key, message, signed.signature())
                 .is_ok()
     });
-    match is_right {
-        true => Ok(HandshakeSignatureValid::assertion()),
-        false => Err(bad),
+    if is_right {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(bad)
     }
 }
 

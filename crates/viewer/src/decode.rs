@@ -97,8 +97,9 @@ fn is_text(bytes: &[u8]) -> bool {
 }
 
 pub(super) fn text(bytes: &[u8]) -> Value {
-    match is_text(bytes) {
-        true => String::from_utf8_lossy(bytes).as_ref().into(),
-        false => format!("base64:{}", STANDARD.encode(bytes)).into(),
+    if is_text(bytes) {
+        String::from_utf8_lossy(bytes).as_ref().into()
+    } else {
+        format!("base64:{}", STANDARD.encode(bytes)).into()
     }
 }

@@ -44,9 +44,10 @@ const ONE: [&str; 6] = [
 /// Returns the tool beside `etcd` that works on snapshots: etcdutl, or before etcd 3.5 etcdctl.
 fn snapshot_tool(etcd: &Path) -> Command {
     let etcdutl = etcd.with_file_name("etcdutl");
-    Command::new(match etcdutl.exists() {
-        true => etcdutl,
-        false => etcd.with_file_name("etcdctl"),
+    Command::new(if etcdutl.exists() {
+        etcdutl
+    } else {
+        etcd.with_file_name("etcdctl")
     })
 }
 
@@ -138,17 +139,19 @@ async fn fill(server: &Server, seed: u64) -> Result<()> {
         let key = format!("key/{:02}", random.random_range(0..60));
         if random.random_ratio(1, 5) {
             let end = Span::Range(format!("{key}~").into());
-            let options = match random.random_ratio(1, 4) {
-                true => DeleteOptions::new().span(end),
-                false => DeleteOptions::new(),
+            let options = if random.random_ratio(1, 4) {
+                DeleteOptions::new().span(end)
+            } else {
+                DeleteOptions::new()
             };
             client.delete(key, options).await?;
         } else {
             let mut value = vec![0; random.random_range(0..200)];
             random.fill(&mut value[..]);
-            let options = match random.random_ratio(1, 4) {
-                true => PutOptions::new().lease(random.random_range(1..=LEASES)),
-                false => PutOptions::new(),
+            let options = if random.random_ratio(1, 4) {
+                PutOptions::new().lease(random.random_range(1..=LEASES))
+            } else {
+                PutOptions::new()
             };
             client.put(key, value, options).await?;
         }

@@ -388,9 +388,10 @@ impl Model {
         let to = (0..self.members.len())
             .filter(|_| all || self.random.random_bool(0.7))
             .collect();
-        let desired = match self.scales {
-            true => Desired::Count(self.desired),
-            false => Desired::Unasked,
+        let desired = if self.scales {
+            Desired::Count(self.desired)
+        } else {
+            Desired::Unasked
         };
         let round = Round {
             desired,

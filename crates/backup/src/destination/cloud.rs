@@ -335,9 +335,10 @@ fn describe(error: &object_store::Error) -> String {
     };
     let before = before.trim_end_matches([' ', ':']);
     let details: Vec<String> = ["Code", "Message"].into_iter().filter_map(field).collect();
-    match details.is_empty() {
-        true => before.to_owned(),
-        false => format!("{before}: {}", details.join(": ")),
+    if details.is_empty() {
+        before.to_owned()
+    } else {
+        format!("{before}: {}", details.join(": "))
     }
 }
 

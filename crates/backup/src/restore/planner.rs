@@ -303,9 +303,10 @@ impl Planner {
                 "there is no usable full backup, so nothing can be restored".to_owned(),
             );
         }
-        let reason = match revision > Some(newest) {
-            true => "the backup ends before it",
-            false => "changes before it are missing in the backup",
+        let reason = if revision > Some(newest) {
+            "the backup ends before it"
+        } else {
+            "changes before it are missing in the backup"
         };
         let what = match revision {
             Some(revision) => format!("revision {revision} cannot be restored"),

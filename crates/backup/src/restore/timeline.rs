@@ -78,9 +78,10 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
     // A backup that was copied has the time of the copy as that of each upload.
     let mut next = i64::MAX;
     for step in steps.iter_mut().rev() {
-        match step.is_doubtful {
-            true => step.seconds = step.seconds.min(next),
-            false => next = step.seconds,
+        if step.is_doubtful {
+            step.seconds = step.seconds.min(next);
+        } else {
+            next = step.seconds;
         }
     }
     steps
@@ -106,9 +107,10 @@ pub(crate) fn revision_at(
     let Some(step) = later.first() else {
         // The next revision may be in a delta that cannot be read.
         let newest = planner.newest().map(|newest| newest.segment.revision);
-        return match is_end || newest == Some(last) {
-            true => Ok((last, warning)),
-            false => Ok((planner.plan(None)?.revision, warning)),
+        return if is_end || newest == Some(last) {
+            Ok((last, warning))
+        } else {
+            Ok((planner.plan(None)?.revision, warning))
         };
     };
     let is_contradicted = later.get(1).is_some_and(|next| next.is_doubtful)

@@ -504,9 +504,10 @@ impl Run<'_> {
         );
         // The tables are those at the end of the revision, as far as it was uploaded.
         let end = &self.cluster.log[plan.segments.last().unwrap().segment.index as usize];
-        let wanted = match end.revision == plan.revision {
-            true => end,
-            false => self.cluster.at(plan.revision).last().unwrap(),
+        let wanted = if end.revision == plan.revision {
+            end
+        } else {
+            self.cluster.at(plan.revision).last().unwrap()
         };
         let Some(nearest) = replay.tables_of else {
             assert_eq!(replay.tables, wanted.tables, "{plan:?}");

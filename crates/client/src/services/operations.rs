@@ -205,9 +205,10 @@ impl Client {
             is_old_lost,
             quiet_for_ms: None,
         };
-        let wait = match force || is_old_lost {
-            true => Duration::ZERO,
-            false => QUIET_FOR,
+        let wait = if force || is_old_lost {
+            Duration::ZERO
+        } else {
+            QUIET_FOR
         };
         let patient = self.with_timeout(self.request_timeout().saturating_add(wait));
         patient.send_take_over(request).await

@@ -184,16 +184,22 @@ async fn run(
 /// Runs one check.
 async fn run_check(member: &dyn Member, check: Check, deadline: Instant) -> Result<(), String> {
     match check {
-        Check::DataCorruption => match member.alarms().contains(&AlarmType::Corrupt) {
-            true => Err("alarm activated: CORRUPT".into()),
-            false => Ok(()),
-        },
+        Check::DataCorruption => {
+            if member.alarms().contains(&AlarmType::Corrupt) {
+                Err("alarm activated: CORRUPT".into())
+            } else {
+                Ok(())
+            }
+        }
         Check::SerializableRead => bounded(deadline, member.serializable_read()).await,
         Check::LinearizableRead => bounded(deadline, member.linearizable_read()).await,
-        Check::NonLearner => match member.is_learner() {
-            true => Err("not supported for learner".into()),
-            false => Ok(()),
-        },
+        Check::NonLearner => {
+            if member.is_learner() {
+                Err("not supported for learner".into())
+            } else {
+                Ok(())
+            }
+        }
     }
 }
 

@@ -93,9 +93,10 @@ fn read(query: &str) -> Result<FolderQuery> {
     };
     // As in etcd, a zero byte stands for the smallest key, and for no end.
     let smallest = Bytes::from_static(b"\0");
-    let (first, end) = match prefix.is_empty() {
-        true => (smallest.clone(), smallest),
-        false => (prefix.clone(), prefix_end(&prefix)),
+    let (first, end) = if prefix.is_empty() {
+        (smallest.clone(), smallest)
+    } else {
+        (prefix.clone(), prefix_end(&prefix))
     };
     let from = bytes("from");
     Ok(FolderQuery {

@@ -134,10 +134,11 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
         let body = body.to_bytes();
         let length = body.len();
         let parse = move || form.parse(&body).map(|()| form);
-        let parsed = match length <= SHORT_BYTES {
-            true => parse(),
-            false => (run_long(&*api.rpcs, peer, length as u64, parse).await)
-                .unwrap_or_else(|status| Err(status.message().to_owned())),
+        let parsed = if length <= SHORT_BYTES {
+            parse()
+        } else {
+            (run_long(&*api.rpcs, peer, length as u64, parse).await)
+                .unwrap_or_else(|status| Err(status.message().to_owned()))
         };
         form = parsed.map_err(invalid)?;
     }

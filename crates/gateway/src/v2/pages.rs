@@ -27,9 +27,10 @@ async fn without_login(api: &Api, head: &Parts) -> Option<Response> {
             Some(Passed::Root(_))
         )
         || logins.is_user(head).await;
-    match is_admitted {
-        true => None,
-        false => Some(json(Summary::of(&api.member.autopilot().await).public())),
+    if is_admitted {
+        None
+    } else {
+        Some(json(Summary::of(&api.member.autopilot().await).public()))
     }
 }
 

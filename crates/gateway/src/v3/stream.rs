@@ -101,9 +101,10 @@ impl Requests {
                 return self.transcoder.decode(input, object).await.map(Some);
             }
             if !self.read().await? {
-                return match self.buffer.iter().all(u8::is_ascii_whitespace) {
-                    true => Ok(None),
-                    false => Err(Error::BadJson("unexpected EOF".into())),
+                return if self.buffer.iter().all(u8::is_ascii_whitespace) {
+                    Ok(None)
+                } else {
+                    Err(Error::BadJson("unexpected EOF".into()))
                 };
             }
         }

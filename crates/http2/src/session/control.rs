@@ -12,12 +12,13 @@ impl<H: Handler> Session<H> {
             return Err(Error::protocol("SETTINGS with a stream"));
         }
         if frame.has(flag::ACK) {
-            return match frame.payload.is_empty() {
-                true => Ok(()),
-                false => Err(Error::of(
+            return if frame.payload.is_empty() {
+                Ok(())
+            } else {
+                Err(Error::of(
                     Reason::FrameSize,
                     "an answer to SETTINGS has a payload",
-                )),
+                ))
             };
         }
         self.has_settings = true;
@@ -84,9 +85,10 @@ impl<H: Handler> Session<H> {
             self.fail(place, Reason::Protocol);
         } else if let Some((stream, _)) = self.streams.get(place) {
             stream.credit += i64::from(more);
-            match self.wire.stream_window + stream.credit > WINDOW_MAX {
-                true => self.fail(place, Reason::FlowControl),
-                false => self.streams.queue(place),
+            if self.wire.stream_window + stream.credit > WINDOW_MAX {
+                self.fail(place, Reason::FlowControl)
+            } else {
+                self.streams.queue(place)
             }
         }
         Ok(())

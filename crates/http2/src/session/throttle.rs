@@ -63,9 +63,10 @@ impl<H: Handler> Session<H> {
                 let waits = |stream: &Stream<H>| {
                     matches!(stream.request, Request::Arriving(_)) && !stream.is_widened
                 };
-                match self.unread() > 0 || self.streams.all().any(|(_, stream)| waits(stream)) {
-                    true => self.throttled_at = Some(Instant::now()),
-                    false => self.set_windows(STREAM_WINDOW),
+                if self.unread() > 0 || self.streams.all().any(|(_, stream)| waits(stream)) {
+                    self.throttled_at = Some(Instant::now());
+                } else {
+                    self.set_windows(STREAM_WINDOW)
                 }
             }
             _ => {}

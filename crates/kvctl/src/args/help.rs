@@ -318,9 +318,10 @@ fn use_line(path: &[&Command]) -> String {
     let usage = rendered.strip_prefix("Usage: ").unwrap_or(&rendered);
     // Commands without a usage text of their own are shown by name, because clap's text adds
     // nothing.
-    let usage = match usage.starts_with(command.get_name()) && has_own_usage(command) {
-        true => usage,
-        false => command.get_name(),
+    let usage = if usage.starts_with(command.get_name()) && has_own_usage(command) {
+        usage
+    } else {
+        command.get_name()
     };
     let line = format!("{} {usage}", names(&path[..path.len() - 1]));
     if command.get_name() == "completion" {

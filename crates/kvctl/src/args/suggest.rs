@@ -100,9 +100,12 @@ fn with_words(command: Command, sources: Sources, typed: &[OsString]) -> Command
         .find(|(name, _)| *name == command.get_name())
         .map_or(Word::Nothing, |(_, word)| *word);
     command
-        .mut_args(|arg| match arg.is_positional() {
-            true => of_word(arg, word, sources, typed),
-            false => of_flag(arg),
+        .mut_args(|arg| {
+            if arg.is_positional() {
+                of_word(arg, word, sources, typed)
+            } else {
+                of_flag(arg)
+            }
         })
         .mut_subcommands(|below| with_words(below, sources, typed))
 }

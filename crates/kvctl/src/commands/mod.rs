@@ -41,12 +41,11 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     // These write colours, and escape each key and value themselves.
     let has_colours =
         matches!(command, Command::Diff(_) | Command::History(_)) && globals.write_out != "json";
-    let outcome = match command.is_own() && !has_colours {
-        true => {
-            let (out, err) = (&mut Escaping(to.out), &mut Escaping(to.err));
-            dispatch(globals, command, &mut Streams { out, err })
-        }
-        false => dispatch(globals, command, to),
+    let outcome = if command.is_own() && !has_colours {
+        let (out, err) = (&mut Escaping(to.out), &mut Escaping(to.err));
+        dispatch(globals, command, &mut Streams { out, err })
+    } else {
+        dispatch(globals, command, to)
     };
     match outcome {
         Err(mut failure) => {

@@ -148,9 +148,10 @@ pub(crate) fn client(
     tls: Option<TlsOptions>,
 ) -> Result<Client, Failure> {
     // As in etcdctl, 0 means no limit for dialling, so only the command's limit counts.
-    let dial_timeout = match globals.dial_timeout.is_zero() {
-        true => globals.command_timeout.max(NO_LIMIT),
-        false => globals.dial_timeout,
+    let dial_timeout = if globals.dial_timeout.is_zero() {
+        globals.command_timeout.max(NO_LIMIT)
+    } else {
+        globals.dial_timeout
     };
     let mut builder = Client::builder(endpoints)
         .dial_timeout(dial_timeout)

@@ -70,13 +70,14 @@ pub(super) fn lines(to: &mut Streams<'_>, status: &Status) -> Outcome {
     }
     if status.phase == Phase::Member {
         writeln!(to.out, "acts by itself: {}", status.enabled)?;
-        match status.from_leader {
-            true => writeln!(
+        if status.from_leader {
+            writeln!(
                 to.out,
                 "healthy: {}, voters: {}, failure tolerance: {}",
                 status.healthy, status.voters, status.failure_tolerance
-            )?,
-            false => writeln!(to.out, "healthy: unknown, no leader tells")?,
+            )?
+        } else {
+            writeln!(to.out, "healthy: unknown, no leader tells")?
         }
     }
     if !status.desired_source.is_empty() {

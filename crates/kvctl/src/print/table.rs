@@ -66,9 +66,10 @@ impl Printer for Table {
 
     fn autopilot(&self, to: &mut Streams<'_>, status: &Status) -> Outcome {
         autopilot::lines(to, status)?;
-        match status.members.is_empty() {
-            true => Ok(()),
-            false => boxed(to, &autopilot::HEADER, &autopilot::rows(status)),
+        if status.members.is_empty() {
+            Ok(())
+        } else {
+            boxed(to, &autopilot::HEADER, &autopilot::rows(status))
         }
     }
 

@@ -64,9 +64,10 @@ pub(super) fn parse(words: &[String], environment: &BTreeMap<String, String>) ->
         ..
     } = reading;
     let Some(command) = command else {
-        return Ok(Parsed::Help(match in_member {
-            true => help::member(),
-            false => help::root(),
+        return Ok(Parsed::Help(if in_member {
+            help::member()
+        } else {
+            help::root()
         }));
     };
     words.command = command.name;
@@ -201,9 +202,10 @@ fn check(flag: &Flag, value: &str) -> Result<(), String> {
         Kind::Text => true,
         Kind::Duration => duration::parse(value).is_ok(),
     };
-    match is_good {
-        true => Ok(()),
-        false => Err("parse error".to_owned()),
+    if is_good {
+        Ok(())
+    } else {
+        Err("parse error".to_owned())
     }
 }
 

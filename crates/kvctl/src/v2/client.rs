@@ -270,9 +270,10 @@ fn from_flags(words: &Words) -> Vec<String> {
     let endpoints = list.unwrap_or(ENDPOINTS).split(',').map(|endpoint| {
         let endpoint = endpoint.trim().trim_end_matches('/');
         // Differs from etcdctl, which refuses an address without `http://`.
-        match endpoint.contains("://") {
-            true => endpoint.to_owned(),
-            false => format!("http://{endpoint}"),
+        if endpoint.contains("://") {
+            endpoint.to_owned()
+        } else {
+            format!("http://{endpoint}")
         }
     });
     endpoints.collect()
@@ -303,13 +304,15 @@ async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<St
         "" => return Ok(None),
         user if user.contains(':') => user.to_owned(),
         name => {
-            let password =
-                prompt::password("Password: ", to)
-                    .await
-                    .map_err(|failure| match failure.message.is_empty() {
-                        true => Failure::new(failure.code, ""),
-                        false => Failure::bad_args(failure.message),
-                    })?;
+            let password = prompt::password("Password: ", to)
+                .await
+                .map_err(|failure| {
+                    if failure.message.is_empty() {
+                        Failure::new(failure.code, "")
+                    } else {
+                        Failure::bad_args(failure.message)
+                    }
+                })?;
             format!("{name}:{password}")
         }
     };
@@ -319,9 +322,10 @@ async fn authorization(words: &Words, to: &mut Streams<'_>) -> Outcome<Option<St
 /// Refuses an answer with any other status.
 pub(super) fn expect(answer: &HttpResponse, statuses: &[u16]) -> Result<(), Error> {
     let status = answer.status.as_u16();
-    match statuses.contains(&status) {
-        true => Ok(()),
-        false => Err(Error::other(format!("unexpected status code {status}"))),
+    if statuses.contains(&status) {
+        Ok(())
+    } else {
+        Err(Error::other(format!("unexpected status code {status}")))
     }
 }
 

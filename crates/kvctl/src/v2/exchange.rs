@@ -131,12 +131,13 @@ async fn exchange(
     let address = format!("{}:{port}", uri.host().unwrap_or_default());
     let place = Endpoint::parse(endpoint).map_err(|error| NoAnswer::other(error.to_string()))?;
     let stream = connect_http1(&place, &access.tls).await.map_err(|error| {
-        NoAnswer::connection(match is_unknown_name(&error) {
-            true => format!(
+        NoAnswer::connection(if is_unknown_name(&error) {
+            format!(
                 "dial tcp: lookup {}: no such host",
                 uri.host().unwrap_or_default()
-            ),
-            false => format!("dial tcp {address}: connect: {}", go_words(&error)),
+            )
+        } else {
+            format!("dial tcp {address}: connect: {}", go_words(&error))
         })
     })?;
     let mut request = http::Request::builder()

@@ -56,9 +56,10 @@ pub(super) async fn cluster_health(words: &Words, to: &mut Streams<'_>) -> Outco
         )?;
         to.out.flush()?;
         if !words.is("forever") {
-            return match all {
-                true => Ok(()),
-                false => Err(Failure::new(CLUSTER_NOT_HEALTHY, "")),
+            return if all {
+                Ok(())
+            } else {
+                Err(Failure::new(CLUSTER_NOT_HEALTHY, ""))
             };
         }
         writeln!(to.out, "\nnext check after 10 second...\n")?;

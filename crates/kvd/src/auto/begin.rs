@@ -245,9 +245,10 @@ impl<'a> Bootstrapper<'a> {
                 {
                     continue;
                 }
-                match started.cluster_id == own_cluster {
-                    true => ours += 1,
-                    false => foreign.push(format!("{} ({})", answer.name, started.cluster_id)),
+                if started.cluster_id == own_cluster {
+                    ours += 1;
+                } else {
+                    foreign.push(format!("{} ({})", answer.name, started.cluster_id))
                 }
             }
             if foreign.is_empty() || ours > 0 {

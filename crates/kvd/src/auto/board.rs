@@ -95,9 +95,10 @@ impl Waiting for StatusBoard {
 
     fn reason(&self) -> String {
         let status = &self.answers.lock().status;
-        let reason = match status.auth_enabled {
-            true => "its log has the reason",
-            false => &status.reason,
+        let reason = if status.auth_enabled {
+            "its log has the reason"
+        } else {
+            &status.reason
         };
         format!("this process is not a member yet: {reason}")
     }

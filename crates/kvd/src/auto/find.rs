@@ -53,9 +53,10 @@ pub fn place(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
     let port = address.port();
     // The dot at the end of an absolute name is for the resolver alone.
     let host = host.strip_suffix('.').unwrap_or(host);
-    let url = match host.contains(':') {
-        true => format!("{scheme}://[{host}]:{port}"),
-        false => format!("{scheme}://{host}:{port}"),
+    let url = if host.contains(':') {
+        format!("{scheme}://[{host}]:{port}")
+    } else {
+        format!("{scheme}://{host}:{port}")
     };
     PeerAddress { address, url }
 }

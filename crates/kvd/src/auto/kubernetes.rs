@@ -56,9 +56,10 @@ impl StatefulSet {
             "/apis/apps/v1/namespaces/{namespace}/statefulsets/{}",
             self.name
         );
-        let host = match server.0.contains(':') {
-            true => format!("[{}]", server.0),
-            false => server.0.clone(),
+        let host = if server.0.contains(':') {
+            format!("[{}]", server.0)
+        } else {
+            server.0.clone()
         };
         let request = Request::get(&host, &path).header(AUTHORIZATION, format!("Bearer {token}"));
         let answer = request

@@ -15,9 +15,10 @@ pub(super) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
     let shape: Value = serde_yaml_ng::from_str(text).map_err(|error| {
         // serde_yaml_ng has no value for it.
         let reason = error.to_string();
-        match reason.contains("128, expected") {
-            true => Error::custom(format!("{reason}: put a number this long into quotes")),
-            false => error,
+        if reason.contains("128, expected") {
+            Error::custom(format!("{reason}: put a number this long into quotes"))
+        } else {
+            error
         }
     })?;
     Texts(&shape).deserialize(serde_yaml_ng::Deserializer::from_str(text))

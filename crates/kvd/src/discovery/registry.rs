@@ -195,12 +195,13 @@ impl Registration {
         for pair in &response.kvs {
             listing.add(pair);
         }
-        match listing.has_room_for(&self.own_key) {
-            true => Ok(listing),
-            false => Err(AttemptError::Final(
+        if listing.has_room_for(&self.own_key) {
+            Ok(listing)
+        } else {
+            Err(AttemptError::Final(
                 "discovery: cluster is full: --discovery-token was already used; do not reuse it, \
                  generate a new one to bootstrap a cluster",
-            )),
+            ))
         }
     }
 

@@ -175,9 +175,10 @@ impl Search<'_> {
                 place.port == port && !place.addresses.is_disjoint(&addresses)
             };
             let own_place = self.own_places.iter().find(is_here);
-            let url = match host.contains(':') {
-                true => format!("{}://[{host}]:{port}", self.scheme),
-                false => format!("{}://{host}:{port}", self.scheme),
+            let url = if host.contains(':') {
+                format!("{}://[{host}]:{port}", self.scheme)
+            } else {
+                format!("{}://{host}:{port}", self.scheme)
             };
             // As in etcd, a record that is left out also uses up a number.
             let entry = match own_place {
@@ -199,9 +200,10 @@ impl Search<'_> {
                 _ => entries.push(format!("{entry}={url}")),
             }
         }
-        match entries.is_empty() {
-            true => Err(last),
-            false => Ok(entries),
+        if entries.is_empty() {
+            Err(last)
+        } else {
+            Ok(entries)
         }
     }
 }

@@ -240,9 +240,10 @@ fn body_of(argument: &str) -> Result<Option<&str>> {
     }
     let body = one.strip_prefix('-').unwrap_or(one);
     if body.is_empty() || body.starts_with(['-', '=']) {
-        let argument = match body.starts_with('=') {
-            true => argument.to_owned(),
-            false => secrets::command_line(&[argument.to_owned()]).concat(),
+        let argument = if body.starts_with('=') {
+            argument.to_owned()
+        } else {
+            secrets::command_line(&[argument.to_owned()]).concat()
         };
         return Err(Error::Usage(format!("bad flag syntax: {argument}")));
     }
@@ -268,9 +269,10 @@ fn take<'a>(
         .map_err(|complaint| {
             let value = secrets::shown(flag.kind, value);
             let (value, complaint) = (excerpt(&value), excerpt(&complaint));
-            Error::Usage(match bare {
-                true => format!("invalid boolean value {value:?} for -{name}: {complaint}"),
-                false => format!("invalid value {value:?} for flag -{name}: {complaint}"),
+            Error::Usage(if bare {
+                format!("invalid boolean value {value:?} for -{name}: {complaint}")
+            } else {
+                format!("invalid value {value:?} for flag -{name}: {complaint}")
             })
         })
 }

@@ -69,9 +69,10 @@ pub(super) async fn compare(
 /// only members of the lower version may join.
 fn window(version: &str, is_downgrading: bool) -> (Version, Version) {
     let (major, minor) = parse(version).unwrap_or(OLDEST);
-    match is_downgrading {
-        true => ((major, minor + 1), (major, minor + 1)),
-        false => (OLDEST, (major, minor)),
+    if is_downgrading {
+        ((major, minor + 1), (major, minor + 1))
+    } else {
+        (OLDEST, (major, minor))
     }
 }
 

@@ -67,9 +67,10 @@ impl Rotating {
             megabytes => megabytes,
         };
         let length = lines.len() as u64;
-        let rotated = match self.size > 0 && self.size + length > max.saturating_mul(MEGABYTE) {
-            true => self.rotate(),
-            false => Ok(()),
+        let rotated = if self.size > 0 && self.size + length > max.saturating_mul(MEGABYTE) {
+            self.rotate()
+        } else {
+            Ok(())
         };
         self.file.write_all(lines)?;
         self.size += length;
@@ -128,9 +129,10 @@ impl Old {
         let (before, behind) = self.around_time();
         loop {
             let now = SystemTime::now();
-            let time = match self.rotation.localtime {
-                true => DateTime::<Local>::from(now).format(TIME).to_string(),
-                false => DateTime::<Utc>::from(now).format(TIME).to_string(),
+            let time = if self.rotation.localtime {
+                DateTime::<Local>::from(now).format(TIME).to_string()
+            } else {
+                DateTime::<Utc>::from(now).format(TIME).to_string()
             };
             let name = format!("{before}{time}{behind}");
             let is_free = |name: &str| !self.path.with_file_name(name).exists();
@@ -174,9 +176,10 @@ impl Old {
             ..
         } = self.rotation;
         let maxbackups = usize::try_from(maxbackups).unwrap_or(0);
-        let now = match localtime {
-            true => Local::now().naive_local(),
-            false => Utc::now().naive_utc(),
+        let now = if localtime {
+            Local::now().naive_local()
+        } else {
+            Utc::now().naive_utc()
         };
         for (place, (time, path)) in self.list()?.into_iter().enumerate() {
             let age = (now - time).to_std().unwrap_or_default();

@@ -147,9 +147,10 @@ pub(super) async fn handshake(mut rejected: Box<Rejected>, from: Option<SocketAd
 
 /// Logs a handshake that took too long, or was evicted by newer connections.
 pub(super) fn slow_handshake(from: Option<SocketAddr>, live: &Live, is_evicted: bool) {
-    let error = match is_evicted {
-        true => "too many handshakes at once; this was the oldest",
-        false => "the handshake was not finished in time",
+    let error = if is_evicted {
+        "too many handshakes at once; this was the oldest"
+    } else {
+        "the handshake was not finished in time"
     };
     count(Some(live), "timeout");
     if may_write() {

@@ -91,17 +91,19 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
     let small = |flag: &str| {
         u32::try_from(read.uint(flag)).map_err(|_| unusable(format!("--{flag} is too large")))
     };
-    let cleanup = match read.bool("autopilot-cleanup-dead-members") {
-        false => None,
-        true => Some(Cleanup {
+    let cleanup = if read.bool("autopilot-cleanup-dead-members") {
+        Some(Cleanup {
             threshold: read.duration("autopilot-dead-member-threshold")?,
             min_quorum: small("autopilot-min-quorum")?,
-        }),
+        })
+    } else {
+        None
     };
     let expect = small("autopilot-bootstrap-expect")?;
-    let first_ordinal = match read.given.is_set("autopilot-first-ordinal") {
-        true => small("autopilot-first-ordinal")?,
-        false => first_listed(&read.text("name"), &discovery, expect),
+    let first_ordinal = if read.given.is_set("autopilot-first-ordinal") {
+        small("autopilot-first-ordinal")?
+    } else {
+        first_listed(&read.text("name"), &discovery, expect)
     };
     Ok(Some(Autopilot {
         discovery,

@@ -18,11 +18,12 @@ pub(super) fn source_cluster(read: &Reader<'_>) -> Result<Option<SourceCluster>>
         let mut others = others
             .map(|flag| read.non_empty(&format!("follow-{flag}")))
             .into_iter();
-        return match is_read_only || others.any(|text| text.is_some()) {
-            true => Err(unusable(
+        return if is_read_only || others.any(|text| text.is_some()) {
+            Err(unusable(
                 "the flags --follow-… need --follow with the endpoints",
-            )),
-            false => Ok(None),
+            ))
+        } else {
+            Ok(None)
         };
     }
     let builder = with_tls(read, Client::builder(endpoints))?;

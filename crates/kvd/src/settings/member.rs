@@ -78,9 +78,10 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
             after: read.duration("storage-stall-timeout")?,
             recovery: read.duration("storage-stall-recovery")?,
         },
-        wal_disk: Arc::new(match read.bool("unsafe-no-fsync") {
-            true => RealDisk::unsynced(),
-            false => RealDisk::default(),
+        wal_disk: Arc::new(if read.bool("unsafe-no-fsync") {
+            RealDisk::unsynced()
+        } else {
+            RealDisk::default()
         }),
         wal_segment_bytes: limits::WAL_SEGMENT_BYTES,
         v2_keys_visible: read.bool("v2-keys-visible-in-v3"),

@@ -101,9 +101,10 @@ impl Security {
             && options.is_empty()
             && !options.auto
         {
-            let place = match url.scheme().is_unix() {
-                true => url.socket_path(),
-                false => url.authority().to_owned(),
+            let place = if url.scheme().is_unix() {
+                url.socket_path()
+            } else {
+                url.authority().to_owned()
             };
             return Err(unusable(format!(
                 "cannot listen on TLS for {place}: KeyFile and CertFile are not presented"

@@ -190,9 +190,10 @@ impl Dialer for PeerDialer {
 /// Puts the URL in front of the error, unless it is there already.
 fn named(url: &str, error: &io::Error) -> io::Error {
     let reason = error.to_string();
-    let text = match reason.starts_with(url) {
-        true => reason,
-        false => format!("{url}: {reason}"),
+    let text = if reason.starts_with(url) {
+        reason
+    } else {
+        format!("{url}: {reason}")
     };
     io::Error::new(error.kind(), text)
 }

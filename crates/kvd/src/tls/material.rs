@@ -221,16 +221,15 @@ fn accepting(
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&options.protocol.versions())
         .map_err(refused)?;
-    let verifier = match options.wants_client_certificate() {
-        false => None,
-        true => {
-            let roots = match roots {
-                Some(roots) => Arc::clone(roots),
-                None => system_roots()?,
-            };
-            let verifier = ClientVerifier::new(roots, Arc::clone(rules), provider);
-            Some(Arc::new(verifier))
-        }
+    let verifier = if options.wants_client_certificate() {
+        let roots = match roots {
+            Some(roots) => Arc::clone(roots),
+            None => system_roots()?,
+        };
+        let verifier = ClientVerifier::new(roots, Arc::clone(rules), provider);
+        Some(Arc::new(verifier))
+    } else {
+        None
     };
     let builder = match &verifier {
         None => builder.with_no_client_auth(),

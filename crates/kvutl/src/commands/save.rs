@@ -33,9 +33,10 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
     let applied = store.applied().map_or(0, |position| position.index);
     let path = &args.filename;
     let in_place = is_written_in_place(path);
-    let saved = match in_place {
-        true => save_into(&store, path),
-        false => save(&store, path),
+    let saved = if in_place {
+        save_into(&store, path)
+    } else {
+        save(&store, path)
     };
     store.close();
     saved?;
@@ -59,9 +60,10 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
 /// Saves a snapshot of the store in a data directory.
 pub(super) fn from_directory(data_dir: &Path, path: &Path) -> Outcome {
     let store = store::open_healthy(data_dir, Access::Read, Duration::ZERO)?;
-    let saved = match is_written_in_place(path) {
-        true => save_into(&store, path),
-        false => save(&store, path),
+    let saved = if is_written_in_place(path) {
+        save_into(&store, path)
+    } else {
+        save(&store, path)
     };
     store.close();
     saved

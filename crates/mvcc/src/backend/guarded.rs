@@ -70,9 +70,10 @@ impl Backend for Guarded {
         let is_in_order = pairs.is_sorted_by(|(left, _), (right, _)| left < right)
             && pairs.first().is_none_or(|(key, _)| from <= &key[..])
             && pairs.last().is_none_or(|(key, _)| &key[..] < to);
-        match is_in_order {
-            true => Ok(pairs),
-            false => Err(Error::corrupt(PLACE, "keys are out of order")),
+        if is_in_order {
+            Ok(pairs)
+        } else {
+            Err(Error::corrupt(PLACE, "keys are out of order"))
         }
     }
 

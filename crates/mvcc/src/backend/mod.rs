@@ -226,8 +226,9 @@ pub(crate) fn is_damage(error: &io::Error, is_read: bool) -> bool {
 
 /// Converts the error of reading an engine's file, which must exist.
 pub(crate) fn read_error(path: &Path, error: io::Error) -> Error {
-    match is_damage(&error, true) {
-        true => Error::corrupt(path.display().to_string(), error.to_string()),
-        false => Error::io(path, error),
+    if is_damage(&error, true) {
+        Error::corrupt(path.display().to_string(), error.to_string())
+    } else {
+        Error::io(path, error)
     }
 }

@@ -47,9 +47,10 @@ impl Store {
             checked = checked.and_then(|()| segments.expect_whole());
         }
         // An installation removes the files, after it has checked its own.
-        match Arc::ptr_eq(&segments, &write_back.segments()) {
-            true => write_back.report_damage(checked),
-            false => Ok(()),
+        if Arc::ptr_eq(&segments, &write_back.segments()) {
+            write_back.report_damage(checked)
+        } else {
+            Ok(())
         }
     }
 }

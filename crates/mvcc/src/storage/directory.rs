@@ -163,9 +163,10 @@ impl Directory {
         if !self.has_newest_format(engine)? {
             return Err(self.damaged("FORMAT", "missing or changed"));
         }
-        match self.read_current()? == self.generation {
-            true => Ok(()),
-            false => Err(self.damaged("CURRENT", "changed")),
+        if self.read_current()? == self.generation {
+            Ok(())
+        } else {
+            Err(self.damaged("CURRENT", "changed"))
         }
     }
 
@@ -298,9 +299,10 @@ impl Directory {
 
     /// Durably marks the store as one of the newest format, if it is older.
     pub(crate) fn raise_format(&self, engine: EngineKind) -> Result<()> {
-        match self.has_newest_format(engine)? {
-            true => Ok(()),
-            false => self.replace("FORMAT", &format_text(engine)),
+        if self.has_newest_format(engine)? {
+            Ok(())
+        } else {
+            self.replace("FORMAT", &format_text(engine))
         }
     }
 

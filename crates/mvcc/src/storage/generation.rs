@@ -245,9 +245,10 @@ impl Generation {
     ///
     /// Errors: [`Error::Corrupt`](crate::Error::Corrupt).
     pub(crate) fn check_engine(&self) -> Result<()> {
-        match engine_check::read_engine(&*self.engine)?.durable == self.committed {
-            true => Ok(()),
-            false => Err(engine_check::wrong_position()),
+        if engine_check::read_engine(&*self.engine)?.durable == self.committed {
+            Ok(())
+        } else {
+            Err(engine_check::wrong_position())
         }
     }
 }

@@ -34,9 +34,10 @@ impl Writer {
     fn check_order(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
         let newest = self.store().current_revision();
         let is_newer = |(key, _): &(RevKey, Bytes)| key.revision().main > newest;
-        match records.iter().all(is_newer) && records.is_sorted_by(|(a, _), (b, _)| a < b) {
-            true => Ok(()),
-            false => Err(Error::corrupt("copied records", "they are out of order")),
+        if records.iter().all(is_newer) && records.is_sorted_by(|(a, _), (b, _)| a < b) {
+            Ok(())
+        } else {
+            Err(Error::corrupt("copied records", "they are out of order"))
         }
     }
 

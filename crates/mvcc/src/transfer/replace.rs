@@ -56,12 +56,13 @@ impl Replacement {
         let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
         generation.segments.check_strictly()?;
         generation.engine.close()?;
-        match generation
+        if generation
             .committed
             .is_some_and(|it| it.position == *position)
         {
-            true => Ok(()),
-            false => Err(engine_check::wrong_position()),
+            Ok(())
+        } else {
+            Err(engine_check::wrong_position())
         }
     }
 

@@ -118,9 +118,12 @@ impl RaftNetworkV2<TypeConfig> for Network {
     {
         let log = self.log.clone();
         let is_heartbeat = self.purpose == Purpose::Control;
-        let input = input.map(move |request| match is_heartbeat {
-            true => Ok(request),
-            false => checked(request, &log),
+        let input = input.map(move |request| {
+            if is_heartbeat {
+                Ok(request)
+            } else {
+                checked(request, &log)
+            }
         });
         let link = self.link.get_mut();
         let session = Session::new(&self.peer, self.purpose, link, input);
@@ -181,9 +184,10 @@ impl RaftNetworkV2<TypeConfig> for Network {
         let message = self.peer.request(codec::transfer_out(&request));
         let call = client.transfer_leader(message);
         let reply = self.peer.call(call).await?;
-        match reply.accepted {
-            true => Ok(Ok(())),
-            false => Err(NetworkError::from_string(reply.reason).into()),
+        if reply.accepted {
+            Ok(Ok(()))
+        } else {
+            Err(NetworkError::from_string(reply.reason).into())
         }
     }
 

@@ -83,21 +83,21 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        match duration < SHORTEST {
-            true => Sleep::GiveWay { done: false },
-            false => Sleep::Timer(Box::pin(Tokio::sleep(duration))),
+        if duration < SHORTEST {
+            Sleep::GiveWay { done: false }
+        } else {
+            Sleep::Timer(Box::pin(Tokio::sleep(duration)))
         }
     }
 
     /// openraft uses this for its ticks, and for very short sleeps.
     fn sleep_until(deadline: TokioInstant) -> Sleep {
         let now = TokioInstant::now();
-        match deadline < now + SHORTEST {
-            true => Sleep::GiveWay { done: false },
-            false => {
-                let wait = ticks::until_moment(deadline - now);
-                Sleep::Timer(Box::pin(Tokio::sleep(wait)))
-            }
+        if deadline < now + SHORTEST {
+            Sleep::GiveWay { done: false }
+        } else {
+            let wait = ticks::until_moment(deadline - now);
+            Sleep::Timer(Box::pin(Tokio::sleep(wait)))
         }
     }
 

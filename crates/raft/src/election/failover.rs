@@ -102,9 +102,10 @@ pub(crate) async fn grants(context: &NodeContext, request: &VoteRequest<TypeConf
         || !context.may_lead(&context.status.borrow());
     let grants =
         request.last_log_id > own_last || request.last_log_id == own_last && has_precedence;
-    match grants {
-        true => *context.failover.granted.lock() = Some((candidate.term, Instant::now())),
-        false => context.failover.hint.notify_one(),
+    if grants {
+        *context.failover.granted.lock() = Some((candidate.term, Instant::now()));
+    } else {
+        context.failover.hint.notify_one()
     }
     grants
 }
@@ -154,9 +155,10 @@ async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
     let Some(peer) = peer.filter(|_| context.contact.is_closed()) else {
         return is_silent();
     };
-    let limit = match is_silent() {
-        true => STAGGER + 2 * round_trip,
-        false => context.limits.round_trip_max(),
+    let limit = if is_silent() {
+        STAGGER + 2 * round_trip
+    } else {
+        context.limits.round_trip_max()
     };
     let reach = prober::reach(context, &peer, limit).await;
     let age = context.contact.age().unwrap_or_default();

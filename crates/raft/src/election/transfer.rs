@@ -81,11 +81,12 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
 
 fn check_target(context: &NodeContext, target: u64) -> Result<()> {
     let is_voter = context.status.borrow().voters.contains(&target);
-    match is_voter && target != context.options.member_id {
-        true => Ok(()),
-        false => Err(Error::Membership(format!(
+    if is_voter && target != context.options.member_id {
+        Ok(())
+    } else {
+        Err(Error::Membership(format!(
             "member {target:x} cannot take over"
-        ))),
+        )))
     }
 }
 

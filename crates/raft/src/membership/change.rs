@@ -230,10 +230,11 @@ fn outcome(
         RaftError::Fatal(_) => context.stopped(),
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => {
             let leader = context.status.borrow().leader;
-            match leader == Some(context.options.member_id) {
+            if leader == Some(context.options.member_id) {
                 // The leader refuses while it has no lease from a quorum. Nothing was written.
-                true => Error::Superseded,
-                false => Error::NotLeader { leader },
+                Error::Superseded
+            } else {
+                Error::NotLeader { leader }
             }
         }
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Error::LeaderChanged,

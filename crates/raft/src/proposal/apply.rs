@@ -387,12 +387,11 @@ impl RaftStateMachine<TypeConfig> for Applier {
         if self.applied.is_none() {
             return Ok(None);
         }
-        let snapshot = match self.serving {
-            true => {
-                let source = catch_panic(|| let_others_run(|| self.machine.lock().snapshot()));
-                SnapshotData::Source(source.map_err(|fault| self.fault(&fault))?)
-            }
-            false => SnapshotData::PositionOnly,
+        let snapshot = if self.serving {
+            let source = catch_panic(|| let_others_run(|| self.machine.lock().snapshot()));
+            SnapshotData::Source(source.map_err(|fault| self.fault(&fault))?)
+        } else {
+            SnapshotData::PositionOnly
         };
         Ok(Some(Snapshot {
             meta: self.meta(),

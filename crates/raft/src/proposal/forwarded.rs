@@ -53,9 +53,10 @@ pub(crate) async fn propose(
     };
     let commands = Commands::decode(framed)
         .ok_or_else(|| peer_malformed(Malformed("commands").to_string()))?;
-    let outcome = match context.log.has_room() {
-        true => commit(context, from, commands, term).await?,
-        false => ProposeRefused,
+    let outcome = if context.log.has_room() {
+        commit(context, from, commands, term).await?
+    } else {
+        ProposeRefused
     };
     Ok(pb::ProposeReply {
         outcome: outcome.into(),

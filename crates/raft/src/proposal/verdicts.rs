@@ -73,9 +73,10 @@ impl Verdicts {
             let is_decided =
                 |batch: &mut OpenBatch| batch.first_id == first_id || batch.term < entry.term;
             for batch in open.extract_if(.., is_decided) {
-                let verdict = match batch.first_id == first_id {
-                    true => Verdict::Applied,
-                    false => Verdict::Lost,
+                let verdict = if batch.first_id == first_id {
+                    Verdict::Applied
+                } else {
+                    Verdict::Lost
                 };
                 // The ticket may be gone.
                 let _ = batch.verdict.send(verdict);

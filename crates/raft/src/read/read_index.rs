@@ -157,9 +157,10 @@ async fn ask_quorum(context: Arc<NodeContext>, witness: Option<Witness>) -> Conf
 /// leads.
 pub(crate) async fn confirm_for_peer(context: &Arc<NodeContext>, witness: Witness) -> Option<u64> {
     let two_suffice = context.status.borrow().voters.len() <= 3;
-    let confirmation = match two_suffice {
-        true => ask_quorum(Arc::clone(context), Some(witness)).await,
-        false => confirm(context).await,
+    let confirmation = if two_suffice {
+        ask_quorum(Arc::clone(context), Some(witness)).await
+    } else {
+        confirm(context).await
     };
     confirmation.ok().flatten()
 }

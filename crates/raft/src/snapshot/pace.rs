@@ -25,9 +25,10 @@ impl Drop for Pace {
         let (what, took) = (self.what, self.started.elapsed());
         let (peer, bytes) = (format!("{:x}", self.peer), self.bytes);
         let bytes_per_second = self.rate(Instant::now());
-        match self.is_complete {
-            true => tracing::info!(peer, bytes, ?took, bytes_per_second, "{what}: done"),
-            false => tracing::warn!(peer, bytes, ?took, bytes_per_second, "{what}: interrupted"),
+        if self.is_complete {
+            tracing::info!(peer, bytes, ?took, bytes_per_second, "{what}: done")
+        } else {
+            tracing::warn!(peer, bytes, ?took, bytes_per_second, "{what}: interrupted")
         }
     }
 }

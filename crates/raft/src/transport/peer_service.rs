@@ -57,15 +57,16 @@ fn sender<T>(request: &Request<T>) -> Result<u64, Status> {
 
 /// Refuses a leader while this member has lost its vote, because it may have voted for a later one.
 fn check_vote_is_known(context: &NodeContext) -> Result<(), Status> {
-    match context
+    if context
         .log
         .doubt()
         .is_some_and(|doubt| doubt.has_lost_vote())
     {
-        true => Err(peer_unavailable(
+        Err(peer_unavailable(
             "this member has lost its vote, and waits until all voters answer",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -151,9 +152,10 @@ impl Peer for PeerService {
         let may_grant =
             may_grant && !(pre_vote && failover::keeps_leader(&self.context, from).await);
         // A pre-vote changes nothing, and has the same reply.
-        let vote = match pre_vote || !may_grant {
-            true => self.context.raft().pre_vote(request).await,
-            false => self.context.raft().vote(request).await,
+        let vote = if pre_vote || !may_grant {
+            self.context.raft().pre_vote(request).await
+        } else {
+            self.context.raft().vote(request).await
         };
         let reply = vote.map_err(|error| peer_unavailable(error.to_string()))?;
         let synced = doubt.and_then(|doubt| doubt.synced);
@@ -326,9 +328,10 @@ impl Replies {
                     self.carries_entries |= !request.entries.is_empty();
                     let bytes = request.encoded_len() as u64;
                     self.context.options.events.peer_received(self.from, bytes);
-                    let reply = match request.question {
-                        true => answer(&self.context, &request)?,
-                        false => append(self.context.clone(), request)?,
+                    let reply = if request.question {
+                        answer(&self.context, &request)?
+                    } else {
+                        append(self.context.clone(), request)?
                     };
                     self.under_way.push_back(reply);
                 }

@@ -120,9 +120,10 @@ async fn read_answers(
         let Some((sequence, ballot)) = oldest else {
             return Ok(()); // An answer without a question.
         };
-        let answer = match sequence == reply.sequence {
-            true => read_answer(reply.result),
-            false => VoterAnswer::Abstains,
+        let answer = if sequence == reply.sequence {
+            read_answer(reply.result)
+        } else {
+            VoterAnswer::Abstains
         };
         ballot.note(peer, answer);
         if sequence != reply.sequence {

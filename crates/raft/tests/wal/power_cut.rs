@@ -99,9 +99,10 @@ impl Life {
                         data,
                     });
                 }
-                match rng.random() {
-                    true => wal.append_here(entries, done)?,
-                    false => wal.append(entries, done)?,
+                if rng.random() {
+                    wal.append_here(entries, done)?
+                } else {
+                    wal.append(entries, done)?
                 }
             }
             13..=14 => {
@@ -182,9 +183,10 @@ impl Life {
             .map(|(change, _)| *change);
         // Change `n` made model `n`. Model 0 is the durable state at the beginning of the life.
         let least = durable.max().unwrap_or(0);
-        let disk = match kill {
-            true => self.disk.kill_image(at),
-            false => self.disk.crash_image(at, rng.random()),
+        let disk = if kill {
+            self.disk.kill_image(at)
+        } else {
+            self.disk.crash_image(at, rng.random())
         };
         (disk, self.models[least..].to_vec())
     }

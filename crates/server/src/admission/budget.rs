@@ -65,9 +65,10 @@ pub enum Use {
 impl Use {
     /// Returns the use of an answer with several pairs that takes so many bytes.
     pub fn of_answer(bytes: u64) -> Use {
-        match bytes <= PAGE_MAX {
-            true => Use::Page,
-            false => Use::List,
+        if bytes <= PAGE_MAX {
+            Use::Page
+        } else {
+            Use::List
         }
     }
 }

@@ -104,9 +104,10 @@ impl<T> FairQueue<T> {
             _ => drop(backlog.lines.remove(&connection)),
         }
         // A client pays afterwards, because its next item may change until its turn.
-        match backlog.lines.is_empty() {
-            true => drop(self.backlogs.remove(&client)),
-            false => self.clients.insert(self.clients.now + cost, client),
+        if backlog.lines.is_empty() {
+            drop(self.backlogs.remove(&client))
+        } else {
+            self.clients.insert(self.clients.now + cost, client)
         }
         Some(item)
     }

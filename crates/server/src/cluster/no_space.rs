@@ -134,9 +134,10 @@ impl Monitor {
             .requests
             .index_is_full
             .store(is_full, Ordering::Relaxed);
-        match is_full {
-            true => member.raise_no_space(&Full::Index, 0).await,
-            false => Ok(()),
+        if is_full {
+            member.raise_no_space(&Full::Index, 0).await
+        } else {
+            Ok(())
         }
     }
 
@@ -203,9 +204,10 @@ impl Monitor {
     fn has_room(&self, member: &MemberContext, shortage: Shortage) -> bool {
         // A long write raises the alarm in a store that has the margin. Without a compaction, that write
         // must fit too.
-        let size = match member.store.compacted_revision() > shortage.compacted_revision {
-            true => member.store.size(),
-            false => member.store.size().saturating_add(shortage.refused_bytes),
+        let size = if member.store.compacted_revision() > shortage.compacted_revision {
+            member.store.size()
+        } else {
+            member.store.size().saturating_add(shortage.refused_bytes)
         };
         let quota = u64::try_from(member.config.quota()).unwrap_or(u64::MAX);
         has_margin(member.counted_bytes(size), quota)

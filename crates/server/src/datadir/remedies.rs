@@ -24,9 +24,10 @@ fn member_flags(config: &Config, is_alone: bool) -> String {
         .initial_cluster
         .get(&config.name)
         .is_some_and(|urls| urls.iter().all(|url| config.peer_urls.contains(url)));
-    let members = match is_listed && !is_alone {
-        true => config.initial_cluster.iter().collect(),
-        false => vec![(&config.name, &config.peer_urls)],
+    let members = if is_listed && !is_alone {
+        config.initial_cluster.iter().collect()
+    } else {
+        vec![(&config.name, &config.peer_urls)]
     };
     let entries: Vec<String> = members
         .into_iter()

@@ -50,9 +50,10 @@ pub(crate) fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     };
     let files = COPIED.into_iter().filter_map(read).collect();
     let spare = Spare { files, peers };
-    match before.as_ref() == Some(&spare) {
-        true => Ok(()),
-        false => sealed::save(&path(member_dir), &spare),
+    if before.as_ref() == Some(&spare) {
+        Ok(())
+    } else {
+        sealed::save(&path(member_dir), &spare)
     }
 }
 

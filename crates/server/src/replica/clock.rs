@@ -19,9 +19,10 @@ impl Clock {
         if self.second.swap(now, Ordering::Relaxed) != now {
             self.revision.store(revision, Ordering::Relaxed);
         }
-        match self.revision.load(Ordering::Relaxed) == revision {
-            true => now,
-            false => 0,
+        if self.revision.load(Ordering::Relaxed) == revision {
+            now
+        } else {
+            0
         }
     }
 }

@@ -312,9 +312,10 @@ impl MemberContext {
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
         // The revisions in the snapshot of an upstream are older than their copy.
-        let time = match row.is_timed && self.has_complete_data() {
-            true => (self.requests.clock).stamp(unix_seconds(), self.store.current_revision()),
-            false => 0,
+        let time = if row.is_timed && self.has_complete_data() {
+            (self.requests.clock).stamp(unix_seconds(), self.store.current_revision())
+        } else {
+            0
         };
         let (request_id, mut waiting) = self.requests.waiters.register();
         let command = encode(request_id, caller, time, request);
@@ -435,9 +436,10 @@ impl MemberContext {
     ///
     /// Errors: [`WireError::CorruptCluster`].
     pub(crate) fn check_not_tied(&self) -> std::result::Result<(), WireError> {
-        match *self.is_tied.borrow() {
-            true => Err(WireError::CorruptCluster),
-            false => Ok(()),
+        if *self.is_tied.borrow() {
+            Err(WireError::CorruptCluster)
+        } else {
+            Ok(())
         }
     }
 

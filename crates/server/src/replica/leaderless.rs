@@ -23,9 +23,10 @@ impl Leaderless {
     /// Notes that a leader was found or lost.
     pub(crate) fn note(&self, has_leader: bool) {
         let mut since = self.since.lock();
-        *since = match has_leader {
-            true => None,
-            false => since.or_else(|| Some(Instant::now())),
+        *since = if has_leader {
+            None
+        } else {
+            since.or_else(|| Some(Instant::now()))
         };
     }
 

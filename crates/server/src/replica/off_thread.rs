@@ -67,9 +67,10 @@ pub(crate) async fn in_turn<T: Send + 'static>(
     let reading = AbortOnDropHandle::new(tokio::spawn(async move {
         let is_first = READING.lock().insert(client);
         let first = is_first.then(|| FirstRead(client));
-        let places = match is_first {
-            true => &FIRST_PLACES,
-            false => &FURTHER_PLACES,
+        let places = if is_first {
+            &FIRST_PLACES
+        } else {
+            &FURTHER_PLACES
         };
         let turn = places.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.

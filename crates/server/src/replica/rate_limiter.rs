@@ -141,9 +141,10 @@ impl MemberContext {
     ///
     /// Errors: `too many requests`.
     pub(crate) fn check_not_shut_out(&self, sender: impl FnOnce() -> Sender) -> Result<()> {
-        match self.rate_limits.is_any() && self.rate_limits.shuts_out(&sender()) {
-            true => self.refuse_for_rate(),
-            false => Ok(()),
+        if self.rate_limits.is_any() && self.rate_limits.shuts_out(&sender()) {
+            self.refuse_for_rate()
+        } else {
+            Ok(())
         }
     }
 

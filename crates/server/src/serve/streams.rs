@@ -186,9 +186,10 @@ impl Opening {
             counters.received(length);
             let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
             async move {
-                match length <= limits::SHORT_REQUEST_BYTES {
-                    true => decode(),
-                    false => Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?,
+                if length <= limits::SHORT_REQUEST_BYTES {
+                    decode()
+                } else {
+                    Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?
                 }
             }
         };

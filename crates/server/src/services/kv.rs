@@ -209,9 +209,10 @@ async fn write(
     form: Result<(), WireError>,
     reads: Vec<RangeRequest>,
 ) -> Result<(Applied, Vec<Deferred>, Option<Share>)> {
-    let share = match form.is_ok() && !reads.is_empty() {
-        true => Box::pin(reserve_before(call, &request, reads)).await?,
-        false => None,
+    let share = if form.is_ok() && !reads.is_empty() {
+        Box::pin(reserve_before(call, &request, reads)).await?
+    } else {
+        None
     };
     let (client, caller) = (call.client(), call.caller.clone());
     let submitted = call.member.submit(client, caller, request, form);

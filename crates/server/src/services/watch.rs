@@ -364,9 +364,10 @@ impl Session {
 
     /// Runs `work`, which visits all watchers. Lets other tasks run if they are many.
     fn for_all_watchers(&mut self, work: fn(&mut Session)) {
-        match self.wishes.len() <= limits::INLINE_RANGE_KEYS {
-            true => work(self),
-            false => kvd_raft::let_others_run(|| work(self)),
+        if self.wishes.len() <= limits::INLINE_RANGE_KEYS {
+            work(self)
+        } else {
+            kvd_raft::let_others_run(|| work(self))
         }
     }
 
@@ -483,9 +484,10 @@ impl Session {
         let mut encoded = Vec::with_capacity(events.len());
         for event in events {
             room = room.checked_sub(event.as_bytes().len())?;
-            let whole = match prev_kv {
-                true => self.call.member.store.event_with_short_prev(event, room)?,
-                false => event.encoded(),
+            let whole = if prev_kv {
+                self.call.member.store.event_with_short_prev(event, room)?
+            } else {
+                event.encoded()
             };
             room = room.checked_sub(whole.len() - event.as_bytes().len())?;
             encoded.push(whole);

@@ -97,9 +97,10 @@ pub struct RateLimits {
 
 /// Returns the key of a limit in its table.
 pub(crate) fn key(limit: &RateLimit) -> Bytes {
-    match limit.user.is_empty() {
-        true => format!("address/{}", limit.address).into(),
-        false => format!("user/{}", limit.user).into(),
+    if limit.user.is_empty() {
+        format!("address/{}", limit.address).into()
+    } else {
+        format!("user/{}", limit.user).into()
     }
 }
 

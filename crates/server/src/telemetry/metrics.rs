@@ -457,9 +457,10 @@ impl Outcomes {
 
     /// Records one duration.
     pub fn observe(&self, ok: bool, took: Duration) {
-        let (slot, label) = match ok {
-            true => (&self.success, "true"),
-            false => (&self.failure, "false"),
+        let (slot, label) = if ok {
+            (&self.success, "true")
+        } else {
+            (&self.failure, "false")
         };
         let histogram = slot.get_or_init(|| {
             let mut labels = self.labels.clone();

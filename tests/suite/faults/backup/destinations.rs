@@ -312,9 +312,10 @@ fn count_private_files(dir: &Path) -> Result<usize> {
             "{} has mode {mode:o}",
             path.display()
         );
-        count += match metadata.is_dir() {
-            true => count_private_files(&path)?,
-            false => usize::from(metadata.len() > 0),
+        count += if metadata.is_dir() {
+            count_private_files(&path)?
+        } else {
+            usize::from(metadata.len() > 0)
         };
     }
     Ok(count)

@@ -79,9 +79,10 @@ async fn a_compaction_waits_for_the_backup_also_after_a_restart_of_all() -> Resu
         };
         cluster.members[0].kv().await?.compact(request).await?;
         for member in &mut cluster.members {
-            match is_killed {
-                true => member.kill()?,
-                false => drop(member.terminate(Duration::from_secs(20)).await?),
+            if is_killed {
+                member.kill()?
+            } else {
+                member.terminate(Duration::from_secs(20)).await?;
             }
         }
         bucket.set(Behavior::Works);

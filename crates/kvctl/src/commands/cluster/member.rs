@@ -75,9 +75,12 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     let added = answer.member.map_or(0, |member| member.id);
     let cluster = initial_cluster(&answer.members, added, name);
     // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
-    let quoted = |text: &str| match text.contains(['$', '`', '!']) {
-        true => kvd_base::escape::shell_word(text),
-        false => quote(text.as_bytes()),
+    let quoted = |text: &str| {
+        if text.contains(['$', '`', '!']) {
+            kvd_base::escape::shell_word(text)
+        } else {
+            quote(text.as_bytes())
+        }
     };
     writeln!(to.out)?;
     writeln!(to.out, "ETCD_NAME={}", quoted(name))?;

@@ -28,9 +28,10 @@ pub(crate) async fn run(
             let sign = progress::busy("counting the writes of both clusters".to_owned());
             let report = status(&client).await.map_err(refusal)?;
             drop(sign);
-            match globals.write_out == "json" {
-                true => write!(to.out, "{}", escape::json(&report))?,
-                false => writeln!(to.out, "{}", Described(read_report(&report)?))?,
+            if globals.write_out == "json" {
+                write!(to.out, "{}", escape::json(&report))?
+            } else {
+                writeln!(to.out, "{}", Described(read_report(&report)?))?
             }
         }
         FollowCommand::Check(args) => check(&client, globals, args.quiet_for, to).await?,
@@ -81,9 +82,10 @@ async fn check(
             writeln!(to.out, "{}", escape::line(&check_line(condition)))?;
         }
     }
-    match conditions.iter().all(|it| it.state() == State::Good) {
-        true => Ok(()),
-        false => Err(Failure::error("a cutover would be refused")),
+    if conditions.iter().all(|it| it.state() == State::Good) {
+        Ok(())
+    } else {
+        Err(Failure::error("a cutover would be refused"))
     }
 }
 

@@ -35,9 +35,12 @@ pub(crate) async fn replace(
     let contacts = roster::contacts(&session.client).await?;
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let has_unstarted = members.iter().any(|member| member.name.is_empty());
-    let id = id_among(&members, &word).map_err(|failure| match has_unstarted {
-        true => failure.with_more(UNSTARTED),
-        false => failure,
+    let id = id_among(&members, &word).map_err(|failure| {
+        if has_unstarted {
+            failure.with_more(UNSTARTED)
+        } else {
+            failure
+        }
     })?;
     let old = members.iter().find(|member| member.id == id);
     let old = old.ok_or_else(|| Failure::error(WireError::MemberNotFound.message()))?;
@@ -115,13 +118,14 @@ fn other_endpoints(
         ));
     }
     let endpoints: Vec<String> = voters().filter_map(|it| it.url.clone()).collect();
-    match endpoints.is_empty() {
-        true => refuse(format!(
+    if endpoints.is_empty() {
+        refuse(format!(
             "only {} is reachable from here, and it exits when it is removed: name another member with \
              --endpoints, or forward that one's port",
             old.name
-        )),
-        false => Ok(endpoints),
+        ))
+    } else {
+        Ok(endpoints)
     }
 }
 

@@ -120,9 +120,10 @@ async fn find_url(
     let check = |(url, answer): &Probe| {
         let status = answer.as_ref().map_err(failure::reason)?;
         let header = status.header.unwrap_or_default();
-        match (header.cluster_id, header.member_id) == (cluster_id, member.id) {
-            true => Ok((url.clone(), status.clone())),
-            false => Err("another server answers there".to_owned()),
+        if (header.cluster_id, header.member_id) == (cluster_id, member.id) {
+            Ok((url.clone(), status.clone()))
+        } else {
+            Err("another server answers there".to_owned())
         }
     };
     if let Some(answer) = endpoints.iter().find_map(|it| check(it).ok()) {

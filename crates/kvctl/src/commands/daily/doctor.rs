@@ -64,9 +64,10 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
         Err(failure) => {
             let findings = waiting::of_endpoints(&client, &failure).await;
             print_findings(&findings, json, to)?;
-            return Err(match findings.is_empty() {
-                true => failure,
-                false => Failure::silent(failure::ERROR),
+            return Err(if findings.is_empty() {
+                failure
+            } else {
+                Failure::silent(failure::ERROR)
             });
         }
     };
@@ -101,13 +102,14 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
             Some(runbook) => format!("{remedy} Runbook: {runbook}"),
             None => remedy.clone(),
         };
-        match json {
-            true => writeln!(
+        if json {
+            writeln!(
                 to.out,
                 "{}",
                 json!({ "problem": problem, "remedy": remedy })
-            )?,
-            false => writeln!(to.out, "{problem}\n  {remedy}")?,
+            )?
+        } else {
+            writeln!(to.out, "{problem}\n  {remedy}")?
         }
     }
     Ok(())

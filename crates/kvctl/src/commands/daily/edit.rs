@@ -28,9 +28,10 @@ impl Format {
             return Format::Json;
         }
         let is_yaml = |yaml: serde_yaml_ng::Value| yaml.is_mapping() || yaml.is_sequence();
-        match serde_yaml_ng::from_slice(value).is_ok_and(is_yaml) {
-            true => Format::Yaml,
-            false => Format::Other,
+        if serde_yaml_ng::from_slice(value).is_ok_and(is_yaml) {
+            Format::Yaml
+        } else {
+            Format::Other
         }
     }
 
@@ -137,11 +138,12 @@ fn run_editor(file: &NamedTempFile) -> Outcome {
         .args(["-c", &format!("{editor} \"$1\""), "sh"])
         .arg(file.path())
         .status()?;
-    match status.success() {
-        true => Ok(()),
-        false => Err(Failure::error(format!(
+    if status.success() {
+        Ok(())
+    } else {
+        Err(Failure::error(format!(
             "{editor} ended with {status}: nothing was written"
-        ))),
+        )))
     }
 }
 

@@ -155,9 +155,10 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
         }
         for pair in batch {
             // Two writes of a key must not overtake each other.
-            let most = match seen.insert(pair.key.clone()) {
-                true => AT_ONCE - 1,
-                false => 0,
+            let most = if seen.insert(pair.key.clone()) {
+                AT_ONCE - 1
+            } else {
+                0
             };
             join_until(&mut running, most, &mut tally).await?;
             running.spawn(write(client.clone(), pair));

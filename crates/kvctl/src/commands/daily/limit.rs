@@ -43,36 +43,38 @@ pub(crate) async fn limit(
         LimitCommand::Delete(args) => {
             let limit = named(args)?;
             let (name, client) = (name(&limit), Session::open(globals, to).await?.client);
-            return match client.rate_limit_delete(limit).await.map_err(needs_newer)? {
-                true => notify(to, &format!("deleted the rate limit of {name}")),
-                false => Err(Failure::error(format!(
+            return if client.rate_limit_delete(limit).await.map_err(needs_newer)? {
+                notify(to, &format!("deleted the rate limit of {name}"))
+            } else {
+                Err(Failure::error(format!(
                     "{name} has no rate limit: see `kvctl limit list`"
-                ))),
+                )))
             };
         }
     };
     for limit in &limits {
-        match json {
-            true => {
-                let RateLimit {
-                    user,
-                    address,
-                    requests,
-                    bytes,
-                } = limit;
-                let mut line = json!({ "requests": requests, "bytes": bytes });
-                match user.is_empty() {
-                    true => line["address"] = json!(address),
-                    false => line["user"] = json!(user),
-                }
-                writeln!(to.out, "{line}")?;
+        if json {
+            let RateLimit {
+                user,
+                address,
+                requests,
+                bytes,
+            } = limit;
+            let mut line = json!({ "requests": requests, "bytes": bytes });
+            if user.is_empty() {
+                line["address"] = json!(address);
+            } else {
+                line["user"] = json!(user);
             }
-            false => writeln!(to.out, "{}", describe(limit))?,
+            writeln!(to.out, "{line}")?;
+        } else {
+            writeln!(to.out, "{}", describe(limit))?
         }
     }
-    match limits.is_empty() {
-        true => notify(to, "no rate limits"),
-        false => Ok(()),
+    if limits.is_empty() {
+        notify(to, "no rate limits")
+    } else {
+        Ok(())
     }
 }
 
@@ -91,9 +93,10 @@ async fn warning(globals: &Globals, client: &Client, limit: &RateLimit) -> Optio
     } else {
         operator_caveat(&limit.user, &limit.address)?
     };
-    let flag = match limit.user.is_empty() {
-        true => format!("--address={}", limit.address),
-        false => format!("--user={}", shell_word(&limit.user)),
+    let flag = if limit.user.is_empty() {
+        format!("--address={}", limit.address)
+    } else {
+        format!("--user={}", shell_word(&limit.user))
     };
     Some(format!(
         "Warning: {effect} `kvctl limit delete {flag}` always works, and undoes it."
@@ -119,9 +122,10 @@ fn named(args: &Limited) -> Result<RateLimit, Failure> {
 }
 
 fn name(limit: &RateLimit) -> String {
-    match limit.user.is_empty() {
-        true => format!("address {}", key_text(limit.address.as_bytes())),
-        false => format!("user {}", key_text(limit.user.as_bytes())),
+    if limit.user.is_empty() {
+        format!("address {}", key_text(limit.address.as_bytes()))
+    } else {
+        format!("user {}", key_text(limit.user.as_bytes()))
     }
 }
 

@@ -45,11 +45,12 @@ pub(crate) async fn quota(
         QuotaCommand::Delete(args) => {
             let prefix = only_prefix(&args.words)?;
             let (name, client) = (key_text(&prefix), Session::open(globals, to).await?.client);
-            return match client.quota_delete(&prefix).await.map_err(needs_newer)? {
-                true => notify(to, &format!("deleted the quota of {name}")),
-                false => Err(Failure::error(format!(
+            return if client.quota_delete(&prefix).await.map_err(needs_newer)? {
+                notify(to, &format!("deleted the quota of {name}"))
+            } else {
+                Err(Failure::error(format!(
                     "{name} has no quota: see `kvctl quota list`"
-                ))),
+                )))
             };
         }
     };
@@ -60,14 +61,16 @@ pub(crate) async fn quota(
         .max()
         .unwrap_or(0);
     for (quota, name) in quotas.iter().zip(names) {
-        match json {
-            true => writeln!(to.out, "{}", quota_json(quota))?,
-            false => writeln!(to.out, "{name:width$}  {}", describe(quota))?,
+        if json {
+            writeln!(to.out, "{}", quota_json(quota))?
+        } else {
+            writeln!(to.out, "{name:width$}  {}", describe(quota))?
         }
     }
-    match quotas.is_empty() {
-        true => notify(to, "no quotas"),
-        false => Ok(()),
+    if quotas.is_empty() {
+        notify(to, "no quotas")
+    } else {
+        Ok(())
     }
 }
 

@@ -70,9 +70,10 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
     // What is left of deleted keys matters only for their size.
     folders.retain(|folder| folder.keys > 0 || with_sizes);
     let quotas = quota::visible(&session.client).await?;
-    match json {
-        true => write_json(&folders, &quotas, with_sizes, to)?,
-        false => write_text(&folders, &quotas, with_sizes, to)?,
+    if json {
+        write_json(&folders, &quotas, with_sizes, to)?
+    } else {
+        write_text(&folders, &quotas, with_sizes, to)?
     }
     notify_of_other_quotas(&prefix, &folders, &quotas, to)?;
     let sum = |part: fn(&Folder) -> u64| folders.iter().map(part).sum::<u64>();
@@ -253,9 +254,10 @@ fn write_text(
         };
         let mut line = format!("{name:width$}  {count:>12}");
         if with_sizes {
-            let history = match folder.history_bytes > folder.bytes {
-                true => format!("{} with history", size(folder.history_bytes)),
-                false => String::new(),
+            let history = if folder.history_bytes > folder.bytes {
+                format!("{} with history", size(folder.history_bytes))
+            } else {
+                String::new()
             };
             line.push_str(&format!("  {:>10}  {history}", size(folder.bytes)));
         }

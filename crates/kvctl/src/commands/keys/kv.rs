@@ -45,9 +45,10 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
             if !args.at.is_empty() {
                 request.revision = daily::revision(&session.client, &request.key, &args.at).await?;
             }
-            match args.stream {
-                true => session.client.range_streamed(request).await?,
-                false => session.client.range(request).await?,
+            if args.stream {
+                session.client.range_streamed(request).await?
+            } else {
+                session.client.range(request).await?
             }
         }
     };

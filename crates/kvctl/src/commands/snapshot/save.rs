@@ -56,9 +56,10 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
             return Err(failure.with_more(&left.unwrap_or_default()));
         }
     };
-    let messages: &mut dyn Write = match destination.is_stream() {
-        true => to.err,
-        false => to.out,
+    let messages: &mut dyn Write = if destination.is_stream() {
+        to.err
+    } else {
+        to.out
     };
     writeln!(messages, "Snapshot saved at {}", path.to_string_lossy())?;
     if !version.is_empty() {

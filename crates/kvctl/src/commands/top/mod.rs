@@ -35,9 +35,10 @@ pub(crate) async fn top(globals: &Globals, args: &TopArgs, to: &mut Streams<'_>)
     let sample = Sample::take(&client).await?;
     if json || args.once || !std::io::stdout().is_terminal() {
         let overview = Overview::between(&before, &sample);
-        match json {
-            true => writeln!(to.out, "{}", json!(overview))?,
-            false => to.out.write_all(draw::text(&overview).as_bytes())?,
+        if json {
+            writeln!(to.out, "{}", json!(overview))?
+        } else {
+            to.out.write_all(draw::text(&overview).as_bytes())?
         }
         return Ok(());
     }

@@ -26,9 +26,10 @@ impl Segments {
                 return Ok(());
             };
             // By its name, as the next start will. The lock keeps a rewrite from removing the file before.
-            let reopened = match self.folder.is_on_disk() {
-                true => self.folder.open_file(segment.file.id),
-                false => Ok(segment.file.clone()),
+            let reopened = if self.folder.is_on_disk() {
+                self.folder.open_file(segment.file.id)
+            } else {
+                Ok(segment.file.clone())
             };
             drop(list);
             checked = Some(segment.last());

@@ -206,11 +206,14 @@ impl Segments {
 
     /// Returns the sum of the crcs of the live records with `from <= revision <= to`. Reads no file.
     pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
-        let sum = |segment: &Segment| match from <= segment.first && segment.last() <= to {
-            true => segment.live.sum,
-            false => live(std::slice::from_ref(segment), from, to)
-                .map(|(_, place)| u64::from(segment.summary(place).crc))
-                .sum(),
+        let sum = |segment: &Segment| {
+            if from <= segment.first && segment.last() <= to {
+                segment.live.sum
+            } else {
+                live(std::slice::from_ref(segment), from, to)
+                    .map(|(_, place)| u64::from(segment.summary(place).crc))
+                    .sum()
+            }
         };
         let list = self.list.read();
         let segments = list.segments.iter().skip(seek(&list.segments, from).0);

@@ -89,9 +89,10 @@ pub(super) fn verdict(leader: u64, own_hash: &HashKv, peers: &[PeerHash]) -> Has
         }
     }
     if members.len() == 1 {
-        return match checked == peers.len() {
-            true => HashVerdict::Same,
-            false => HashVerdict::Unknown,
+        return if checked == peers.len() {
+            HashVerdict::Same
+        } else {
+            HashVerdict::Unknown
         };
     }
     let quorum = peers.len().div_ceil(2) + 1;

@@ -140,14 +140,15 @@ impl Monitor {
             counted(checks.findings, "finding"),
             counted(checks.repairs, "repair"),
         );
-        match (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found))) {
-            true => Condition::bad(
+        if (0..RECENT).contains(&(unix_seconds() - repair.unwrap_or(found))) {
+            Condition::bad(
                 "damage",
                 text,
                 "The member needs no command. Check its disk and memory, and replace them if this happens \
                  again. The line \"found damage\" in its log has the details.",
-            ),
-            false => Condition::noted("damage", text),
+            )
+        } else {
+            Condition::noted("damage", text)
         }
     }
 }
@@ -210,9 +211,10 @@ pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
 ///
 /// Errors: [`Error::Io`](crate::Error::Io).
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
-    match has_joined(member) {
-        true => spare::update(&member.config.member_dir(), peers(member)),
-        false => Ok(()),
+    if has_joined(member) {
+        spare::update(&member.config.member_dir(), peers(member))
+    } else {
+        Ok(())
     }
 }
 

@@ -141,9 +141,10 @@ pub(super) async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<H
             Renewal::NotPrimary => return Ok(Here::NotLeader),
             Renewal::Unknown => return Ok(Here::Unknown),
             Renewal::Renewed { ttl, to_note } => {
-                let is_sure = match to_note && has_others {
-                    true => note(member, id, term).await?,
-                    false => noting.is_none(),
+                let is_sure = if to_note && has_others {
+                    note(member, id, term).await?
+                } else {
+                    noting.is_none()
                 };
                 if !is_sure {
                     return Ok(Here::NotLeader);

@@ -55,9 +55,10 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
             Ok(status) => status.leader.unwrap_or(0),
             Err(_) => return Err(WireError::ServerStopped.into()),
         };
-        let outcome = match leader == member.member_id {
-            true => as_leader(member, change).await,
-            false => service::ask(member, leader, change).await,
+        let outcome = if leader == member.member_id {
+            as_leader(member, change).await
+        } else {
+            service::ask(member, leader, change).await
         };
         match outcome {
             // Nothing was done, and another member leads or soon will.

@@ -78,9 +78,10 @@ impl View<'_> {
             return Ok(());
         }
         let others = self.voters().count().saturating_sub(1);
-        match self.healthy(now).saturating_sub(1) < 1 + others / 2 {
-            true => Err(WireError::UnhealthyCluster),
-            false => Ok(()),
+        if self.healthy(now).saturating_sub(1) < 1 + others / 2 {
+            Err(WireError::UnhealthyCluster)
+        } else {
+            Ok(())
         }
     }
 
@@ -122,9 +123,10 @@ impl View<'_> {
                 if is_used(&member.peer_urls, id) {
                     return Err(WireError::PeerUrlsAlreadyExists);
                 }
-                match !member.voter && learners.count() >= learners_max {
-                    true => Err(WireError::TooManyLearnerMembersInCluster),
-                    false => Ok(()),
+                if !member.voter && learners.count() >= learners_max {
+                    Err(WireError::TooManyLearnerMembersInCluster)
+                } else {
+                    Ok(())
                 }
             }
             (_, None) => Err(WireError::MemberNotFound),

@@ -62,9 +62,10 @@ impl Export {
             if bucket == RECORDS {
                 let mut planned = Ok(());
                 content = content.visit_lengths(|key, length| {
-                    planned = match is_wanted() {
-                        true => planner.put(key.as_bytes(), length).map_err(Error::from),
-                        false => Err(Error::Backup("the client went away".to_owned())),
+                    planned = if is_wanted() {
+                        planner.put(key.as_bytes(), length).map_err(Error::from)
+                    } else {
+                        Err(Error::Backup("the client went away".to_owned()))
                     };
                     planned.is_ok()
                 })?;

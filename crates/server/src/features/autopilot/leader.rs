@@ -40,9 +40,10 @@ async fn read_desired(autopilot: &Autopilot) {
     let mut ticks = kvd_raft::ticks::ticks(TICK);
     loop {
         ticks.tick().await;
-        let pause = match member.is_leader() {
-            true => DESIRED_LEADER,
-            false => DESIRED_OTHERS,
+        let pause = if member.is_leader() {
+            DESIRED_LEADER
+        } else {
+            DESIRED_OTHERS
         };
         if read.is_none_or(|at| at.elapsed() >= pause) {
             autopilot.desired().refresh().await;

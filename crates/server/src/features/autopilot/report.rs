@@ -90,19 +90,22 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<u64>) -> Vec<Membe
             (false, false, false) => "joining",
         }
         .to_owned(),
-        healthy: match leads {
-            true => member.is_healthy(),
-            false => !member.name.is_empty() && member.answers(),
+        healthy: if leads {
+            member.is_healthy()
+        } else {
+            !member.name.is_empty() && member.answers()
         },
-        last_contact_ms: match member.local {
-            true => Some(0),
-            false => autopilot.contact(member.id).map(millis),
+        last_contact_ms: if member.local {
+            Some(0)
+        } else {
+            autopilot.contact(member.id).map(millis)
         },
         lag: member.lag,
-        stable_ms: match member.local {
+        stable_ms: if member.local {
             // For itself, a member reports the time for which it has had all entries.
-            true => member.caught_up_for.map_or(0, millis),
-            false => millis(member.stable_for()),
+            member.caught_up_for.map_or(0, millis)
+        } else {
+            millis(member.stable_for())
         },
         desired: member
             .is_surplus(view.desired, first)

@@ -162,14 +162,16 @@ impl Autopilot {
             let track = watched.members.entry(id).or_default();
             let is_open = id == own_id || node.connected_since(id).is_some();
             track.observe(now, is_open, looked.filter(|_| !is_new));
-            let has = match id == own_id {
-                true => Some(status.last_index),
-                false => node.matched_index(id),
+            let has = if id == own_id {
+                Some(status.last_index)
+            } else {
+                node.matched_index(id)
             };
             let caught_up = before > 0 && has.is_some_and(|has| has >= before);
-            track.caught_up_since = match caught_up {
-                true => track.caught_up_since.or(Some(now)),
-                false => None,
+            track.caught_up_since = if caught_up {
+                track.caught_up_since.or(Some(now))
+            } else {
+                None
             };
         }
     }
@@ -189,11 +191,11 @@ impl Autopilot {
             let local = record.id == own_id;
             let since = |at: Instant| now.saturating_duration_since(at);
             let reachable = node.connected_since(record.id).map(since);
-            let lag = match local {
-                true => Some(0),
-                false => node
-                    .matched_index(record.id)
-                    .map(|matched| status.last_index.saturating_sub(matched)),
+            let lag = if local {
+                Some(0)
+            } else {
+                node.matched_index(record.id)
+                    .map(|matched| status.last_index.saturating_sub(matched))
             };
             plan::Member {
                 id: record.id,

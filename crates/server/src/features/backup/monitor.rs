@@ -253,9 +253,10 @@ impl<'a> Monitor<'a> {
             tracing::info!(objects, "removed expired objects from the backup");
             self.next = Instant::now();
         }
-        match is_sound {
-            true => self.expire_ancestors(catalog, retention).await,
-            false => Ok(()),
+        if is_sound {
+            self.expire_ancestors(catalog, retention).await
+        } else {
+            Ok(())
         }
     }
 

@@ -40,9 +40,10 @@ impl Uploader {
     /// Looks for the earlier histories with data that no other one has replaced, if this cluster is new.
     /// `catalog` is that of `own`.
     pub(super) async fn find_predecessor(&self, own: &str, catalog: &Catalog) -> Result<()> {
-        let names = match self.is_new(catalog) && !apply::has_followed(&self.member.store)? {
-            true => self.repository.histories().await?,
-            false => Vec::new(),
+        let names = if self.is_new(catalog) && !apply::has_followed(&self.member.store)? {
+            self.repository.histories().await?
+        } else {
+            Vec::new()
         };
         let known = self.backup.status.predecessors.lock().clone();
         if !known.is_empty() && known.iter().all(|(name, _)| names.contains(name)) {

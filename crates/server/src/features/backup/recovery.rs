@@ -330,11 +330,12 @@ fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
 
 /// Lists a directory. A missing one is empty.
 fn entries(dir: &Path) -> Result<Vec<fs::DirEntry>> {
-    match dir.exists() {
-        true => fs::read_dir(dir)
+    if dir.exists() {
+        fs::read_dir(dir)
             .and_then(Iterator::collect)
-            .map_err(io_at(dir)),
-        false => Ok(Vec::new()),
+            .map_err(io_at(dir))
+    } else {
+        Ok(Vec::new())
     }
 }
 

@@ -97,9 +97,10 @@ impl Uploader {
     async fn catch_up(&self) -> Result<()> {
         self.member.read_barrier().await?;
         let state = self.state()?;
-        match self.has_begun(&state) {
-            true => Ok(()),
-            false => self.begin(&state).await,
+        if self.has_begun(&state) {
+            Ok(())
+        } else {
+            self.begin(&state).await
         }
     }
 

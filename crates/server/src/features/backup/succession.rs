@@ -215,9 +215,12 @@ pub(super) fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str)
     let continues = |history: &&Summary| {
         history.ancestors.contains_key(chosen) && history.last_written >= written
     };
-    let has_choice = |history: &&Summary| match history.name == chosen {
-        true => !choice.is_empty() && history.ancestors.values().any(|flags| flags == choice),
-        false => continues(history) && history.ancestors[chosen] == choice,
+    let has_choice = |history: &&Summary| {
+        if history.name == chosen {
+            !choice.is_empty() && history.ancestors.values().any(|flags| flags == choice)
+        } else {
+            continues(history) && history.ancestors[chosen] == choice
+        }
     };
     let made = histories.iter().filter(has_choice);
     let Some(Summary {
@@ -237,9 +240,10 @@ pub(super) fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str)
         }
         return Ok(());
     };
-    let flags = match choice.is_empty() {
-        true => format!("--restore-history={chosen}, "),
-        false => "another ".to_owned(),
+    let flags = if choice.is_empty() {
+        format!("--restore-history={chosen}, ")
+    } else {
+        "another ".to_owned()
     };
     Err(Error::Config(format!(
         "these flags have restored a cluster before, which went on to revision {revision} of {}. For that \

@@ -275,9 +275,10 @@ impl Uploader {
             return Ok(()); // another upload was faster
         }
         // The others of a cluster that was split may go on with the old history.
-        let (history, parent) = match is_new {
-            true => (Repository::new_history(), 0),
-            false => (before.history.clone(), before.link),
+        let (history, parent) = if is_new {
+            (Repository::new_history(), 0)
+        } else {
+            (before.history.clone(), before.link)
         };
         self.set_owner(&history).await?;
         let full = self.begin_full(before, parent).await?;

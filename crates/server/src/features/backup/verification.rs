@@ -116,9 +116,10 @@ pub(super) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
         })
     });
     verified.await?;
-    match failure.is_empty() {
-        true => Ok(()),
-        false => Err(Error::Backup(failure)),
+    if failure.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::Backup(failure))
     }
 }
 

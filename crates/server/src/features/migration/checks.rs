@@ -210,9 +210,10 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
                 "this cluster has taken over at revision {} already",
                 last_copied(&state)
             ),
-            match state.is_finished {
-                true => "the migration is finished, so --follow can be removed",
-                false => "stop the old members, and run kvctl follow finish",
+            if state.is_finished {
+                "the migration is finished, so --follow can be removed"
+            } else {
+                "stop the old members, and run kvctl follow finish"
             },
         ),
     };

@@ -267,11 +267,12 @@ async fn begin(
             datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
         state.id = u64::from_be_bytes(std::array::from_fn(|index| random[index]));
     }
-    match advance_phase(migration, state, Phase::Copying).await? {
-        true => Ok(()),
-        false => Err(failed(
+    if advance_phase(migration, state, Phase::Copying).await? {
+        Ok(())
+    } else {
+        Err(failed(
             "this cluster has data of its own: --follow needs an empty one",
-        )),
+        ))
     }
 }
 
@@ -352,11 +353,12 @@ async fn copy_snapshot(migration: &Migration, client: &Client) -> Result<()> {
         revision,
         "the history after this revision is compacted: copying a snapshot"
     );
-    match snapshot::copy(migration, client, true).await? {
-        true => Ok(()),
-        false => advance_phase(migration, state, Phase::Copying)
+    if snapshot::copy(migration, client, true).await? {
+        Ok(())
+    } else {
+        advance_phase(migration, state, Phase::Copying)
             .await
-            .map(drop),
+            .map(drop)
     }
 }
 
@@ -379,12 +381,13 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
             }
         };
         // As in every store, the record of a deletion has the key alone.
-        let pair = match is_deletion {
-            true => KeyValue {
+        let pair = if is_deletion {
+            KeyValue {
                 key: pair.key,
                 ..KeyValue::default()
-            },
-            false => pair,
+            }
+        } else {
+            pair
         };
         waiting.add(
             RevKey::new(revision, is_deletion),

@@ -168,11 +168,12 @@ async fn open(
     };
     // Of two clusters that raise their fences at once, at least one sees that of the other.
     let alone = async {
-        match fence::has_foreign(migration, client).await? {
-            true => Err(failed(
+        if fence::has_foreign(migration, client).await? {
+            Err(failed(
                 "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     };
     let ((), revision, leases, users_are_current) = tokio::try_join!(
@@ -271,12 +272,13 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
         keeps_fence: false,
         ..state
     };
-    match propose_copy(migration, &bump).await?
+    if propose_copy(migration, &bump).await?
         && users::unlock(migration).await?
         && open_at(migration, &state, bump.compacted, Vec::new()).await?
     {
-        true => Ok(revision),
-        false => Err(failed("the state changed in between: try again")),
+        Ok(revision)
+    } else {
+        Err(failed("the state changed in between: try again"))
     }
 }
 

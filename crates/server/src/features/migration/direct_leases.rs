@@ -97,10 +97,11 @@ fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
         quiet_for.max(QUIET_MIN).as_secs_f64(),
         granted / RENEWALS_PER_TTL,
     );
-    match period <= STRETCH_MAX * quiet_for.as_secs_f64() {
+    if period <= STRETCH_MAX * quiet_for.as_secs_f64() {
         // Clients renew a little late.
-        true => usual.max(period + ERROR),
-        false => usual,
+        usual.max(period + ERROR)
+    } else {
+        usual
     }
 }
 

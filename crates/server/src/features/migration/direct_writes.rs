@@ -226,9 +226,10 @@ impl Pending {
         let living: HashSet<i64> = answers.filter(|it| it.ttl > 0).map(|it| it.id).collect();
         migration.notes.ledger.send_modify(|ledger| {
             for ((revision, _, prefix), lease) in deletions.into_iter().zip(leases) {
-                match lease.is_some_and(|id| living.contains(&id)) {
-                    true => drop(self.revisions.insert(revision, (now, prefix))),
-                    false => remember(&mut ledger.expiries, revision),
+                if lease.is_some_and(|id| living.contains(&id)) {
+                    drop(self.revisions.insert(revision, (now, prefix)))
+                } else {
+                    remember(&mut ledger.expiries, revision)
                 }
             }
         });
@@ -270,11 +271,12 @@ impl Pending {
 pub(crate) async fn wait_classified(migration: &Migration, revision: i64) -> Result<()> {
     let mut ledger = migration.notes.ledger.subscribe();
     let classified = ledger.wait_for(|ledger| ledger.classified >= revision);
-    match timeout(CLASSIFY_WAIT, classified).await.is_ok() {
-        true => Ok(()),
-        false => Err(failed(format!(
+    if timeout(CLASSIFY_WAIT, classified).await.is_ok() {
+        Ok(())
+    } else {
+        Err(failed(format!(
             "the origin of revision {revision} is unknown, because the copy is behind: try again later"
-        ))),
+        )))
     }
 }
 
@@ -297,9 +299,10 @@ pub(crate) async fn wait_quiet(
     };
     loop {
         let was_quiet = is_quiet();
-        match was_quiet {
-            true => wait_classified(migration, revision_of(&source.client).await?).await?,
-            false => sleep(INTERVAL / 4).await,
+        if was_quiet {
+            wait_classified(migration, revision_of(&source.client).await?).await?
+        } else {
+            sleep(INTERVAL / 4).await
         }
         let last = ledger.borrow().last();
         if let Some(DirectWrite {

@@ -303,9 +303,10 @@ impl Reporter for Migration {
     fn conditions(&self) -> Vec<Condition> {
         let name = &self.member.config.name;
         let condition = if !self.trouble().is_empty() {
-            let cause = match self.owns_data() || guard::lost_writes(self).is_some() {
-                true => format!("{name} cannot copy the cluster in --follow, or the two differ"),
-                false => format!("{name} cannot make sure that only this cluster takes writes"),
+            let cause = if self.owns_data() || guard::lost_writes(self).is_some() {
+                format!("{name} cannot copy the cluster in --follow, or the two differ")
+            } else {
+                format!("{name} cannot make sure that only this cluster takes writes")
             };
             Condition::bad(CONDITION, cause, REMEDY)
         } else if !self.owns_data() {

@@ -90,13 +90,14 @@ pub(crate) async fn look_for_foreign(
 /// Errors: [`crate::error::Error::Refused`], which clients show instead of trying again.
 pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
     let is_fenced = migration.notes.has_foreign_fence.load(Ordering::Relaxed);
-    match is_fenced && migration.following.owner().is_source() {
-        true => Err(failed(
+    if is_fenced && migration.following.owner().is_source() {
+        Err(failed(
             "kvd: the source cluster is fenced (alarm CORRUPT), so its data may be outdated: if another cluster \
              has taken over from it, follow that one with new data directories, and keep these until it is \
              copied",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -70,9 +70,10 @@ async fn check(migration: &Migration, source: &SourceCluster, state: &FollowStat
     let Some((client, header)) = answer else {
         return Ok(());
     };
-    let fenced = match state.keeps_fence {
-        true => keep_fence(migration, client, state).await,
-        false => Ok(()),
+    let fenced = if state.keeps_fence {
+        keep_fence(migration, client, state).await
+    } else {
+        Ok(())
     };
     record_lost_writes(migration, state, header.revision).await;
     fenced
@@ -90,16 +91,17 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
     if !alarms.alarms.iter().any(|it| fence::is_own(migration, it)) {
         raise_again(migration, client, state).await?;
     }
-    match alarms
+    if alarms
         .alarms
         .iter()
         .any(|it| fence::is_foreign(migration, it))
     {
-        true => Err(failed(
+        Err(failed(
             "the source cluster has a second alarm CORRUPT: make sure that no other cluster has taken over \
              from it",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

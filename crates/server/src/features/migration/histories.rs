@@ -65,9 +65,10 @@ impl History<'_> {
                 break Some(record);
             }
             let key = hasher.hash_one(key_of(&record)?);
-            match place.is_tombstone() {
-                true => living.remove(&key),
-                false => living.insert(key, hasher.hash_one((place.as_bytes(), pair))),
+            if place.is_tombstone() {
+                living.remove(&key)
+            } else {
+                living.insert(key, hasher.hash_one((place.as_bytes(), pair)))
             };
         };
         let hash = living.into_values().fold(0, u64::wrapping_add);

@@ -191,9 +191,10 @@ impl Migration {
     ///
     /// Errors: [`crate::error::Error::Refused`].
     pub(crate) fn refuse_loop(&self, id: u64) -> Result<()> {
-        match id == self.following.state().id {
-            true => Err(failed(LOOP)),
-            false => Ok(()),
+        if id == self.following.state().id {
+            Err(failed(LOOP))
+        } else {
+            Ok(())
         }
     }
 }

@@ -85,12 +85,13 @@ impl SourceCluster {
     /// Errors: [`Error::Refused`] with the endpoints.
     pub(crate) fn check_endpoints(&self) -> Result<()> {
         let skipped = self.identity.skipped_endpoints();
-        match skipped.len() < self.members.len() {
-            true => Ok(()),
-            false => Err(failed(format!(
+        if skipped.len() < self.members.len() {
+            Ok(())
+        } else {
+            Err(failed(format!(
                 "kvd: no endpoint of --follow leads to the source cluster: {}",
                 skipped.join("; ")
-            ))),
+            )))
         }
     }
 
@@ -149,9 +150,10 @@ pub(crate) async fn unless_cut_over<T>(
     answer: kvd_client::Result<T>,
 ) -> Result<Routed<T>> {
     migration.member.read_barrier().await?;
-    match migration.following.owner().is_source() {
-        true => Ok(Routed::Answered(answer.map_err(refusal)?)),
-        false => Ok(Routed::Here),
+    if migration.following.owner().is_source() {
+        Ok(Routed::Answered(answer.map_err(refusal)?))
+    } else {
+        Ok(Routed::Here)
     }
 }
 

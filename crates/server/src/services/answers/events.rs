@@ -63,16 +63,15 @@ impl LongEvents {
             });
             Ok(LongEvents::measure(events, previous))
         };
-        match count <= limits::INLINE_RANGE_KEYS {
-            true => measure(),
-            false => {
-                in_turn(
-                    client,
-                    count as u64 * limits::LONG_ANSWER_KEY_BYTES,
-                    measure,
-                )
-                .await
-            }
+        if count <= limits::INLINE_RANGE_KEYS {
+            measure()
+        } else {
+            in_turn(
+                client,
+                count as u64 * limits::LONG_ANSWER_KEY_BYTES,
+                measure,
+            )
+            .await
         }
     }
 

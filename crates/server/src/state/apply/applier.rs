@@ -114,9 +114,10 @@ impl Applier {
         let admitted = auth::admit(auth, leases, &request, command.caller);
         let (reads, is_brief) = self.plan(&request, is_awaited);
         let apply = || self.request(request, admitted, entry, reads);
-        let result = match is_brief {
-            true => apply(),
-            false => kvd_raft::let_others_run(apply),
+        let result = if is_brief {
+            apply()
+        } else {
+            kvd_raft::let_others_run(apply)
         };
         let result = match result {
             Ok(applied) => Ok(applied),

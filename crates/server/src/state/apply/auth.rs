@@ -181,9 +181,10 @@ pub(super) fn authenticate(auth: &Auth, request: &Authenticate, index: u64) -> O
     }
     let digest =
         simple::Digest::try_from(&request.token_digest[..]).map_err(|_| WireError::AuthFailed)?;
-    match request.is_adopted {
-        true => auth.adopt_token(digest, &request.name),
-        false => auth.assign_token(digest, &request.name),
+    if request.is_adopted {
+        auth.adopt_token(digest, &request.name)
+    } else {
+        auth.assign_token(digest, &request.name)
     }
     Ok(Applied::TokenAssigned { index })
 }

@@ -44,9 +44,10 @@ impl Deferred {
 
 /// Adds the `reads` that `applied` lacks.
 pub(super) fn lacking(applied: Applied, reads: Vec<Deferred>) -> Applied {
-    match reads.is_empty() {
-        true => applied,
-        false => Applied::Unread(Box::new(applied), reads),
+    if reads.is_empty() {
+        applied
+    } else {
+        Applied::Unread(Box::new(applied), reads)
     }
 }
 

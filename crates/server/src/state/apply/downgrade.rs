@@ -52,9 +52,10 @@ pub(super) fn set(writer: &mut Writer, request: DowngradeInfoSet) -> Result<Appl
     let stored = serde_json::to_vec(&job)
         .map_err(|error| Error::Internal(format!("a downgrade cannot be stored: {error}")))?;
     writer.table_put(Table::Cluster, Bytes::from_static(KEY), stored.into());
-    let version = match enabled {
-        true => job.target_version,
-        false => STORAGE_VERSION.to_owned(),
+    let version = if enabled {
+        job.target_version
+    } else {
+        STORAGE_VERSION.to_owned()
     };
     cluster::set_version(writer, version);
     Ok(Applied::DowngradeSet)

@@ -348,9 +348,10 @@ impl Following {
     /// through the fence, or finishes the migration.
     pub(super) fn amend(&self, writer: &mut Writer, amendment: AmendFollowState) -> Applied {
         let mut state = self.state();
-        let accepted = match amendment.finish || amendment.slipped_revision > 0 {
-            true => state.phase() == Phase::Open,
-            false => self.takes_copy() && state.divergence.is_empty(),
+        let accepted = if amendment.finish || amendment.slipped_revision > 0 {
+            state.phase() == Phase::Open
+        } else {
+            self.takes_copy() && state.divergence.is_empty()
         };
         if accepted {
             if amendment.finish {

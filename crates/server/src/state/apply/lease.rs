@@ -55,9 +55,10 @@ pub(super) fn grant(
 ///
 /// Answers: [`WireError::RequestedLeaseNotFound`].
 pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
-    match leases.is_v2(id) {
-        true => Err(WireError::RequestedLeaseNotFound.into()),
-        false => end(writer, leases, id),
+    if leases.is_v2(id) {
+        Err(WireError::RequestedLeaseNotFound.into())
+    } else {
+        end(writer, leases, id)
     }
 }
 

@@ -197,9 +197,10 @@ fn limit_at_store(request: &RangeRequest) -> usize {
 pub(crate) fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
     /// Most bytes of the numbers in a pair.
     const NUMBERS: u64 = 48;
-    match request.keys_only && request.sort_target != SortTarget::Value as i32 {
-        true => size.key_bytes + NUMBERS * size.pairs,
-        false => size.bytes,
+    if request.keys_only && request.sort_target != SortTarget::Value as i32 {
+        size.key_bytes + NUMBERS * size.pairs
+    } else {
+        size.bytes
     }
 }
 

@@ -76,9 +76,12 @@ impl Work {
         }
         let left = limits::INLINE_RANGE_KEYS.saturating_sub(self.keys);
         let weight = store.weigh(key, range_end, &RangeOptions::default(), left);
-        weight.is_some_and(|it| match reads_values {
-            true => self.add(it.visited.max(1), it.size.bytes),
-            false => self.add(it.visited.max(1), it.size.key_bytes),
+        weight.is_some_and(|it| {
+            if reads_values {
+                self.add(it.visited.max(1), it.size.bytes)
+            } else {
+                self.add(it.visited.max(1), it.size.key_bytes)
+            }
         })
     }
 

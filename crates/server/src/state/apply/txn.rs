@@ -120,9 +120,10 @@ pub(crate) fn likely_reads(
     request: &TxnRequest,
     reads: &mut Vec<RangeRequest>,
 ) -> Result<(), Error> {
-    let branch = match holds(store, &request.compare)? {
-        true => &request.success,
-        false => &request.failure,
+    let branch = if holds(store, &request.compare)? {
+        &request.success
+    } else {
+        &request.failure
     };
     for request in branch.iter().filter_map(|op| op.request.as_ref()) {
         match request {

@@ -97,9 +97,10 @@ pub struct Passwords {
 impl Passwords {
     /// Uses `given_cost` for hashes, or the default if bcrypt does not support it, as in etcd.
     pub fn new(given_cost: u32) -> Passwords {
-        let cost = match COSTS.contains(&given_cost) {
-            true => given_cost,
-            false => COST,
+        let cost = if COSTS.contains(&given_cost) {
+            given_cost
+        } else {
+            COST
         };
         if cost != given_cost {
             tracing::warn!(

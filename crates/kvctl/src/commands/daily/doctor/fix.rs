@@ -29,9 +29,10 @@ pub(super) async fn fix(
     is_agreed: bool,
     to: &mut Streams<'_>,
 ) -> Result<bool, Failure> {
-    let alarms = match examination.has_quorum {
-        true => session.client.alarm_list().await?.alarms,
-        false => Vec::new(),
+    let alarms = if examination.has_quorum {
+        session.client.alarm_list().await?.alarms
+    } else {
+        Vec::new()
     };
     let members = Vec::from_iter(examination.contacts.iter().map(|it| it.member.clone()));
     // Some releases of etcd lift a fence when another alarm ends.

@@ -23,9 +23,10 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
     let is_unreached = failure.diagnosis == Some(Diagnosis::Unreached);
     let questions = client.endpoints().map(|endpoint| async move {
         let member = async {
-            match is_unreached {
-                true => of_new_member(client, endpoint).await,
-                false => None,
+            if is_unreached {
+                of_new_member(client, endpoint).await
+            } else {
+                None
             }
         };
         let (process, member) = tokio::join!(of_process(client, endpoint), member);
@@ -114,12 +115,11 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
-    let steps = match reason.contains(REPAIRING) {
-        true => repair_remedy(&reason),
-        false => {
-            "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
+    let steps = if reason.contains(REPAIRING) {
+        repair_remedy(&reason)
+    } else {
+        "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
              `kvctl autopilot status` lists those that it finds."
-        }
     };
     Some(Finding {
         runbook: None,

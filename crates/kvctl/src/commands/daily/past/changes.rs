@@ -74,9 +74,10 @@ pub(crate) async fn compare(
 ) -> Result<Differences, Failure> {
     let comparing = async {
         let differences = between(client, prefix, from, to).await?;
-        match with_values {
-            true => differences.with_values(client).await,
-            false => Ok(differences),
+        if with_values {
+            differences.with_values(client).await
+        } else {
+            Ok(differences)
         }
     };
     progress::during("comparing", comparing).await
@@ -412,9 +413,12 @@ fn arrows(before: &[u8], after: &[u8]) -> Vec<String> {
 /// Prints the changed lines of a text, or the changed parts of a single line or of other bytes.
 pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
     // A long line is still one if it ends with a line break.
-    let has_lines = |text: &str| match is_short(text.as_bytes()) {
-        true => text.contains('\n'),
-        false => text.trim_end().contains('\n'),
+    let has_lines = |text: &str| {
+        if is_short(text.as_bytes()) {
+            text.contains('\n')
+        } else {
+            text.trim_end().contains('\n')
+        }
     };
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if has_lines(old) || has_lines(new) => (old, new),

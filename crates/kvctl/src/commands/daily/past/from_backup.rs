@@ -326,11 +326,10 @@ pub(crate) async fn range_in_backup(
 
 /// Names `--from-backup` in a failure about a point that the server no longer has.
 pub(crate) fn with_backup_hint(failure: Failure) -> Failure {
-    match failure.message == WireError::Compacted.message()
-        || failure.message.contains(BEGINS_LATER)
-    {
-        true => failure.with_more(BACKUP_HINT),
-        false => failure,
+    if failure.message == WireError::Compacted.message() || failure.message.contains(BEGINS_LATER) {
+        failure.with_more(BACKUP_HINT)
+    } else {
+        failure
     }
 }
 

@@ -81,9 +81,10 @@ pub(crate) async fn history(
         return Err(no_changes(&key, compacted));
     }
     for change in changes.iter().rev().take(count) {
-        match json {
-            true => writeln!(to.out, "{}", to_json(change, is_folder))?,
-            false => show(change, is_folder, args.diff, &viewer, to)?,
+        if json {
+            writeln!(to.out, "{}", to_json(change, is_folder))?
+        } else {
+            show(change, is_folder, args.diff, &viewer, to)?
         }
     }
     notify_of_compaction(compacted, to)
@@ -202,9 +203,10 @@ fn show(
         .time
         .as_ref()
         .map_or_else(String::new, |time| format!(" at {time}"));
-    let key = match is_folder {
-        true => format!("{} ", key_text(&kv.key)),
-        false => String::new(),
+    let key = if is_folder {
+        format!("{} ", key_text(&kv.key))
+    } else {
+        String::new()
     };
     if change.event.r#type() == EventType::Delete {
         writeln!(to.out, "revision {}{time}: {key}deleted", kv.mod_revision)?;

@@ -17,9 +17,10 @@ const ETCD_PAUSE: Duration = Duration::from_millis(500);
 
 /// Selects a key, or all keys of a folder.
 pub(crate) fn span(key: &[u8]) -> Span {
-    match key.ends_with(b"/") {
-        true => Span::Prefix,
-        false => Span::Key,
+    if key.ends_with(b"/") {
+        Span::Prefix
+    } else {
+        Span::Key
     }
 }
 
@@ -43,9 +44,10 @@ pub(crate) async fn replay(
     let stream = client.watch_stream();
     let options = WatchOptions::new().span(span(key)).revision(from);
     let watch = stream.watch(key, options).await?;
-    match is_progress_early {
-        true => until_last_batch(client, key, watch, end).await,
-        false => until_progress(client, &stream, watch, end).await,
+    if is_progress_early {
+        until_last_batch(client, key, watch, end).await
+    } else {
+        until_progress(client, &stream, watch, end).await
     }
 }
 

@@ -80,9 +80,10 @@ impl EventTimes {
             return "--:--:--".to_owned();
         };
         let time = time.with_timezone(&Local);
-        let form = match time.date_naive() == now.date_naive() {
-            true => "%H:%M:%S",
-            false => "%Y-%m-%d %H:%M:%S",
+        let form = if time.date_naive() == now.date_naive() {
+            "%H:%M:%S"
+        } else {
+            "%Y-%m-%d %H:%M:%S"
         };
         time.format(form).to_string()
     }
@@ -108,9 +109,10 @@ impl Point {
             return None;
         };
         let time = time.with_timezone(&Local).format("%Y-%m-%d %H:%M:%S %:z");
-        let emptiness = match revision <= EMPTY {
-            true => " That is before the store's first revision, so it had no keys.",
-            false => "",
+        let emptiness = if revision <= EMPTY {
+            " That is before the store's first revision, so it had no keys."
+        } else {
+            ""
         };
         Some(format!("{text} means {time}.{emptiness}"))
     }
@@ -126,9 +128,10 @@ impl Point {
         let time = kvd_backup::read_time(text, now.into())
             .and_then(|seconds| DateTime::from_timestamp(seconds, 0))
             .ok_or_else(|| format!("this is no revision and no time: write {TIME_FORMS}"))?;
-        match time > now {
-            true => Err("this time is in the future".to_owned()),
-            false => Ok(Point::Time(time)),
+        if time > now {
+            Err("this time is in the future".to_owned())
+        } else {
+            Ok(Point::Time(time))
         }
     }
 }

@@ -19,9 +19,10 @@ pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) ->
     }
     while gone + 1 < kept {
         let middle = gone + (kept - gone) / 2;
-        match is_compacted(client, middle).await? {
-            true => gone = middle,
-            false => kept = middle,
+        if is_compacted(client, middle).await? {
+            gone = middle;
+        } else {
+            kept = middle;
         }
     }
     compact(migration, kept).await

@@ -80,9 +80,10 @@ pub(crate) async fn copy(migration: &Migration, client: &Client, is_whole: bool)
     if compacted > 0 {
         compact(migration, compacted).await?;
     }
-    match propose_step(migration, Step::Users(users)).await? {
-        true => Ok(true),
-        false => Err(failed("another member copies, too")),
+    if propose_step(migration, Step::Users(users)).await? {
+        Ok(true)
+    } else {
+        Err(failed("another member copies, too"))
     }
 }
 
@@ -101,17 +102,19 @@ fn read(
     {
         return Ok(ReadOutcome::Diverged(revision));
     }
-    let mut gone = match compacted > copied {
-        true => deleted_keys(file, store, compacted)?,
-        false => HashSet::new(),
+    let mut gone = if compacted > copied {
+        deleted_keys(file, store, compacted)?
+    } else {
+        HashSet::new()
     };
     // Old releases of etcd also remove the deletions of the compacted revision itself.
     let deleted_at = (compacted - 1).max(copied + 1);
     let mut to_log = Sender {
         to,
-        batches: match is_whole && compacted > copied {
-            true => Batches::with_gap(copied, compacted),
-            false => Batches::after(copied),
+        batches: if is_whole && compacted > copied {
+            Batches::with_gap(copied, compacted)
+        } else {
+            Batches::after(copied)
         },
     };
     let mut records = records(file)?;
@@ -202,9 +205,10 @@ impl Sender<'_> {
     fn delete(&mut self, gone: &mut HashSet<Bytes>, revision: i64) -> Result<()> {
         for key in std::mem::take(gone) {
             let last = self.batches.last();
-            let sub = match last.main == revision {
-                true => last.sub + 1,
-                false => 0,
+            let sub = if last.main == revision {
+                last.sub + 1
+            } else {
+                0
             };
             let deletion = KeyValue {
                 key,

@@ -51,12 +51,13 @@ pub(crate) fn check_known(migration: &Migration) -> Result<()> {
     if state.phase() == Phase::None || state.number == FIRST_COPY {
         return Err(WireError::StillCopying.into());
     }
-    match is_locked(migration) {
-        true => Err(Error::Unavailable(
+    if is_locked(migration) {
+        Err(Error::Unavailable(
             "kvd: the other cluster has authentication on, and its users are not copied: see kvctl \
              follow status",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -114,9 +115,10 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
     let auth = &migration.member.auth;
     let mut is_current = are_current(migration, &source.client).await;
     if !is_locked(migration) && !matches!(is_current, Ok(Some(true))) {
-        let must_lock = match auth.is_enabled() {
-            true => account::is_locked_out(source).await,
-            false => has_authentication(source).await?,
+        let must_lock = if auth.is_enabled() {
+            account::is_locked_out(source).await
+        } else {
+            has_authentication(source).await?
         };
         if must_lock {
             tracing::warn!(

@@ -53,9 +53,10 @@ pub(crate) async fn check_renewal(
     caller: Option<&Caller>,
     id: i64,
 ) -> Result<()> {
-    match migration.following.owner().is_source() {
-        true => users::check_renewal(migration, &migration.source()?.client, caller, id).await,
-        false => Ok(()),
+    if migration.following.owner().is_source() {
+        users::check_renewal(migration, &migration.source()?.client, caller, id).await
+    } else {
+        Ok(())
     }
 }
 

@@ -137,9 +137,10 @@ impl Notes {
     /// Forgets old renewals, and more of them if room is short.
     pub(crate) fn sweep_renewals(&self) {
         let (mut renewals, now) = (self.renewals.lock(), Instant::now());
-        let age_max = match renewals.len() > RENEWALS_MAX / 2 {
-            true => FORWARDED_AGE_MAX,
-            false => RENEWAL_AGE_MAX,
+        let age_max = if renewals.len() > RENEWALS_MAX / 2 {
+            FORWARDED_AGE_MAX
+        } else {
+            RENEWAL_AGE_MAX
         };
         renewals.retain(|_, time| now - *time < age_max);
     }

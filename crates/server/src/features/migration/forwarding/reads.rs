@@ -92,13 +92,12 @@ async fn current_header(
     }
     let until = notes.reads.load(Ordering::Acquire);
     // A standby outlives a cutover to another cluster, and no write would tell its clients.
-    let header = match source.is_read_only || fence::check_no_foreign(migration).is_err() {
-        true => {
-            let (client, header) = source.nearest_member().await?;
-            fence::look_for_foreign(migration, client).await?;
-            header
-        }
-        false => header_of(&source.client).await?,
+    let header = if source.is_read_only || fence::check_no_foreign(migration).is_err() {
+        let (client, header) = source.nearest_member().await?;
+        fence::look_for_foreign(migration, client).await?;
+        header
+    } else {
+        header_of(&source.client).await?
     };
     *last_answer = (until, header);
     Ok(header)

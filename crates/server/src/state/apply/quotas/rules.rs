@@ -142,12 +142,13 @@ fn check_history(
         let puts = writer.puts_after(put.key, overdraft.revision) + 1;
         put.size_before.is_some() && put.size <= SMALL_PUT && puts * cost(put) <= left
     };
-    match forecast.puts.iter().all(is_covered) {
-        true => Ok(Some(overdraft)),
-        false => Err(Level {
+    if forecast.puts.iter().all(is_covered) {
+        Ok(Some(overdraft))
+    } else {
+        Err(Level {
             resource: Resource::History,
             used,
             limit,
-        }),
+        })
     }
 }

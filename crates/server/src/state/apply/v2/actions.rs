@@ -208,9 +208,10 @@ impl Action<'_, '_> {
             return Err(refused(code::ROOT_READ_ONLY, "/"));
         }
         let missing = self.missing_directories(&path)?;
-        let existing = match missing.is_empty() {
-            true => tree::find(self.txn, &path)?,
-            false => None,
+        let existing = if missing.is_empty() {
+            tree::find(self.txn, &path)?
+        } else {
+            None
         };
         match &existing {
             Some(_) if !replace => return Err(refused(code::NODE_EXIST, path)),
@@ -257,9 +258,10 @@ impl Action<'_, '_> {
         let mut missing = Vec::new();
         for ancestor in tree::ancestors(path) {
             // Nothing exists below a missing directory.
-            let node = match missing.is_empty() {
-                true => tree::find(self.txn, &ancestor)?,
-                false => None,
+            let node = if missing.is_empty() {
+                tree::find(self.txn, &ancestor)?
+            } else {
+                None
             };
             match node {
                 Some(node) if node.dir => {}
