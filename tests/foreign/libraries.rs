@@ -122,7 +122,8 @@ async fn h2spec_finds_only_what_is_forgiven() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let address = cluster.members[0].client_address();
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    let (host, port) = ("127.0.0.1", &listener.local_addr()?.port().to_string());
+    let host = "127.0.0.1";
+    let port = &listener.local_addr()?.port().to_string();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(gather(client, address.clone()));

@@ -223,7 +223,8 @@ async fn go_on(process: &Process, history: &History, revision: i64) -> Result<(i
         id: u64::MAX,
         length: 100,
     };
-    let (key, value) = (key_name(0), value_of(u64::MAX, 100));
+    let key = key_name(0);
+    let value = value_of(u64::MAX, 100);
     let request = PutRequest {
         key,
         value,

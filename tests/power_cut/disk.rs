@@ -214,7 +214,9 @@ impl<'a> Disk<'a> {
                 data,
                 length,
             } => {
-                let (offset, length, data) = (*offset, *length, data.clone());
+                let offset = *offset;
+                let length = *length;
+                let data = data.clone();
                 self.change(
                     number,
                     event,

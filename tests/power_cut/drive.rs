@@ -286,7 +286,8 @@ impl Client {
 }
 
 fn put(key: u32, id: u64, length: usize) -> PutRequest {
-    let (key, value) = (key_name(key), value_of(id, length));
+    let key = key_name(key);
+    let value = value_of(id, length);
     PutRequest {
         key,
         value,

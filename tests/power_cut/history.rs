@@ -140,7 +140,8 @@ impl Model {
         for change in changes {
             match change {
                 Change::Put { key, id, length } => {
-                    let (key, value) = (key_name(*key), value_of(*id, *length));
+                    let key = key_name(*key);
+                    let value = value_of(*id, *length);
                     let before = self.live.get(&key).map(|at| &self.records[*at].pair);
                     let pair = KeyValue {
                         create_revision: before.map_or(self.revision, |pair| pair.create_revision),

@@ -104,7 +104,8 @@ impl Recorded {
     /// Cuts the power again and again until `enough` returns true.
     async fn cut(self, enough: impl Fn(u64) -> bool) -> Result<()> {
         let ports = Ports::reserve()?;
-        let (mut cuts, mut more) = (0, 0);
+        let mut cuts = 0;
+        let mut more = 0;
         while !enough(cuts) {
             let seed = self.seed.wrapping_add(cuts);
             let (cut, random) = Cut::draw(seed, &self.trace);
@@ -169,7 +170,8 @@ async fn cut_the_power(engine: &str) -> Result<()> {
     if let Some(folder) = std::env::var_os("KVD_POWER_CUT_TRACE") {
         return replay(engine, &PathBuf::from(folder)).await;
     }
-    let (begin, seed) = (Instant::now(), first_seed()?);
+    let begin = Instant::now();
+    let seed = first_seed()?;
     let Some(seeds) = variable("KVD_POWER_CUT_SEEDS")? else {
         let recorded = Recorded::make(engine, Volume::Small, seed).await?;
         return recorded

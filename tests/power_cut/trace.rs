@@ -88,7 +88,8 @@ fn number(bytes: &[u8], at: usize, length: usize) -> Result<u64> {
 }
 
 fn event(bytes: &[u8], at: usize, length: usize, root: &Path) -> Result<Event> {
-    let (a, b) = (number(bytes, at + 16, 8)?, number(bytes, at + 24, 8)?);
+    let a = number(bytes, at + 16, 8)?;
+    let b = number(bytes, at + 24, 8)?;
     let path_end = at + HEADER + number(bytes, at + 40, 4)? as usize;
     let data_at = path_end + number(bytes, at + 44, 4)? as usize;
     let text = |range| Ok::<_, anyhow::Error>(std::str::from_utf8(&bytes[range])?);

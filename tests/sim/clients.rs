@@ -27,9 +27,12 @@ pub fn way(
     card: &Arc<Card>,
     place: impl Fn() -> Place + Clone + Send + Sync + 'static,
 ) -> Way {
-    let (net, card) = (Arc::clone(net), Arc::clone(card));
+    let net = Arc::clone(net);
+    let card = Arc::clone(card);
     let connector = tower::service_fn(move |_| {
-        let (net, card, port) = (Arc::clone(&net), Arc::clone(&card), CLIENT_PORTS + place());
+        let net = Arc::clone(&net);
+        let card = Arc::clone(&card);
+        let port = CLIENT_PORTS + place();
         async move { net.connect((CLIENTS, port), card).await.map(TokioIo::new) }
     });
     Arc::new(move || {
@@ -85,8 +88,9 @@ impl Clients {
             .iter()
             .enumerate()
             .map(|(member, way)| {
-                let (way, highest, goal) =
-                    (Arc::clone(way), Arc::clone(&highest), Arc::clone(&goal));
+                let way = Arc::clone(way);
+                let highest = Arc::clone(&highest);
+                let goal = Arc::clone(&goal);
                 tokio::spawn(readers::read(member, way, highest, goal))
             })
             .collect();

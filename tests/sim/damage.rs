@@ -71,7 +71,8 @@ impl Damage {
         let (path, bytes) = files.choose(random).context("the log has files")?;
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         let (path, bytes, at) = aimed.unwrap_or((path, bytes, random.random_range(0..=used)));
-        let (file, page) = (disk.open(path)?, (at / PAGE * PAGE) as u64);
+        let file = disk.open(path)?;
+        let page = (at / PAGE * PAGE) as u64;
         match self {
             Damage::Flip => {
                 file.write_at(&[bytes[at] ^ 1 << random.random_range(0..8)], at as u64)?
@@ -154,7 +155,8 @@ fn forget_doubt(machine: &Machine) -> Result<()> {
 
 impl Run {
     pub async fn start(mut random: StdRng) -> Result<Run> {
-        let (net, card) = (Net::new(random.random()), Card::start()?);
+        let net = Net::new(random.random());
+        let card = Card::start()?;
         let members = if random.random_ratio(1, 3) { 5 } else { 3 };
         let cluster = Cluster::start(&net, 1..=members, Vec::new())?;
         let ways = clients::ways(&net, &card, &cluster.places());
@@ -216,7 +218,8 @@ impl Run {
         before_start: fn(&Machine) -> Result<()>,
     ) -> Result<()> {
         let (majority, minority) = self.write_to_majority().await?;
-        let (victim, is_aimed) = (majority[0], self.random.random_ratio(2, 3));
+        let victim = majority[0];
+        let is_aimed = self.random.random_ratio(2, 3);
         let is_running = self.random.random_ratio(1, 4);
         if is_running {
             self.strike(victim, damage, is_aimed)?;
@@ -301,7 +304,8 @@ impl Run {
             let Ok(Ok(answer)) = timeout(Duration::from_secs(1), read).await else {
                 continue;
             };
-            let (found, written) = (answer.into_inner().count, self.keys.len() as i64);
+            let found = answer.into_inner().count;
+            let written = self.keys.len() as i64;
             ensure!(
                 found == written,
                 "a write is lost: m{} has {found} of {written} keys",

@@ -25,7 +25,8 @@ const AFTER_KILL: Duration = Duration::from_millis(200);
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
     run.all_agree().await?;
-    let (leader, terms) = (leader_of(&run)?, run.cluster.world.ledger.terms());
+    let leader = leader_of(&run)?;
+    let terms = run.cluster.world.ledger.terms();
     for _ in 0..SHORT_PAUSES {
         run.cluster.machines[leader].pause(SHORT_PAUSE)?;
         sleep(SHORT_PAUSE + Duration::from_millis(run.random.random_range(900..1_000))).await;
@@ -41,7 +42,8 @@ pub async fn play(random: StdRng) -> Result<String> {
     run.all_agree().await?;
 
     // One voter has long stopped following. Of three, the election needs its vote.
-    let (leader, places) = (leader_of(&run)?, run.cluster.places());
+    let leader = leader_of(&run)?;
+    let places = run.cluster.places();
     let cut = Link {
         cut: Some(Instant::now().into_std()),
         ..Link::default()

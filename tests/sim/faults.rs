@@ -117,7 +117,8 @@ impl Fault {
             }
             Fault::OneFriend(one, friend) => {
                 let alone = alone(one, friend, places.len()).map(|it| places[it]);
-                let (me, friend) = (places[one], places[friend]);
+                let me = places[one];
+                let friend = places[friend];
                 let pairs = places
                     .iter()
                     .flat_map(|from| places.iter().map(|to| (*from, *to)));

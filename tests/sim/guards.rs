@@ -57,7 +57,8 @@ struct Run {
 ///
 /// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
-    let (net, card) = (Net::new(random.random()), Card::start()?);
+    let net = Net::new(random.random());
+    let card = Card::start()?;
     let old = Cluster::start(&net, OLD..=OLD, Vec::new())?;
     writes_succeed(&clients::ways(&net, &card, &[OLD]), "at the start").await?;
     let new = Cluster::start(&net, NEW..=NEW + 2, vec![OLD, FOREIGN])?;
@@ -81,7 +82,8 @@ pub async fn play(mut random: StdRng) -> Result<String> {
     };
     let backup = run.old.machines[0].back_up(&run.old.world)?;
     run.old.heal(&mut run.random)?;
-    let (running, watcher) = (Workload::over(&ways, &options), run.client(OLD)?);
+    let running = Workload::over(&ways, &options);
+    let watcher = run.client(OLD)?;
     let mut watch = watcher
         .with_timeout(AGREEMENT)
         .watch("", WatchOptions::new().from_key().revision(2))
@@ -184,7 +186,8 @@ impl Run {
     async fn force_past_holder(&mut self) -> Result<i64> {
         let holder = self.stay(Straggler::Holder).await?;
         let (_, revision) = self.command(NEW, Command::Force).await?;
-        let (old, new) = (self.client(OLD)?, self.client(NEW)?);
+        let old = self.client(OLD)?;
+        let new = self.client(NEW)?;
         for alarm in old.alarm_list().await?.alarms {
             old.alarm_disarm(&alarm).await?;
         }
@@ -272,9 +275,11 @@ impl Run {
     }
 
     fn client(&self, member: Place) -> Result<Client> {
-        let (net, card) = (Arc::clone(&self.net), Arc::clone(&self.card));
+        let net = Arc::clone(&self.net);
+        let card = Arc::clone(&self.card);
         let builder = Client::builder(["http://simulated:2379"]).connector(move |_| {
-            let (net, card) = (Arc::clone(&net), Arc::clone(&card));
+            let net = Arc::clone(&net);
+            let card = Arc::clone(&card);
             async move { net.connect((CLIENTS, CLIENT_PORTS + member), card).await }
         });
         Ok(builder.build()?)

@@ -393,7 +393,8 @@ fn run(mut start: Start) -> Result<String> {
             Arc::clone(server.features()),
         ));
         let mut status = server.node().status();
-        let (ledger, id) = (start.ledger, member.member_id);
+        let ledger = start.ledger;
+        let id = member.member_id;
         tokio::spawn(async move {
             while status.changed().await.is_ok() {
                 let now = status.borrow_and_update().clone();
@@ -402,7 +403,9 @@ fn run(mut start: Start) -> Result<String> {
                 }
             }
         });
-        let (net, card, place) = (start.net, start.card, CLIENT_PORTS + start.number);
+        let net = start.net;
+        let card = start.card;
+        let place = CLIENT_PORTS + start.number;
         let clients = ClientPort::new(server.features(), None)?;
         tokio::select! {
             () = async {

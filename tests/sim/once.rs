@@ -82,7 +82,8 @@ pub async fn play_with(bug: Bug, random: StdRng) -> Result<String> {
 /// Plays one round, and returns the number of acknowledged puts.
 async fn round(run: &mut Run, number: usize, recovery: Recovery) -> Result<usize> {
     let leader = run.cluster.leader().context("a write has succeeded")?;
-    let (places, net) = (run.cluster.places(), run.cluster.world.net.clone());
+    let places = run.cluster.places();
+    let net = run.cluster.world.net.clone();
     let follower = (leader + run.random.random_range(1..places.len())) % places.len();
     let channel = checks::connect(&run.ways[follower]).await?;
     // Opens the follower's connection for proposals.

@@ -48,7 +48,8 @@ pub async fn send(mut socket: Socket, command: Command) -> Result<Standing> {
 /// Answers commands forever.
 pub async fn serve(listener: Arc<Listener>, features: Arc<Features>) {
     loop {
-        let (mut socket, features) = (listener.accept().await, Arc::clone(&features));
+        let mut socket = listener.accept().await;
+        let features = Arc::clone(&features);
         tokio::spawn(async move {
             let command = COMMANDS[usize::from(socket.read_u8().await?)];
             let outcome = carry_out(&features, command)

@@ -36,7 +36,8 @@ struct Run {
 ///
 /// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
-    let (net, card) = (Net::new(random.random()), Card::start()?);
+    let net = Net::new(random.random());
+    let card = Card::start()?;
     let members = if random.random_ratio(1, FIVE_MEMBERS) {
         5
     } else {

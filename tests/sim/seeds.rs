@@ -59,7 +59,8 @@ pub fn all(test: &str, usual_count: u64) -> Result<()> {
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
     };
-    let (left, failed) = (Mutex::new(seeds.iter()), Mutex::new(Vec::new()));
+    let left = Mutex::new(seeds.iter());
+    let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -109,7 +110,8 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()?;
-    let (mut stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
+    let mut stdout = child.stdout.take();
+    let mut stderr = child.stderr.take();
     let text = |pipe: &mut dyn Read| {
         let mut bytes = Vec::new();
         // On an error, the output so far is the most useful part.

@@ -134,7 +134,9 @@ pub async fn play_with_blind_checks(random: StdRng) -> Result<String> {
 /// Starts members again that have found damage, as their process does, and reads meanwhile. Returns the
 /// number of findings.
 async fn supervise(run: &mut Run, time: Duration) -> Result<usize> {
-    let (mut end, places, mut findings) = (Instant::now() + time, run.cluster.places(), 0);
+    let mut end = Instant::now() + time;
+    let places = run.cluster.places();
+    let mut findings = 0;
     while Instant::now() < end {
         for machine in &mut run.cluster.machines {
             let Some(reason) = machine.ended() else {

@@ -57,7 +57,8 @@ struct Run {
 ///
 /// Errors: the first violation.
 pub async fn play(mut random: StdRng) -> Result<String> {
-    let (net, card) = (Net::new(random.random()), Card::start()?);
+    let net = Net::new(random.random());
+    let card = Card::start()?;
     let old = Cluster::start(&net, 11..=13, Vec::new())?;
     let old_ways = clients::ways(&net, &card, &old.places());
     writes_succeed(&old_ways, "at the start").await?;
@@ -261,7 +262,8 @@ impl Run {
     }
 
     fn command(&self, member: usize, command: Command) -> JoinHandle<Result<Standing>> {
-        let (net, card) = (Arc::clone(&self.net), Arc::clone(&self.card));
+        let net = Arc::clone(&self.net);
+        let card = Arc::clone(&self.card);
         let port = OPERATOR_PORTS + self.new.machines[member].number;
         tokio::spawn(async move {
             let socket = net.connect((CLIENTS, port), card).await?;

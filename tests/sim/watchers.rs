@@ -321,7 +321,8 @@ impl Scribe {
         let Some(((revision, key), _)) = deletes.find(|(_, value)| value.is_none()) else {
             return Ok(true);
         };
-        let (revision, key) = (*revision, key.clone());
+        let revision = *revision;
+        let key = key.clone();
         let request = CompactionRequest {
             revision,
             physical: true,

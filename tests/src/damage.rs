@@ -69,7 +69,8 @@ pub fn strike(dir: &Path, random: &mut StdRng) -> Result<String> {
     let pages = bytes.chunks(PAGE).enumerate();
     let used: Vec<_> = pages.filter(|(_, page)| **page != [0; PAGE]).collect();
     let (number, page) = *used.choose(random).unwrap_or(&(0, &[0]));
-    let (start, kind) = (number * PAGE, *KINDS.choose(random).context("a kind")?);
+    let start = number * PAGE;
+    let kind = *KINDS.choose(random).context("a kind")?;
     let span = match kind {
         Kind::HeaderBit => page.len().min(64),
         _ => page.len(),
@@ -110,7 +111,8 @@ pub fn zero_pages(dir: &Path, needle: &[u8]) -> Result<()> {
 fn overwrite(dir: &Path, needle: &[u8], change: impl Fn(usize) -> (usize, Vec<u8>)) -> Result<()> {
     let mut copies = 0;
     for path in files(dir)? {
-        let (bytes, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
+        let bytes = fs::read(&path)?;
+        let file = File::options().write(true).open(&path)?;
         let firsts = bytes
             .iter()
             .enumerate()
@@ -141,7 +143,8 @@ pub fn falsify(data_dir: &Path) -> Result<()> {
 /// Errors: the store cannot be changed, or `change` fails.
 pub fn forge(store: &Path, change: impl FnOnce(&mut [u8]) -> Result<()>) -> Result<()> {
     let (original, _) = kvd_mvcc::open(store, Options::default())?;
-    let (mut content, mut records) = (original.content()?, Vec::new());
+    let mut content = original.content()?;
+    let mut records = Vec::new();
     while let page @ [_, ..] = &content.next_records()?[..] {
         records.extend(page.iter().map(|(key, pair)| (*key, pair.to_vec())));
     }

@@ -153,7 +153,8 @@ impl Names {
 
 /// Returns the name in a query, and the position after its question.
 fn question(query: &[u8]) -> Option<(String, usize)> {
-    let (mut labels, mut at) = (Vec::new(), 12);
+    let mut labels = Vec::new();
+    let mut at = 12;
     loop {
         let length = usize::from(*query.get(at)?);
         at += 1;

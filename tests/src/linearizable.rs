@@ -254,7 +254,8 @@ impl Events {
 
     fn lift(&mut self, call: usize) {
         for event in [call, self.answer_of[call]] {
-            let (previous, next) = (self.previous[event], self.next[event]);
+            let previous = self.previous[event];
+            let next = self.next[event];
             self.next[previous] = next;
             if next != 0 {
                 self.previous[next] = previous;
@@ -264,7 +265,8 @@ impl Events {
 
     fn unlift(&mut self, call: usize) {
         for event in [self.answer_of[call], call] {
-            let (previous, next) = (self.previous[event], self.next[event]);
+            let previous = self.previous[event];
+            let next = self.next[event];
             self.next[previous] = event;
             if next != 0 {
                 self.previous[next] = event;

@@ -33,7 +33,8 @@ pub fn shell(line: &str) -> Result<Command> {
 /// Errors: it fails. The error has both outputs.
 pub fn succeed(command: &mut Command) -> Result<String> {
     let output = process::run_with(command, "")?;
-    let (out, err) = (String::from_utf8(output.stdout)?, output.stderr);
+    let out = String::from_utf8(output.stdout)?;
+    let err = output.stderr;
     let err = String::from_utf8_lossy(&err);
     ensure!(output.status.success(), "{command:?}: {out}{err}");
     Ok(out)

@@ -58,10 +58,13 @@ impl Network {
     ///
     /// Errors: when no port is free.
     pub async fn between(cluster: &mut Cluster, delay: Duration) -> Result<Network> {
-        let (cut, processes) = (watch::Sender::default(), watch::Sender::default());
-        let (reset, stopped) = (watch::Sender::default(), watch::Sender::default());
+        let cut = watch::Sender::default();
+        let processes = watch::Sender::default();
+        let reset = watch::Sender::default();
+        let stopped = watch::Sender::default();
         let bytes_max = watch::Sender::new(usize::MAX);
-        let (mut ports, mut relays) = (Vec::new(), JoinSet::new());
+        let mut ports = Vec::new();
+        let mut relays = JoinSet::new();
         for (index, member) in cluster.members.iter_mut().enumerate() {
             let port = Port::reserve()?;
             let listener = TcpListener::bind(member.peer_address()).await?;
@@ -135,7 +138,8 @@ struct Relay {
 
 impl Relay {
     async fn run(self, mut listener: TcpListener) -> Result<()> {
-        let (address, mut stopped) = (listener.local_addr()?, self.stopped.clone());
+        let address = listener.local_addr()?;
+        let mut stopped = self.stopped.clone();
         loop {
             tokio::select! {
                 () = self.accept(listener) => return Ok(()),
@@ -180,7 +184,8 @@ impl Relay {
         stream.set_nodelay(true)?;
         there.set_nodelay(true)?;
         let bytes_max = *self.bytes_max.borrow();
-        let ((read, write), (read_there, write_there)) = (stream.split(), there.split());
+        let (read, write) = stream.split();
+        let (read_there, write_there) = there.split();
         let carrying = try_join(
             carry(read, write_there, self.delay, cut.clone(), pair, bytes_max),
             carry(read_there, write, self.delay, cut, pair, bytes_max),
@@ -280,7 +285,8 @@ mod tests {
             connections.push((stream, listener));
         }
         let (closed, listener) = connections.remove(0);
-        let (closed_to, open_to) = (listener.local_addr()?, connections[0].1.local_addr()?);
+        let closed_to = listener.local_addr()?;
+        let open_to = connections[0].1.local_addr()?;
         drop(closed);
         let processes = [None, Some(std::process::id())];
         // The table is not read in one step, so a line may be missed.

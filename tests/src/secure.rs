@@ -86,9 +86,11 @@ impl Identity {
     pub async fn channel(&self, address: &str) -> Result<Channel> {
         // Requests carry this origin. With another scheme etcd ignores the certificate.
         let origin = format!("https://{address}").parse()?;
-        let (identity, address) = (self.clone(), address.to_owned());
+        let identity = self.clone();
+        let address = address.to_owned();
         let connector = tower::service_fn(move |_: Uri| {
-            let (identity, address) = (identity.clone(), address.clone());
+            let identity = identity.clone();
+            let address = address.clone();
             async move { identity.connect(&address).await.map(TokioIo::new) }
         });
         // This address is never used, because the connector has its own.

@@ -9,10 +9,8 @@ use anyhow::{Context, Result, ensure};
 ///
 /// Errors: when there is no C compiler, or when it fails.
 pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
-    let (file, library) = (
-        folder.join(format!("{name}.c")),
-        folder.join(format!("{name}.so")),
-    );
+    let file = folder.join(format!("{name}.c"));
+    let library = folder.join(format!("{name}.so"));
     std::fs::write(&file, source)?;
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let output = Command::new(&compiler)

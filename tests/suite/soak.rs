@@ -83,7 +83,8 @@ impl Load {
     /// Lists all keys in pages, and then with one request, again after each pause.
     async fn list(self: Arc<Self>, pause: Duration) -> Result<()> {
         while self.runs() {
-            let (mut from, mut listed) = (key(0), 0);
+            let mut from = key(0);
+            let mut listed = 0;
             while self.runs() {
                 let options = GetOptions::new().range("soak0").limit(PAGE);
                 let page = self.client.get(&from, options).await?;
@@ -117,7 +118,8 @@ impl Load {
             .client
             .watch(prefix, WatchOptions::new().prefix())
             .await?;
-        let (mut events, mut last) = (0, 0);
+        let mut events = 0;
+        let mut last = 0;
         loop {
             let patience = Duration::from_secs(1);
             let Ok(response) = tokio::time::timeout(patience, watch.next()).await else {
@@ -161,7 +163,8 @@ async fn everything_at_once_stays_flat() -> Result<()> {
     });
     let value = "v".repeat(VALUE_BYTES);
     let fillers = (0..64).map(|first| {
-        let (load, value) = (&load, &value);
+        let load = &load;
+        let value = &value;
         async move {
             for number in (first..keys).step_by(64) {
                 load.put(number, value).await?;
@@ -196,7 +199,8 @@ async fn everything_at_once_stays_flat() -> Result<()> {
             memory =
                 memory.max(member.metric("process_resident_memory_bytes")? / f64::from(1 << 20));
         }
-        let (puts, p99) = (took.len(), took[took.len() * 99 / 100]);
+        let puts = took.len();
+        let p99 = took[took.len() * 99 / 100];
         parts.push(Part { puts, p99, memory });
         println!("{:?}", parts.last());
         if let Some(ended) = others.iter().position(JoinHandle::is_finished) {
@@ -225,12 +229,14 @@ async fn everything_at_once_stays_flat() -> Result<()> {
         let mean = |parts: &[Part], figure: fn(&Part) -> f64| {
             parts.iter().map(figure).sum::<f64>() / parts.len() as f64
         };
-        let (middle, end) = (&parts[PARTS / 3..PARTS * 2 / 3], &parts[PARTS * 2 / 3..]);
+        let middle = &parts[PARTS / 3..PARTS * 2 / 3];
+        let end = &parts[PARTS * 2 / 3..];
         for (name, figure, most) in [
             ("memory", (|part| part.memory) as fn(&Part) -> f64, 1.15),
             ("p99", |part| part.p99.as_secs_f64(), 1.5),
         ] {
-            let (middle, end) = (mean(middle, figure), mean(end, figure));
+            let middle = mean(middle, figure);
+            let end = mean(end, figure);
             ensure!(
                 end <= middle * most,
                 "the {name} grew from {middle} to {end}"

@@ -40,7 +40,8 @@ enum Action {
 
 /// Returns the watched resources and the calls.
 fn record() -> Result<(Vec<&'static str>, Vec<Call>)> {
-    let (mut watched, mut calls) = (Vec::new(), Vec::new());
+    let mut watched = Vec::new();
+    let mut calls = Vec::new();
     for line in RECORD.lines().filter(|line| !line.starts_with('#')) {
         let words: Vec<&str> = line.split(' ').collect();
         if let ["watch", resource] = words[..] {
@@ -182,7 +183,8 @@ pub async fn run(cluster: &Cluster) -> Result<Measured> {
         watchers.spawn(kubernetes::watch(cluster, number, &prefix).await?);
     }
     let length = calls.last().context("the record is empty")?.time;
-    let (tally, stop) = (Arc::new(Tally::default()), Arc::new(AtomicBool::new(false)));
+    let tally = Arc::new(Tally::default());
+    let stop = Arc::new(AtomicBool::new(false));
     let player = tokio::spawn(play(
         resources,
         calls,
@@ -214,8 +216,9 @@ async fn play(
                 ended??;
             }
             let resource = Arc::clone(&resources[call.resource]);
-            let (action, tally, latencies) =
-                (call.action, Arc::clone(&tally), Arc::clone(&latencies));
+            let action = call.action;
+            let tally = Arc::clone(&tally);
+            let latencies = Arc::clone(&latencies);
             running.spawn(async move {
                 let sent = Instant::now();
                 resource.call(action).await?;

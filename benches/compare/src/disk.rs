@@ -48,7 +48,8 @@ impl fmt::Display for Disk {
 /// Errors: a request fails.
 pub async fn measure(kind: &Kind, start: Start<'_>) -> Result<Disk> {
     let cluster = Cluster::start(kind, start).await?;
-    let (client, url) = (Client::builder(cluster.urls()).build()?, &cluster.urls()[0]);
+    let client = Client::builder(cluster.urls()).build()?;
+    let url = &cluster.urls()[0];
     let mut randoms: Vec<SmallRng> = (0..WRITERS).map(SmallRng::seed_from_u64).collect();
     for _ in 0..COMPACTIONS {
         let before = client.status(url).await?.header.unwrap_or_default();

@@ -62,7 +62,8 @@ pub async fn measure(
     (fault, signal): (&'static str, Signal),
     rounds: usize,
 ) -> Result<Failover> {
-    let (mut pauses, mut failed) = (Vec::new(), 0);
+    let mut pauses = Vec::new();
+    let mut failed = 0;
     for _ in 0..rounds {
         let cluster = Cluster::start(kind, start).await?;
         let (leader, followers) = roles(&cluster).await?;
@@ -90,7 +91,8 @@ pub async fn measure(
 
 /// Returns the leader's process, and a client of each follower.
 async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
-    let (mut leader, mut followers) = (None, Vec::new());
+    let mut leader = None;
+    let mut followers = Vec::new();
     for (url, process) in cluster.urls().into_iter().zip(cluster.process_ids()) {
         let client = Client::builder([url]).request_timeout(PATIENCE).build()?;
         let status = client.any_status().await?;
@@ -105,7 +107,9 @@ async fn roles(cluster: &Cluster) -> Result<(Pid, Vec<Client>)> {
 
 /// Writes until a put after `end` is acknowledged. Returns the longest pause, and the number of errors.
 async fn write(client: &Client, end: &Cell<Option<Instant>>) -> (Duration, usize) {
-    let (mut last, mut pause, mut failed) = (Instant::now(), Duration::ZERO, 0);
+    let mut last = Instant::now();
+    let mut pause = Duration::ZERO;
+    let mut failed = 0;
     while end.get().is_none_or(|end| last < end) && pause < 2 * PATIENCE {
         let is_acknowledged = client.set("failover", "value").await.is_ok();
         pause = pause.max(last.elapsed());

@@ -71,7 +71,9 @@ pub async fn measure(
     let started = Instant::now();
     let ((new, copy, behind), direct_puts) = while_writing(old, async {
         let new = Cluster::start(kvd, start).await?;
-        let (copy, reader, mut behind) = (started.elapsed(), client(&new)?, Duration::ZERO);
+        let copy = started.elapsed();
+        let reader = client(&new)?;
+        let mut behind = Duration::ZERO;
         while started.elapsed() < copy + length {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let asked_at = Instant::now();
@@ -114,7 +116,8 @@ async fn while_writing<T>(
     cluster: &Cluster,
     work: impl Future<Output = Result<T>>,
 ) -> Result<(T, Vec<Duration>)> {
-    let (client, is_done) = (&client(cluster)?, &std::cell::Cell::new(false));
+    let client = &client(cluster)?;
+    let is_done = &std::cell::Cell::new(false);
     let writers = (0..WRITERS).map(|writer| async move {
         let spacing = Duration::from_secs(1) / RATE;
         let first = Instant::now() + spacing * writer;

@@ -76,7 +76,8 @@ pub async fn measure(kind: &Kind, start: Start<'_>) -> Result<Vec<Growth>> {
 }
 
 async fn one(cluster: &Cluster, kind: &Kind, item: Item, count: usize) -> Result<Growth> {
-    let (memory, cpu) = (cluster.memory()?, cluster.cpu_seconds()?);
+    let memory = cluster.memory()?;
+    let cpu = cluster.cpu_seconds()?;
     let begun = Instant::now();
     let mut held = Vec::new();
     let mut bytes = None;
@@ -87,7 +88,8 @@ async fn one(cluster: &Cluster, kind: &Kind, item: Item, count: usize) -> Result
         Item::Lease => bytes = Some(watch::lease_bytes(cluster, count).await?),
         Item::Connection => held = connections(cluster, count).await?,
     }
-    let (wall, cpu) = (begun.elapsed(), cluster.cpu_seconds()? - cpu);
+    let wall = begun.elapsed();
+    let cpu = cluster.cpu_seconds()? - cpu;
     tokio::time::sleep(SETTLE).await;
     let added = cluster.memory()?.saturating_sub(memory) / count as u64;
     drop(held);

@@ -153,7 +153,8 @@ pub async fn run(
     let mut tasks = Vec::with_capacity(clients);
     for client in 0..clients {
         let kv = connections[client % CONNECTIONS].clone();
-        let (tally, stop) = (Arc::clone(&tally), Arc::clone(&stop));
+        let tally = Arc::clone(&tally);
+        let stop = Arc::clone(&stop);
         tasks.push(tokio::spawn(one_client(
             kv,
             workload,

@@ -247,7 +247,8 @@ fn kinds(arguments: &Arguments, with_noop: bool) -> Vec<Kind> {
         arguments.kvd_arguments.clone(),
     )];
     if arguments.audit {
-        let (kvd, extra) = (arguments.kvd.clone(), arguments.kvd_arguments.clone());
+        let kvd = arguments.kvd.clone();
+        let extra = arguments.kvd_arguments.clone();
         kinds.push(Kind::Audited(kvd, extra));
     }
     if arguments.backup {
@@ -307,7 +308,8 @@ fn followed(arguments: &Arguments) -> Kind {
 
 /// Measures puts to a cluster, and then through one that follows it. A row has the CPU time of one cluster.
 async fn passed_on(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
-    let (kind, length) = (followed(arguments), Duration::from_secs(arguments.seconds));
+    let kind = followed(arguments);
+    let length = Duration::from_secs(arguments.seconds);
     for &clients in &arguments.clients {
         for round in 0..arguments.rounds {
             let old = Cluster::start(&kind, start).await?;

@@ -277,7 +277,8 @@ fn page() -> RangeRequest {
 }
 
 async fn log_in(connection: &Connection) -> Result<(), tonic::Status> {
-    let (name, password) = (USER.to_owned(), PASSWORD.to_owned());
+    let name = USER.to_owned();
+    let password = PASSWORD.to_owned();
     let mut auth = AuthClient::new(connection.clone());
     auth.authenticate(AuthenticateRequest { name, password })
         .await

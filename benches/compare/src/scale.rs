@@ -55,7 +55,8 @@ pub struct Step {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (memory, disk) = (self.memory_bytes >> 20, self.disk_bytes >> 20);
+        let memory = self.memory_bytes >> 20;
+        let disk = self.disk_bytes >> 20;
         write!(
             f,
             "scale, {}, {}: {:.2} s, ",
@@ -135,7 +136,8 @@ impl Run {
         name: &'static str,
         work: impl AsyncFnOnce(&Run) -> Result<String>,
     ) -> Result<()> {
-        let (started, cpu_before) = (Instant::now(), self.cluster.cpu_seconds()?);
+        let started = Instant::now();
+        let cpu_before = self.cluster.cpu_seconds()?;
         let remark = work(self).await.context(name)?;
         self.note(name, started.elapsed(), cpu_before, remark)
     }
@@ -231,7 +233,8 @@ impl Run {
 
     /// Overwrites random keys. Like an API server, it compacts to the revision that it saw the time before.
     async fn overwrite(&self) -> Result<String> {
-        let (mut peak, mut left) = (0, u64::MAX);
+        let mut peak = 0;
+        let mut left = u64::MAX;
         let compactions = async {
             let mut previous = self.revision().await?;
             for _ in 0..self.size.overwrite_minutes * 60 / COMPACTION_INTERVAL.as_secs() {
@@ -260,7 +263,8 @@ impl Run {
             )
         };
         let remark = self.beside_puts(any, compactions).await?;
-        let (ratio, peak) = (peak as f64 / left as f64, peak >> 20);
+        let ratio = peak as f64 / left as f64;
+        let peak = peak >> 20;
         Ok(format!(
             "{remark}; at most {peak} MiB on disk, {ratio:.2} times the least that a compaction left"
         ))
@@ -272,7 +276,8 @@ impl Run {
         choose: impl Fn(&mut SmallRng) -> (String, &'a [u8]),
         work: impl Future<Output = Result<()>>,
     ) -> Result<String> {
-        let (started, times) = (Instant::now(), std::cell::RefCell::new(Vec::new()));
+        let started = Instant::now();
+        let times = std::cell::RefCell::new(Vec::new());
         let writer = async |number: u32| -> Result<()> {
             let mut random = SmallRng::seed_from_u64(number.into());
             sleep(Duration::from_secs(1) * number / PUTS_PER_SECOND).await;
@@ -280,7 +285,8 @@ impl Run {
             let mut ticks = interval(Duration::from_secs(1) * WRITERS / PUTS_PER_SECOND);
             loop {
                 ticks.tick().await;
-                let ((key, value), sent) = (choose(&mut random), Instant::now());
+                let (key, value) = choose(&mut random);
+                let sent = Instant::now();
                 self.client.set(key, value).await?;
                 times.borrow_mut().push(sent.elapsed());
             }
@@ -295,7 +301,8 @@ impl Run {
         let p99 = times
             .get(times.len() * 99 / 100)
             .context("no put has ended")?;
-        let (p99, longest) = (p99.as_millis(), times[times.len() - 1].as_millis());
+        let p99 = p99.as_millis();
+        let longest = times[times.len() - 1].as_millis();
         Ok(format!(
             "; {rate:.0} puts a second, p99 {p99} ms, longest {longest} ms"
         ))

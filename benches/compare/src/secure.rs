@@ -113,7 +113,8 @@ impl Setup {
             let public = folder.join("jwt.pub");
             fs::write(&private, key.serialize_pem())?;
             fs::write(&public, key.public_key_pem())?;
-            let (private, public) = (private.display(), public.display());
+            let private = private.display();
+            let public = public.display();
             flags.push("--auth-token".to_owned());
             flags.push(format!(
                 "jwt,sign-method=ES256,priv-key={private},pub-key={public},ttl=1h"

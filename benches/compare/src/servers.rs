@@ -305,7 +305,8 @@ impl Cluster {
     ///
     /// Errors: no port is free.
     pub fn next_member(&self) -> Result<((u16, u16), String)> {
-        let (client, peer) = (free_port()?, free_port()?);
+        let client = free_port()?;
+        let peer = free_port()?;
         let scheme = self.setup.scheme();
         Ok(((client, peer), format!("{scheme}://127.0.0.1:{peer}")))
     }
@@ -316,7 +317,8 @@ impl Cluster {
     /// Errors: the process cannot be started.
     pub fn join(&self, kind: &Kind, ports: (u16, u16)) -> Result<Cluster> {
         let folder = tempfile::tempdir_in(self.folder.path().join(".."))?;
-        let (auth, all) = (Auth::None, [&self.ports[..], &[ports]].concat());
+        let auth = Auth::None;
+        let all = [&self.ports[..], &[ports]].concat();
         let setup = Setup::new(Security { auth, tls: false }, folder.path())?;
         let mut arguments = command(kind, self.ports.len(), &all, folder.path(), &setup);
         arguments.push("--initial-cluster-state=existing".to_owned());

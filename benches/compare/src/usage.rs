@@ -100,7 +100,8 @@ impl Usage {
     ///
     /// Errors: when a server has ended.
     pub async fn measure(cluster: &Cluster, tally: &Tally, length: Duration) -> Result<Usage> {
-        let (cpu_before, switches_before) = (cluster.cpu_seconds()?, cluster.switches()?);
+        let cpu_before = cluster.cpu_seconds()?;
+        let switches_before = cluster.switches()?;
         let start = Instant::now();
         tally.is_timed.store(true, Ordering::Relaxed);
         tokio::time::sleep(length).await;
@@ -167,7 +168,8 @@ async fn trace(processes: &[u32], tally: &Tally) -> Result<Traced> {
         ensure!(attaches, "strace may not trace the servers");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let (start, before) = (Instant::now(), tally.operations.load(Ordering::Relaxed));
+    let start = Instant::now();
+    let before = tally.operations.load(Ordering::Relaxed);
     tokio::time::sleep(TRACED).await;
     let operations = tally.operations.load(Ordering::Relaxed) - before;
     let elapsed = start.elapsed();

@@ -226,7 +226,8 @@ pub async fn fan_out(
     let putters: Vec<JoinHandle<_>> = (0..count)
         .map(|seed| {
             let channel = putting[seed % CONNECTIONS].clone();
-            let (course, stop) = (Arc::clone(&course), puts_stopped.clone());
+            let course = Arc::clone(&course);
+            let stop = puts_stopped.clone();
             let keys = audience.keys();
             tokio::spawn(put(channel, keys, interval, seed as u64, course, stop))
         })
@@ -257,7 +258,8 @@ pub async fn keep_alive(cluster: &Cluster, clients: usize, length: Duration) -> 
         let mut leases = LeaseClient::new(channels[client % CONNECTIONS].clone());
         let grant = LeaseGrantRequest { ttl: 600, id: 0 };
         let id = leases.lease_grant(grant).await?.into_inner().id;
-        let (course, stopped) = (Arc::clone(&course), stopped.clone());
+        let course = Arc::clone(&course);
+        let stopped = stopped.clone();
         keepers.push(tokio::spawn(keep(leases, id, course, stopped)));
     }
     tokio::time::sleep(WARM_UP).await;

@@ -36,7 +36,8 @@ impl Level {
 /// Writes `200 MB of 200 MB`, `7 of 10 keys` or `1.0 GB of 1.0 GB of history`.
 impl std::fmt::Display for Level {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (used, limit) = (go::size(self.used), go::size(self.limit));
+        let used = go::size(self.used);
+        let limit = go::size(self.limit);
         match self.resource {
             Resource::Bytes => write!(f, "{used} of {limit}"),
             Resource::Keys => write!(f, "{} of {} keys", self.used, self.limit),

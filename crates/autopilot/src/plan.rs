@@ -388,7 +388,8 @@ fn check_removal(view: &View, member: &Member, least: usize) -> Result<(), Strin
         .members
         .iter()
         .filter(|other| other.id != member.id && other.votes);
-    let (mut voters, mut healthy) = (0, 0);
+    let mut voters = 0;
+    let mut healthy = 0;
     for other in stay {
         voters += 1;
         healthy += usize::from(other.answers());

@@ -71,8 +71,10 @@ impl Ancestors {
         own: &Catalog,
         retention: Retention,
     ) -> Result<usize> {
-        let (now, notice) = (retention.now(own), own.notices.get(ancestor).copied());
-        let (keep, answer_time) = (retention.keep.unwrap_or(i64::MAX), self.answer_time);
+        let now = retention.now(own);
+        let notice = own.notices.get(ancestor).copied();
+        let keep = retention.keep.unwrap_or(i64::MAX);
+        let answer_time = self.answer_time;
         let step = |written: Option<i64>| {
             written.map_or(Step::Wait, |written| {
                 next_step(

@@ -222,7 +222,8 @@ pub(crate) fn open(
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
         return Err(damaged("it is no chunk of a backup"));
     }
-    let (version, flags) = (object.get_u8(), object.get_u8());
+    let version = object.get_u8();
+    let flags = object.get_u8();
     if version != VERSION {
         let name = name.to_owned();
         return Err(Error::NewerFormat { name, version });
@@ -341,7 +342,8 @@ mod tests {
 
     #[test]
     fn an_encrypted_chunk_needs_its_key() {
-        let (object, key) = (sealed(&keys("ab")), keys("a").current());
+        let object = sealed(&keys("ab"));
+        let key = keys("a").current();
         assert!(!object.windows(5).any(|bytes| bytes == b"lease"));
         let read = |digits, named| open("part/1", object.clone(), &keys(digits), named);
         for other in ["", "b"] {

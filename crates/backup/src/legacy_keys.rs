@@ -41,7 +41,8 @@ impl LegacyKeys {
         let mut runs: Vec<_> = legacy.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();
         let mut locked = Vec::new();
         while let Some(run) = runs.pop() {
-            let (first, last) = (run[0], run[run.len() - 1]);
+            let first = run[0];
+            let last = run[run.len() - 1];
             match (self.probe(first).await?, self.probe(last).await?) {
                 (true, true) => locked.extend(run.iter().map(|stored| stored.segment.id)),
                 (false, false) => {}

@@ -59,7 +59,8 @@ impl<'a> Forest<'a> {
                 || committed.contains(&stored.segment.id)
         };
         let nodes: Vec<_> = segments.filter(is_node).collect();
-        let (mut positions, mut parents) = (HashMap::new(), HashMap::new());
+        let mut positions = HashMap::new();
+        let mut parents = HashMap::new();
         for (at, stored) in nodes.iter().enumerate() {
             let Segment { id, parent, .. } = stored.segment;
             positions.insert(id, at);
@@ -147,7 +148,8 @@ impl Lineage {
         way.reverse();
         let trunk: Vec<Segment> = way.iter().map(|at| *forest.segment(*at)).collect();
         let is_outside = |at: &usize| way.binary_search(at).is_err();
-        let (mut branches, mut forks) = (Vec::new(), HashSet::new());
+        let mut branches = Vec::new();
+        let mut forks = HashSet::new();
         for at in (0..forest.nodes.len()).rev().filter(is_outside) {
             let end = forest.segment(at);
             let is_branch = forest.committed.contains(&end.id)

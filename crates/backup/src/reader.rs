@@ -19,7 +19,8 @@ pub struct Pages(BoxStream<'static, Result<Vec<Entry>>>);
 impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
-        let (repository, history) = (repository.clone(), history.to_owned());
+        let repository = repository.clone();
+        let history = history.to_owned();
         let mut names = Vec::new();
         for stored in segments {
             names.extend(
@@ -30,7 +31,8 @@ impl Pages {
             );
         }
         let chunks = stream::iter(names).map(move |(name, key)| {
-            let (repository, path) = (repository.clone(), format!("{history}/{name}"));
+            let repository = repository.clone();
+            let path = format!("{history}/{name}");
             async move {
                 let object = repository.objects.get(&path).await?;
                 chunk::open(&name, object, repository.keys(), key)

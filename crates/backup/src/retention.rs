@@ -71,7 +71,8 @@ fn is_old(stored: &StoredSegment, start: i64) -> bool {
 
 /// Returns the base of the window that begins at `start`, or `None` if no full backup is that old.
 fn base(planner: &Planner, start: i64) -> Option<&Arc<StoredSegment>> {
-    let (mut base, mut furthest) = (None, (0, 0));
+    let mut base = None;
+    let mut furthest = (0, 0);
     for (exact, records) in planner
         .chains(Link::Exact)
         .zip(planner.chains(Link::Records))

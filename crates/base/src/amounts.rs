@@ -3,7 +3,8 @@
 /// Returns a size as people read it: `1.4 MiB`.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    let (mut size, mut unit) = (bytes as f64, None);
+    let mut size = bytes as f64;
+    let mut unit = None;
     for next in UNITS {
         if size < 1024.0 {
             break;

@@ -44,7 +44,8 @@ pub fn hide_credentials(text: &str) -> String {
     });
     match (login, address.rfind('@')) {
         (Some(start), Some(end)) if !query.contains('@') => {
-            let (scheme, host) = (&address[..start], &address[end..]);
+            let scheme = &address[..start];
+            let host = &address[end..];
             format!("{scheme}{HIDDEN}{host}{hidden_query}")
         }
         // The `?` is part of a password, or the `@` part of a query.

@@ -107,7 +107,8 @@ impl Url {
             )));
         };
         if !port.bytes().all(|b| b.is_ascii_digit()) {
-            let (url, port) = (&self.text, format!(":{port}"));
+            let url = &self.text;
+            let port = format!(":{port}");
             return Err(Error(format!(
                 "parse {url:?}: invalid port {port:?} after host"
             )));

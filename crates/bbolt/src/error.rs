@@ -63,7 +63,8 @@ impl Error {
             let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
             format!("[{}]", numbers.join(" "))
         };
-        let (expected, actual) = (in_go(expected), in_go(actual));
+        let expected = in_go(expected);
+        let actual = in_go(actual);
         Error::Snapshot(format!("expected sha256 {expected}, got {actual}"))
     }
 }

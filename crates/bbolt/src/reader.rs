@@ -151,7 +151,8 @@ fn find_meta(file: &File) -> Result<Meta> {
 impl Page {
     /// Reads page `id` and its overflow.
     pub(crate) fn read(reader: &Reader, id: u64) -> Result<Page> {
-        let (pages, page_bytes) = (reader.meta.pages, u64::from(reader.meta.page_bytes));
+        let pages = reader.meta.pages;
+        let page_bytes = u64::from(reader.meta.page_bytes);
         if id < 2 || id >= pages {
             return Err(Error::corrupt(id, format!("outside of the {pages} pages")));
         }

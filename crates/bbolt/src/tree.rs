@@ -27,7 +27,8 @@ pub(crate) struct Pages {
 impl Pages {
     /// Writes a page and returns its number.
     pub(crate) fn write(&mut self, node: &Node) -> Result<u64> {
-        let (id, pages) = (self.next, node.bytes.div_ceil(PAGE_BYTES));
+        let id = self.next;
+        let pages = node.bytes.div_ceil(PAGE_BYTES);
         let overflow = u32::try_from(pages - 1).map_err(|_| Error::length("value", node.bytes))?;
         if let Some(encoded) = &mut self.encoded {
             let end = encoded.len() + pages * PAGE_BYTES;

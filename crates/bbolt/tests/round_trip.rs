@@ -19,7 +19,8 @@ fn write(buckets: &[(&[u8], Pairs)]) -> File {
         }
     }
     let layout = planner.finish().unwrap();
-    let (mut writer, mut file) = (Writer::new(layout), tempfile::tempfile().unwrap());
+    let mut writer = Writer::new(layout);
+    let mut file = tempfile::tempfile().unwrap();
     for (name, pairs) in buckets {
         writer.bucket(name).unwrap();
         for (key, value) in pairs {

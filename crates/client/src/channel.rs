@@ -428,12 +428,15 @@ impl Slot {
         &self,
         liveness: Arc<Liveness>,
     ) -> std::result::Result<Channel, tonic::transport::Error> {
-        let (is_verified, limit) = (self.verifier.is_some(), self.dial_timeout);
-        let (route, mut is_first) = (self.route.clone(), true);
+        let is_verified = self.verifier.is_some();
+        let limit = self.dial_timeout;
+        let route = self.route.clone();
+        let mut is_first = true;
         let connector = tower::service_fn(move |uri: Uri| -> BoxFuture<'static, Opened> {
             // tonic replaces a broken connection by itself, and the new one would not be verified.
             let may_connect = std::mem::take(&mut is_first) || !is_verified;
-            let (route, liveness) = (route.clone(), Arc::clone(&liveness));
+            let route = route.clone();
+            let liveness = Arc::clone(&liveness);
             Box::pin(async move {
                 if !may_connect {
                     return Err(io::Error::other("the connection was closed").into());

@@ -18,7 +18,8 @@ pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
         "" => String::new(),
         name => format!("-{name}"),
     };
-    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut errors = Vec::new();
     for (service, scheme) in [("etcd-client-ssl", "https"), ("etcd-client", "http")] {
         let domain = domain.trim_end_matches('.');
         match srv_records(&format!("_{service}{suffix}._tcp.{domain}.")).await {

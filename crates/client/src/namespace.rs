@@ -141,7 +141,8 @@ mod tests {
     fn ranges_stay_inside() {
         let part = Namespace::default().within(b"a/").within(b"b/");
         let entered = |key: &'static str, end: &'static str| {
-            let (mut key, mut end) = (Bytes::from(key), Bytes::from(end));
+            let mut key = Bytes::from(key);
+            let mut end = Bytes::from(end);
             part.enter(&mut key, &mut end);
             (key, end)
         };

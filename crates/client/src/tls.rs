@@ -82,7 +82,8 @@ impl TlsOptions {
 
     /// Shows the certificate chain in the PEM text `cert`, with the key in the PEM text `key`.
     pub fn identity_pem(mut self, cert: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        let (cert, key) = (cert.as_ref().into(), key.as_ref().into());
+        let cert = cert.as_ref().into();
+        let key = key.as_ref().into();
         self.identity = Some((Pem::Text(cert), Pem::Text(key)));
         self
     }

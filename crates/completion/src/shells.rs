@@ -119,7 +119,8 @@ struct Suggestion {
 fn suggest(words: Vec<String>, command: impl FnOnce(&[OsString]) -> Command) -> Vec<Suggestion> {
     let words: Vec<OsString> = words.into_iter().map(OsString::from).collect();
     let mut command = command(&words[1..]);
-    let (index, directory) = (words.len() - 1, env::current_dir().ok());
+    let index = words.len() - 1;
+    let directory = env::current_dir().ok();
     // The engine fails if it has no suggestion.
     let candidates = engine::complete(&mut command, words, index, directory.as_deref());
     candidates

@@ -96,7 +96,8 @@ pub(crate) async fn record(
     request: Request,
     next: Next,
 ) -> Response {
-    let (method, path) = (request.method(), request.uri().path());
+    let method = request.method();
+    let path = request.uri().path();
     let is_gateway = path.starts_with("/v3") || path.starts_with(rest::PATH);
     let report = Report {
         member,

@@ -81,7 +81,8 @@ impl Figures<'_> {
         let Some(lagging) = self.lagging_watchers else {
             return Condition::unknown("watchers", "the member does not count slow watchers");
         };
-        let (name, watchers) = (self.name, counted(lagging, "watcher"));
+        let name = self.name;
+        let watchers = counted(lagging, "watcher");
         Condition::checked(
             "watchers",
             (lagging > 0)
@@ -91,13 +92,15 @@ impl Figures<'_> {
     }
 
     fn quota(&self) -> Condition {
-        let (used, quota) = (self.status.db_size, self.status.db_size_quota);
+        let used = self.status.db_size;
+        let quota = self.status.db_size_quota;
         // The quota counts the file, with its unused part.
         if quota == 0 {
             return Condition::unknown("quota", "the member does not report its quota");
         }
         let cause = (quota > 0 && used as f64 > FULL * quota as f64).then(|| {
-            let (used, quota) = (size(used.unsigned_abs()), size(quota.unsigned_abs()));
+            let used = size(used.unsigned_abs());
+            let quota = size(quota.unsigned_abs());
             format!(
                 "the store of {} is nearly full: {used} of {quota}",
                 self.name
@@ -128,7 +131,8 @@ impl Figures<'_> {
                 format!("fewer than {VALUES_MIN} syncs were measured"),
             );
         };
-        let (name, ms) = (self.name, took * 1000.0);
+        let name = self.name;
+        let ms = took * 1000.0;
         Condition::checked(
             "disk_latency",
             (took > SYNC_MAX).then(|| {
@@ -143,7 +147,8 @@ impl Figures<'_> {
             let cause = format!("fewer than {VALUES_MIN} round trips were measured");
             return Condition::unknown("network_latency", cause);
         };
-        let (name, ms) = (self.name, took * 1000.0);
+        let name = self.name;
+        let ms = took * 1000.0;
         Condition::checked(
             "network_latency",
             (took > ROUND_TRIP_MAX).then(|| {

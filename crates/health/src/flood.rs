@@ -75,7 +75,8 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
             .find(|row| !row.name.is_empty() && exceeds(row, BUSY))
             .cloned()
     };
-    let (user, address) = (dominant(&load.users), dominant(&load.addresses));
+    let user = dominant(&load.users);
+    let address = dominant(&load.addresses);
     let is_named =
         |row: &Option<LoadRow>, name: &str| row.as_ref().is_some_and(|it| it.name == name);
     let applies = |it: &&RateLimit| is_named(&user, &it.user) || is_named(&address, &it.address);

@@ -137,8 +137,10 @@ fn is_repairing(viewed: &MemberView) -> bool {
 }
 
 fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<Finding> {
-    let (member, name) = (&viewed.member, viewed.name());
-    let (urls, peer_urls) = (member.client_ur_ls.join(", "), member.peer_ur_ls.join(", "));
+    let member = &viewed.member;
+    let name = viewed.name();
+    let urls = member.client_ur_ls.join(", ");
+    let peer_urls = member.peer_ur_ls.join(", ");
     let (problem, first_step, with_quorum) = match &viewed.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted => (

@@ -66,13 +66,15 @@ pub fn frames(data: &[u8]) {
 /// Reads blocks of headers. Each begins with a byte for its length, and is read twice, because a repeated
 /// one may be read from memory.
 pub fn headers(mut data: &[u8]) {
-    let (mut heads, mut forgetful) = (Heads::new(4096), Heads::new(4096));
+    let mut heads = Heads::new(4096);
+    let mut forgetful = Heads::new(4096);
     while let Some((length, rest)) = data.split_first() {
         let (block, rest) = rest.split_at(rest.len().min((*length).into()));
         data = rest;
         for _ in 0..2 {
             forgetful.forget();
-            let (read, again) = (heads.read(block, &Echo), forgetful.read(block, &Echo));
+            let read = heads.read(block, &Echo);
+            let again = forgetful.read(block, &Echo);
             let (Ok(read), Ok(again)) = (&read, &again) else {
                 assert_eq!(read.is_err(), again.is_err());
                 return;

@@ -213,7 +213,8 @@ impl<H: Handler> Session<H> {
     /// Ends a stream, but not the connection.
     fn fail(&mut self, place: u32, reason: Reason) {
         if let Some((stream, _)) = self.streams.get(place) {
-            let (id, is_complete) = (stream.id, stream.is_complete());
+            let id = stream.id;
+            let is_complete = stream.is_complete();
             self.refuse(id, is_complete, reason);
         }
         self.close(place);
@@ -479,7 +480,8 @@ impl<H: Handler> Session<H> {
     fn open(&mut self, id: u32, head: Arc<Head<H::Route>>, ends_stream: bool) {
         let taken_max = self.taken_max();
         let (place, waker) = self.streams.make_place();
-        let (missing, expects_continue) = (head.length, head.expects_continue && !ends_stream);
+        let missing = head.length;
+        let expects_continue = head.expects_continue && !ends_stream;
         let (request, reply) = if ends_stream {
             (
                 Request::Complete,

@@ -84,7 +84,8 @@ impl Options {
 
 /// Returns the payload of a frame that sets the window of all streams.
 pub(crate) fn stream_window(window: u32) -> [u8; 6] {
-    let ([a, b], [c, d, e, f]) = (id::INITIAL_WINDOW_SIZE.to_be_bytes(), window.to_be_bytes());
+    let [a, b] = id::INITIAL_WINDOW_SIZE.to_be_bytes();
+    let [c, d, e, f] = window.to_be_bytes();
     [a, b, c, d, e, f]
 }
 

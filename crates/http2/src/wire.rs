@@ -124,7 +124,8 @@ impl Wire {
         encode: impl FnOnce(&mut Encoder, &mut Vec<u8>),
     ) {
         let flags = if is_last { flag::END_STREAM } else { 0 };
-        let (encoder, frame_max) = (&mut self.encoder, self.frame_max);
+        let encoder = &mut self.encoder;
+        let frame_max = self.frame_max;
         self.output.write(|out| {
             let start = out.len();
             out.extend([0; HEAD_BYTES]);

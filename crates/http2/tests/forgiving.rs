@@ -191,7 +191,8 @@ fn a_client_that_waits_for_a_word_gets_it() {
 
 #[test]
 fn a_length_must_be_that_of_the_body() {
-    let (five, six) = (("content-length", "5"), ("content-length", "6"));
+    let five = ("content-length", "5");
+    let six = ("content-length", "6");
     for (lengths, body, is_refused) in [
         (&[five][..], &b""[..], true),
         (&[five, six], b"hello", true),

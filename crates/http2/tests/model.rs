@@ -73,10 +73,8 @@ fn moves() -> impl Strategy<Value = Vec<Move>> {
     let stream = 0..6_usize;
     let path = prop_oneof![Just("/"), Just("/quick"), Just("/whole"), Just("/early")];
     let length = prop_oneof![3 => Just(None), 1 => (0..40_u8).prop_map(Some)];
-    let (few, padding) = (
-        prop::bool::weighted(0.2),
-        prop::option::weighted(0.2, any::<u8>()),
-    );
+    let few = prop::bool::weighted(0.2);
+    let padding = prop::option::weighted(0.2, any::<u8>());
     let next = prop_oneof![
         4 => (path, few, few, length)
             .prop_map(|(path, skips, ends, length)| Move::Open { path, skips, ends, length }),
@@ -355,7 +353,8 @@ fn compare(moves: &[Move]) {
     });
     for (stream, state) in script.streams.iter().enumerate() {
         let stream = number(stream);
-        let (ours, theirs) = (ours.remove(&stream), theirs.remove(&stream));
+        let ours = ours.remove(&stream);
+        let theirs = theirs.remove(&stream);
         let may_differ = script.spoiled.contains(&stream) || *state == State::Reset;
         assert!(
             may_differ || ours == theirs,

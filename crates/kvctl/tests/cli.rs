@@ -403,7 +403,8 @@ fn a_reader_that_leaves_early_is_no_failure() {
 
 #[test]
 fn an_endpoint_that_cannot_be_reached_is_reported_with_advice() {
-    let (one, two) = (unused(), unused());
+    let one = unused();
+    let two = unused();
     let endpoints = format!("{one},{two}");
     for command in [&["get", "a"][..], &["put", "a", "b"], &["member", "list"]] {
         let args = ["--endpoints", &endpoints, "--command-timeout", "100ms"];

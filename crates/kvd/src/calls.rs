@@ -88,10 +88,8 @@ impl Rpcs for ThroughGateway {
             gateway: true,
             ..peer
         };
-        let (opening, call) = (
-            Arc::clone(&self.opening),
-            self.port.pass(path, &metadata, peer, messages),
-        );
+        let opening = Arc::clone(&self.opening);
+        let call = self.port.pass(path, &metadata, peer, messages);
         Box::pin(async move {
             opening.opened().await;
             call.await

@@ -111,7 +111,8 @@ fn has_merge_key(value: &Value) -> bool {
 
 fn parse(path: &Path, text: &str) -> Result<Assignments> {
     let unreadable = |error: serde_yaml_ng::Error| {
-        let (path, error) = (path.display(), without_value(&error.to_string()));
+        let path = path.display();
+        let error = without_value(&error.to_string());
         unusable(format!("error converting YAML to JSON: {path}: {error}"))
     };
     let mut document = plain::read(text).map_err(unreadable)?;

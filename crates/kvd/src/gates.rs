@@ -45,7 +45,8 @@ impl FeatureGates {
             let Some((name, word)) = pair.split_once('=') else {
                 return Err(format!("missing bool value for {pair}"));
             };
-            let (name, word) = (name.trim(), word.trim());
+            let name = name.trim();
+            let word = word.trim();
             let on = parse_bool(word.as_bytes()).ok_or_else(|| {
                 format!(
                     "invalid value of {name}={word}, err: \

@@ -52,7 +52,8 @@ pub fn write_back_bytes(limit: u64) -> usize {
 
 /// Warns if the memory is too small for the index of a store as large as its quota.
 pub fn check_quota(quota: u64) {
-    let (needed, available) = (needed(quota), available());
+    let needed = needed(quota);
+    let available = available();
     if needed > available {
         warn!(
             "quota-size-bytes" = quota,

@@ -101,7 +101,8 @@ impl<B> tower_service::Service<Request<B>> for PeerCalls {
 ///
 /// Errors: the restore has failed.
 pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
-    let (recovery, config) = (recovery.clone(), config.clone());
+    let recovery = recovery.clone();
+    let config = config.clone();
     let (sender, restored) = tokio::sync::oneshot::channel();
     // A thread of its own, so that a signal does not wait for it.
     let thread = std::thread::Builder::new().name("restore".to_owned());

@@ -274,7 +274,8 @@ impl Run<'_> {
             Err(error) => warn!(%error, "the others of the cluster that was joined are not known"),
         }
         urls.retain(|url| !config.peer_urls.contains(url));
-        let (cluster_id, member_id) = (server.member().cluster_id, server.member().member_id);
+        let cluster_id = server.member().cluster_id;
+        let member_id = server.member().member_id;
         // A first member of a new cluster knows the others from its own log.
         let is_blank = || {
             let status = server.member().status();

@@ -165,7 +165,8 @@ fn fail(output: &Output, code: i32) -> String {
 const CLUSTER: &str = "m1=http://127.0.0.1:12001,m2=http://127.0.0.1:12002";
 
 fn restore(file: &Path, data: &Path, more: &[&str]) -> Output {
-    let (file, data) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = file.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let mut arguments = vec!["snapshot", "restore", file, "--data-dir", data];
     let peer_url = "http://127.0.0.1:12002";
     arguments.extend(["--name", "m2", "--initial-advertise-peer-urls", peer_url]);
@@ -198,10 +199,8 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
     let dir = tempfile::tempdir().unwrap();
     let mut source = Source::open(dir.path());
     source.run(seed());
-    let (compacted, current) = (
-        source.store.compacted_revision(),
-        source.store.current_revision(),
-    );
+    let compacted = source.store.compacted_revision();
+    let current = source.store.current_revision();
     source.store.wait_compacted(compacted);
     let file = dir.path().join("snapshot.db");
     source.save(&file);
@@ -284,8 +283,10 @@ fn etcdutl_reads_a_snapshot_as_kvutl_does() {
 #[test]
 fn a_directory_without_a_store_is_not_saved() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, data) = (dir.path().join("s.db"), dir.path().join("nothing"));
-    let (path, data) = (file.to_str().unwrap(), data.to_str().unwrap());
+    let file = dir.path().join("s.db");
+    let data = dir.path().join("nothing");
+    let path = file.to_str().unwrap();
+    let data = data.to_str().unwrap();
     let text = fail(&kvutl(&["snapshot", "save", path, "--data-dir", data]), 1);
     assert!(text.contains("no store of kvd is there"), "{text}");
     assert!(!file.exists());
@@ -319,7 +320,8 @@ fn a_snapshot_is_written_into_a_pipe_and_to_standard_output() {
         move || fs::read(pipe).unwrap()
     });
     let save = |path: &Path| {
-        let (path, data) = (path.to_str().unwrap(), data.to_str().unwrap());
+        let path = path.to_str().unwrap();
+        let data = data.to_str().unwrap();
         kvutl(&["snapshot", "save", path, "--data-dir", data])
     };
     succeed(&save(&pipe));

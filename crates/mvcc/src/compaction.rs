@@ -157,7 +157,8 @@ fn sift(
     limit: usize,
     hasher: &mut Hasher<'_>,
 ) -> (Vec<RevKey>, Option<Revision>) {
-    let (mut deletes, mut next) = (Vec::new(), None);
+    let mut deletes = Vec::new();
+    let mut next = None;
     for record in page {
         if deletes.len() == limit {
             break;
@@ -211,7 +212,8 @@ fn wait_for_backup(parts: &StoreParts, revision: i64) -> bool {
 
 /// Sets the entry `name` of [`Table::Meta`] to a revision, or removes it.
 fn note(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
-    let (key, value) = (Bytes::from_static(name), revision.map(encode_revision));
+    let key = Bytes::from_static(name);
+    let value = revision.map(encode_revision);
     if parts.ledger.get(Table::Meta, &key) == value {
         return;
     }
@@ -228,7 +230,8 @@ fn note(parts: &StoreParts, name: &'static [u8], revision: Option<i64>) {
 
 /// Notes the end of a compaction in memory. Returns the change to write with the last batch.
 fn finish(parts: &StoreParts, revision: i64) -> TableChange {
-    let (key, value) = (Bytes::from_static(FINISHED), encode_revision(revision));
+    let key = Bytes::from_static(FINISHED);
+    let value = encode_revision(revision);
     parts.ledger.set(Table::Meta, key.clone(), value.clone());
     TableChange {
         table: Table::Meta,

@@ -187,7 +187,8 @@ impl Index {
 
     /// Makes the changes visible that were made under [`Self::lock`].
     pub(crate) fn unlock(&self, guard: RwLockWriteGuard<'_, IndexContent>) {
-        let (previous, current) = (self.current(), guard.current);
+        let previous = self.current();
+        let current = guard.current;
         assert!(
             current >= previous,
             "the revision goes back from {previous} to {current}"
@@ -263,7 +264,8 @@ impl Index {
         mut each: impl FnMut(&[u8], Option<KeyState>, &KeyIndex) -> bool,
     ) -> Result<i64> {
         let at = if at <= 0 { self.current() } else { at };
-        let (mut resume, mut goes_on) = (None, true);
+        let mut resume = None;
+        let mut goes_on = true;
         loop {
             let state = self.state.read();
             state.check(at)?;
@@ -279,8 +281,10 @@ impl Index {
 
     /// Estimates the memory of the existing keys, and of the deleted ones.
     pub(crate) fn memory_bytes(&self) -> (u64, u64) {
-        let (all, mut resume) = (KeyRange::new(&[], &[0]), None);
-        let (mut existing, mut deleted) = (0, 0);
+        let all = KeyRange::new(&[], &[0]);
+        let mut resume = None;
+        let mut existing = 0;
+        let mut deleted = 0;
         loop {
             let state = self.state.read();
             resume = state.slice(all, resume.as_deref(), SLICE, |key, entry| {

@@ -150,7 +150,8 @@ pub(crate) fn list(
     limit: usize,
     whole_bytes: usize,
 ) -> Result<Listing> {
-    let (index, records) = (&parts.index, &parts.records);
+    let index = &parts.index;
+    let records = &parts.records;
     let most = RangeOptions {
         limit,
         ..RangeOptions::default()

@@ -94,7 +94,8 @@ impl Pin {
     ///
     /// Errors: faults of this member.
     pub fn range(&self, key: &[u8], end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
-        let (parts, range) = (&self.parts, KeyRange::new(key, end));
+        let parts = &self.parts;
+        let range = KeyRange::new(key, end);
         read::range(&parts.index, self.view(), range, options, &parts.records)
     }
 
@@ -102,7 +103,8 @@ impl Pin {
     ///
     /// Errors: faults of this member.
     pub fn list(&self, key: &[u8], end: &[u8], limit: usize) -> Result<Listing> {
-        let (range, hold) = (KeyRange::new(key, end), self.hold.clone());
+        let range = KeyRange::new(key, end);
+        let hold = self.hold.clone();
         listing::list(&self.parts, self.view(), hold, range, limit, 0)
     }
 

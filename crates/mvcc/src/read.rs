@@ -158,7 +158,8 @@ pub(crate) fn range(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<RangeResult> {
-    let (mut most, range) = (options.most(), range.filtered(&options.filter));
+    let mut most = options.most();
+    let range = range.filtered(&options.filter);
     if options.count_only {
         most.visited = Some(0);
         let ((), visited) = view.visit(index, range, most, |(), _, _, _| {})?;

@@ -87,7 +87,8 @@ impl RevKey {
             MARKED_LEN if key[LEN] == TOMBSTONE => true,
             _ => return Err(Self::malformed(key)),
         };
-        let (main, sub) = (integer(&key[..8]), integer(&key[9..LEN]));
+        let main = integer(&key[..8]);
+        let sub = integer(&key[9..LEN]);
         if key[8] != SEPARATOR || main < 0 || sub < 0 {
             return Err(Self::malformed(key));
         }

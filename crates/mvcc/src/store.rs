@@ -74,7 +74,8 @@ impl Store {
         options: &RangeOptions,
     ) -> Result<RangeResult> {
         let parts = self.parts();
-        let (range, view) = (KeyRange::new(key, range_end), View::At(options.revision));
+        let range = KeyRange::new(key, range_end);
+        let view = View::At(options.revision);
         read::range(&parts.index, view, range, options, &parts.records)
     }
 
@@ -85,7 +86,8 @@ impl Store {
     pub fn list(&self, key: &[u8], range_end: &[u8], options: &ListOptions) -> Result<Listing> {
         let parts = self.parts();
         let hold = parts.index.holds.hold(self.revision_at(options.revision));
-        let (view, range) = (View::At(options.revision), KeyRange::new(key, range_end));
+        let view = View::At(options.revision);
+        let range = KeyRange::new(key, range_end);
         listing::list(parts, view, hold, range, options.limit, options.whole_bytes)
     }
 
@@ -136,7 +138,8 @@ impl Store {
         range_end: &[u8],
         options: &RangeOptions,
     ) -> Result<RangeSize> {
-        let (range, view) = (KeyRange::new(key, range_end), View::At(options.revision));
+        let range = KeyRange::new(key, range_end);
+        let view = View::At(options.revision);
         listing::measure(&self.parts().index, view, range, options)
     }
 
@@ -193,7 +196,8 @@ impl Store {
         // Stops compactions from starting another batch.
         let _hold = parts.records.compaction_hold();
         let gate = parts.keep_gate.lock();
-        let (current, compacted) = (parts.index.current(), parts.index.compacted());
+        let current = parts.index.current();
+        let compacted = parts.index.compacted();
         if revision > current {
             return Err(Error::FutureRevision {
                 requested: revision,

@@ -63,7 +63,8 @@ impl Writer {
     /// Removes the entries before a time that are not the first of their step.
     fn thin_times(&mut self, before: i64) {
         for pair in self.store().revision_times().windows(2) {
-            let ((_, earlier), (revision, seconds)) = (pair[0], pair[1]);
+            let (_, earlier) = pair[0];
+            let (revision, seconds) = pair[1];
             if seconds < before && seconds / STEP == earlier / STEP {
                 self.table_delete(Table::Meta, &key(revision));
             }

@@ -376,7 +376,8 @@ impl WriteTxn<'_> {
     /// this is faster than [`Self::delete_range`]. But it does not record that the keys leave their
     /// lease, so use it only if the lease itself is removed.
     pub fn delete_keys<'k>(&mut self, keys: impl IntoIterator<Item = &'k [u8]>) -> u64 {
-        let (main, first) = (self.main, self.next());
+        let main = self.main;
+        let first = self.next();
         let records = &mut self.records;
         let before = records.len();
         let index = &self.writer.store.parts.index;

@@ -83,7 +83,8 @@ fn save(store: &Store, path: &Path) {
 #[test]
 fn no_work_takes_memory_for_all_values() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (store_dir, snapshot) = (dir.path().join("store"), dir.path().join("snapshot"));
+    let store_dir = dir.path().join("store");
+    let snapshot = dir.path().join("snapshot");
     let open = || kvd_mvcc::open(&store_dir, options()).expect("opens");
     let (store, mut writer) = open();
     put_all(&mut writer);

@@ -98,7 +98,8 @@ impl LogStore {
         if let Some(purged) =
             purged.filter(|purged| Some(purged.index) > applied.map(|id| id.index))
         {
-            let (applied, purged) = (applied.map(|id| id.index), purged.index);
+            let applied = applied.map(|id| id.index);
+            let purged = purged.index;
             return Err(Error::StoreBehindLog { applied, purged });
         }
         let Some(applied) = applied else {
@@ -431,7 +432,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let (saved, term) = (self.wal.vote().map_or(0, |it| it.term), vote.leader_id.term);
+        let saved = self.wal.vote().map_or(0, |it| it.term);
+        let term = vote.leader_id.term;
         assert!(term >= saved, "the term goes back from {saved} to {term}");
         let saving = durably(|done| self.wal.save_vote(vote_out(vote), done));
         self.vote_pause.during(saving).await

@@ -116,7 +116,8 @@ impl Node {
         let peers = Arc::new(peers(&options, status.clone()));
         let network =
             NetworkFactory::new(peers.clone(), log.clone(), options.protocol_level.clone());
-        let (config, verdicts) = (Arc::new(config(&options)?), applier.verdicts());
+        let config = Arc::new(config(&options)?);
+        let verdicts = applier.verdicts();
         let raft = Raft::new(options.member_id, config, network, log.clone(), applier)
             .await
             .map_err(|fatal| Error::Stopped {
@@ -431,7 +432,8 @@ fn peers(options: &Options, status: Arc<watch::Sender<Status>>) -> Peers {
         origin: options.origin,
     };
     let limits = Limits::new(options.heartbeat, options.election);
-    let (dialer, events) = (options.dialer.clone(), options.events.clone());
+    let dialer = options.dialer.clone();
+    let events = options.events.clone();
     Peers::new(identity, limits, dialer, events, status)
 }
 

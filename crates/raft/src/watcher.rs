@@ -113,7 +113,8 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         ServerState::Leader | ServerState::Follower | ServerState::Shutdown => Role::Follower,
     };
     // In this order, because damage is noted before the fault that it causes.
-    let (fault, damage) = (fault(context, metrics), context.log.damage());
+    let fault = fault(context, metrics);
+    let damage = context.log.damage();
     Status {
         term: metrics.current_term,
         leader,

@@ -256,7 +256,8 @@ async fn open_store(
 
 /// Defragments the store if that frees at least `bootstrap_defrag_bytes`.
 async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result<()> {
-    let (size, in_use) = (store.size(), store.size_in_use());
+    let size = store.size();
+    let in_use = store.size_in_use();
     let free = size.saturating_sub(in_use);
     if config.bootstrap_defrag_bytes == 0 {
         return Ok(());
@@ -322,7 +323,8 @@ fn raft_options(
 ) -> kvd_raft::Options {
     let is_forced = config.force_new_cluster || copied::is_pending(config) && is_alone(store);
     let failing = Arc::clone(waiters);
-    let (members, levels) = (store.clone(), store.clone());
+    let members = store.clone();
+    let levels = store.clone();
     kvd_raft::Options {
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,

@@ -174,7 +174,8 @@ impl Server {
         // After a crash the store may lack changes of the members that are in the log. The barrier
         // applies them.
         self.member.read_barrier().await?;
-        let (member, config) = (&self.member, &self.member.config);
+        let member = &self.member;
+        let config = &self.member.config;
         identity::check_place(config, member.member_id, &apply::members(&member.store)?)?;
         let request = Request::PublishMember(PublishMember {
             member_id: member.member_id,

@@ -188,7 +188,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_of_a_feature_restarts_with_back_off_and_is_bad_until_it_has_recovered() {
-        let (supervisor, starts) = (supervisor(), Arc::new(AtomicU32::new(0)));
+        let supervisor = supervisor();
+        let starts = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&starts);
         supervisor.start_feature("backup", move || {
             let before = counted.fetch_add(1, Ordering::Relaxed);

@@ -85,7 +85,8 @@ pub(crate) fn start(
 /// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster, or may be
 /// wrong. Returns if the backup does.
 async fn back_up_while_complete(features: Arc<Features>) {
-    let (following, store) = (&features.migration.following, &features.member.store);
+    let following = &features.migration.following;
+    let store = &features.member.store;
     loop {
         store.set_backup_paused(!following.is_complete());
         following.wait_for_complete(true).await;

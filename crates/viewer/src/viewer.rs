@@ -89,7 +89,8 @@ impl Viewer {
             .split(|byte| *byte == b':')
             .next()?;
         let provider = String::from_utf8_lossy(&provider[..provider.len().min(16)]);
-        let (size, mark) = (size(value.len() as u64), self.mark(value));
+        let size = size(value.len() as u64);
+        let mark = self.mark(value);
         Some(format!("<encrypted with {provider}, {size}, {mark}>"))
     }
 

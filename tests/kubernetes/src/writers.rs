@@ -54,7 +54,8 @@ impl Writers {
     pub fn start(service: &str, name: &str) -> Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let clients = (0..4).map(|number| {
-            let (service, stop) = (service.to_owned(), Arc::clone(&stop));
+            let service = service.to_owned();
+            let stop = Arc::clone(&stop);
             let prefix = format!("{name}/{number}/");
             std::thread::spawn(move || write_until(&stop, &service, &prefix, number % 2 == 0))
         });

@@ -105,14 +105,16 @@ fn under_load<T>(
     prefix: &str,
     events: impl Future<Output = Result<T>>,
 ) -> Result<(T, Vec<String>)> {
-    let (writing, watching) = (apis[0], apis[apis.len() - 1]);
+    let writing = apis[0];
+    let watching = apis[apis.len() - 1];
     let (before, version) = watching.list()?;
     // Service accounts have two caches, so they are listed twice at the start.
     let lists_before = apis
         .iter()
         .map(|api| api.repeated_lists())
         .collect::<Result<Vec<_>>>()?;
-    let (stop, last) = (AtomicBool::new(false), format!("{prefix}-last"));
+    let stop = AtomicBool::new(false);
+    let last = format!("{prefix}-last");
     let (created, event_counts, result) = std::thread::scope(|threads| {
         let writer = threads.spawn(|| create(writing, prefix, &stop));
         let watcher = threads.spawn(|| watching.watch_until(version, &last));
@@ -125,7 +127,8 @@ fn under_load<T>(
         anyhow::Ok((created?, event_counts?, result))
     })
     .with_context(|| writing.log())?;
-    let (result, Created { names, failures }) = (result?, created);
+    let result = result?;
+    let Created { names, failures } = created;
     println!(
         "{prefix}: {} pods, failed requests: {failures:#?}",
         names.len()
@@ -325,7 +328,9 @@ async fn fill_and_flood(noisy: &ApiServer) -> Result<()> {
     result?;
     let refusals = refusals.ok().context("the flood panicked")?;
     println!("{refusals} writes were refused for their history");
-    let (before, after, log) = (&elected["spec"], &get(LEASE)?["spec"], controllers.log());
+    let before = &elected["spec"];
+    let after = &get(LEASE)?["spec"];
+    let log = controllers.log();
     ensure!(refusals > 0 && after["renewTime"] != before["renewTime"]);
     ensure!(!log.contains("leaderelection lost"), "{log}");
     Ok(())

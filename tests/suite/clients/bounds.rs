@@ -136,7 +136,8 @@ async fn deferred_reads_return_what_immediate_ones_do() -> Result<()> {
     let mut later = client(&clusters[1].members[0]).await?;
     fill(&mut now, 2_500, 1).await?;
     fill(&mut later, 2_500, 1).await?;
-    let (mut random, mut revision) = (StdRng::seed_from_u64(SEED), 2);
+    let mut random = StdRng::seed_from_u64(SEED);
+    let mut revision = 2;
     for _ in 0..150 {
         let count = random.random_range(1..6);
         let short = txn((0..count).map(|_| random_op(&mut random, revision, true)));
@@ -207,7 +208,8 @@ async fn large_requests_leave_the_thread_of_consensus() -> Result<()> {
     let deleted = kv.delete_range(delete(list(), true)).await?.into_inner();
     ensure!(deleted.prev_kvs == stored, "other pairs were deleted");
     for mut responses in watchers {
-        let (mut previous, mut is_whole) = (Vec::new(), false);
+        let mut previous = Vec::new();
+        let mut is_whole = false;
         while !is_whole {
             let response = responses.message().await?.context("events")?;
             previous.extend(
@@ -326,7 +328,8 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     fill(&mut kv, 60, 100_000).await?;
     let stored = kv.range(list()).await?.into_inner().decode_kvs()?;
     let sent = || member.metric("etcd_network_client_grpc_sent_bytes_total");
-    let (mut paused, before) = (watch_previous(member, false).await?, sent()?);
+    let mut paused = watch_previous(member, false).await?;
+    let before = sent()?;
     let header = kv
         .delete_range(delete(list(), false))
         .await?
@@ -355,13 +358,14 @@ async fn a_quiet_put_passes_a_flood_and_the_flood_is_only_slowed() -> Result<()>
     const IN_FLIGHT: i64 = 1_200;
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let (mut quiet, noisy) = (client(member).await?, client(member).await?);
-    let (is_over, value) = (
-        Arc::new(AtomicBool::new(false)),
-        Bytes::from(vec![7; 40_000]),
-    );
+    let mut quiet = client(member).await?;
+    let noisy = client(member).await?;
+    let is_over = Arc::new(AtomicBool::new(false));
+    let value = Bytes::from(vec![7; 40_000]);
     let floods = (0..IN_FLIGHT).map(|_| {
-        let (mut noisy, is_over, value) = (noisy.clone(), Arc::clone(&is_over), value.clone());
+        let mut noisy = noisy.clone();
+        let is_over = Arc::clone(&is_over);
+        let value = value.clone();
         tokio::spawn(async move {
             while !is_over.load(Ordering::Relaxed) {
                 match noisy.put(put("noisy", value.clone())).await {

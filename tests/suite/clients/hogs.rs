@@ -198,7 +198,8 @@ impl Hog {
             }
             let kv = client(member).await?;
             for _ in 0..100 {
-                let (mut kv, flooding) = (kv.clone(), flooding.clone());
+                let mut kv = kv.clone();
+                let flooding = flooding.clone();
                 tasks.spawn(async move {
                     loop {
                         if kv.put(flooding.clone()).await.is_err() {
@@ -230,7 +231,8 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
     let limit = format!("--memory-limit={}", CAP / 100 * 80);
     let flags = [&limit, "--enable-v2", "--quota-backend-bytes=8000000000"];
     let cluster = Cluster::start(3, &flags).await?;
-    let (member, mut tasks) = (&cluster.members[0], JoinSet::new());
+    let member = &cluster.members[0];
+    let mut tasks = JoinSet::new();
     let mut kv = client(member).await?;
     fill(&mut kv, 2_500, 8_000).await?;
     let form = format!("value={}", "x".repeat(LONG.1));
@@ -243,7 +245,8 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
     for hog in hogs {
         hog.start(member, &mut tasks).await?;
     }
-    let (end, mut failures) = (Instant::now() + Duration::from_secs(8), Vec::new());
+    let end = Instant::now() + Duration::from_secs(8);
+    let mut failures = Vec::new();
     while Instant::now() < end {
         let answers = join_all(puts.clone().map(|put| {
             let mut kv = kv.clone();

@@ -133,7 +133,8 @@ async fn all_take_writes(cluster: &Cluster) -> Result<()> {
 async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
     let mut forwarded = Forwarded::prepare(&["--quota-backend-bytes=6000000"])?;
     forwarded.cluster.start_all().await?;
-    let (cluster, member) = (&forwarded.cluster, &forwarded.cluster.members[0]);
+    let cluster = &forwarded.cluster;
+    let member = &forwarded.cluster.members[0];
     fill(member).await?;
     let text = diagnosis(member, "out of space").await?;
     follow(member, &text, "out of space")?;

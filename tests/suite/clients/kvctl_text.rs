@@ -34,7 +34,8 @@ async fn own_commands_escape_special_characters() -> Result<()> {
     let member = &cluster.members[0];
     for character in SPECIAL {
         for value in ["a", "b\nc"] {
-            let (key, value) = (format!("k{character}/x"), format!("{value}{character}"));
+            let key = format!("k{character}/x");
+            let value = format!("{value}{character}");
             kvctl(member, &["put", &key, &value], "")?;
         }
     }

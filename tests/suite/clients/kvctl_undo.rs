@@ -27,7 +27,8 @@ fn grant(member: &Member) -> Result<String> {
 async fn no_key_loses_its_lease_without_a_word() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let (ended, alive) = (grant(member)?, grant(member)?);
+    let ended = grant(member)?;
+    let alive = grant(member)?;
     all(
         member,
         &[

@@ -120,7 +120,8 @@ async fn a_revoke_tells_the_revision_at_which_its_keys_went() -> Result<()> {
             }
         });
     }
-    let (mut client, mut kv) = (leases(member).await?, member.kv().await?);
+    let mut client = leases(member).await?;
+    let mut kv = member.kv().await?;
     for id in 1..=50 {
         client
             .lease_grant(LeaseGrantRequest { ttl: 60, id })

@@ -401,7 +401,8 @@ async fn waiters_get_their_turn_when_the_leader_is_killed() -> Result<()> {
     let mut cluster =
         Cluster::start(3, &["--heartbeat-interval=50", "--election-timeout=500"]).await?;
     let leader = cluster.leader().await?;
-    let (here, there) = ((leader + 1) % 3, (leader + 2) % 3);
+    let here = (leader + 1) % 3;
+    let there = (leader + 2) % 3;
     for id in 1..=2 {
         grant(&cluster.members[here], 60, id).await?;
     }

@@ -137,7 +137,8 @@ async fn health_and_reflection_answer() -> Result<()> {
 async fn alarms_are_obeyed_and_told_as_etcd_does() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];
-    let (mut kv, mut maintenance) = (member.kv().await?, member.maintenance().await?);
+    let mut kv = member.kv().await?;
+    let mut maintenance = member.maintenance().await?;
     let put = |key: &'static str| PutRequest {
         key: key.into(),
         ..PutRequest::default()
@@ -148,7 +149,8 @@ async fn alarms_are_obeyed_and_told_as_etcd_does() -> Result<()> {
         member_id,
     };
     kv.put(put("a")).await?;
-    let (nospace, corrupt) = (AlarmType::Nospace as i32, AlarmType::Corrupt as i32);
+    let nospace = AlarmType::Nospace as i32;
+    let corrupt = AlarmType::Corrupt as i32;
     for (alarm, member_id) in [(nospace, 0), (nospace, 5), (corrupt, 5), (9, 0)] {
         let request = change(AlarmAction::Activate, alarm, member_id);
         maintenance.alarm(request).await?;

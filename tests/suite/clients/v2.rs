@@ -352,7 +352,8 @@ impl Watch {
             "GET /v2/keys{path} HTTP/1.1\r\nHost: {address}\r\n\r\n"
         )?;
         let mut reader = BufReader::new(stream);
-        let (mut status, mut index) = (0, 0);
+        let mut status = 0;
+        let mut index = 0;
         loop {
             let mut line = String::new();
             reader.read_line(&mut line)?;

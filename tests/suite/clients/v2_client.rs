@@ -78,7 +78,9 @@ async fn certificates_and_a_password_that_is_asked_for() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let leaf = authority.issue(&Leaf::new("member", 1))?;
     let path = |name: &str| folder.path().join(name).display().to_string();
-    let (ca, cert, key) = (path("ca"), path("cert"), path("key"));
+    let ca = path("ca");
+    let cert = path("cert");
+    let key = path("key");
     std::fs::write(&ca, authority.pem())?;
     std::fs::write(&cert, &leaf.cert)?;
     std::fs::write(&key, &leaf.key)?;

@@ -203,7 +203,8 @@ async fn kvctl_of_api_2_speaks_as_etcdctl() -> Result<()> {
     let output = kvctl(&[member], &["member", "list"], "")?;
     let list = String::from_utf8_lossy(&output.stdout);
     let id = list.split(':').next().context("an ID")?;
-    let (url, peer) = (member.client_url(), member.peer_url());
+    let url = member.client_url();
+    let peer = member.peer_url();
     let want = format!("{id}: name=m0 peerURLs={peer} clientURLs={url} isLeader=true\n");
     assert_eq!(String::from_utf8_lossy(&output.stdout), want);
     let nobody = kvctl(

@@ -102,7 +102,8 @@ impl Watcher {
 async fn put(member: &Member, name: &str, count: usize, events: &mut Events) -> Result<()> {
     let kv = member.kv().await?;
     let puts = futures_util::stream::iter(0..count).map(|number| {
-        let (key, mut kv) = (Bytes::from(format!("k/{name}/{number:05}")), kv.clone());
+        let key = Bytes::from(format!("k/{name}/{number:05}"));
+        let mut kv = kv.clone();
         async move {
             let put = PutRequest {
                 key: key.clone(),
@@ -186,7 +187,8 @@ async fn defragmentation_takes_nothing_from_watchers() -> Result<()> {
 async fn watchers_of_a_member_that_gets_a_snapshot_miss_nothing() -> Result<()> {
     let cluster = Cluster::start(3, &SHORT_LOG).await?;
     let leader = cluster.leader().await?;
-    let (at, follower) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    let at = &cluster.members[leader];
+    let follower = &cluster.members[(leader + 1) % 3];
     let mut events = Events::new();
     put(at, "before", 30, &mut events).await?;
     let mut past = Watcher::from(follower, 1).await?;
@@ -215,13 +217,15 @@ async fn watchers_of_a_member_that_gets_a_snapshot_miss_nothing() -> Result<()> 
 async fn watchers_that_a_snapshot_leaves_behind_are_told_so() -> Result<()> {
     let cluster = Cluster::start(3, &SHORT_LOG).await?;
     let leader = cluster.leader().await?;
-    let (at, follower) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    let at = &cluster.members[leader];
+    let follower = &cluster.members[(leader + 1) % 3];
     let mut events = Events::new();
     put(at, "before", 30, &mut events).await?;
     let mut watcher = Watcher::from(follower, 1).await?;
     watcher.listen_until(last(&events)?).await?;
     // The next events for the watcher are compacted before it can get them.
-    let (mut compacted, mut at_compacted) = (0, 0);
+    let mut compacted = 0;
+    let mut at_compacted = 0;
     leave_behind(at, follower, async {
         put(at, "compacted", 1_000, &mut events).await?;
         (compacted, at_compacted) = (last(&events)?, events.len() - 1);

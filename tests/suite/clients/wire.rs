@@ -263,7 +263,8 @@ async fn the_parts_of_a_call_are_told_to_a_collector() -> Result<()> {
     let cluster = Cluster::start(1, &["--enable-distributed-tracing", &address]).await?;
     let mut kv = cluster.members[0].kv().await?;
     kv.put(put("a", b"untold".to_vec())).await?;
-    let (trace, parent) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
+    let trace = "0af7651916cd43dd8448eb211c80319c";
+    let parent = "b7ad6b7169203331";
     let mut request = Request::new(get("a"));
     let context = format!("00-{trace}-{parent}-01").parse()?;
     request.metadata_mut().insert("traceparent", context);

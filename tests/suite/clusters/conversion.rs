@@ -24,7 +24,8 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
         client.set(format!("key{}", number % 100), value).await?;
     }
     let all = async || client.get("key", GetOptions::new().prefix()).await;
-    let (pairs, hash) = (all().await?.kvs, cluster.members[0].hash_kv(0).await?.hash);
+    let pairs = all().await?.kvs;
+    let hash = cluster.members[0].hash_kv(0).await?.hash;
     let member = &mut cluster.members[0];
     member.terminate(SOON).await?;
     member.set_program(None);

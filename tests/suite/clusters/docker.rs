@@ -257,7 +257,8 @@ impl Swarm {
             |ip: Ipv4Addr| http::post(&format!("{ip}:2379"), "/v3/maintenance/status", "{}");
         wait::until("the lead of the last member", SOON, || async {
             let answer = status(*last)?.json()?;
-            let (leader, own_id) = (&answer["leader"], &answer["header"]["member_id"]);
+            let leader = &answer["leader"];
+            let own_id = &answer["header"]["member_id"];
             if leader == own_id {
                 return Ok(());
             }

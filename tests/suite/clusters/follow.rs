@@ -29,7 +29,8 @@ pub(super) async fn fill(client: &Client, lease: i64) -> Result<()> {
     client.lease_grant(600, lease).await?;
     client.lease_grant(900, lease + 1).await?;
     for number in 0..200 {
-        let (key, value) = (format!("key/{:02}", number % 30), format!("{number}"));
+        let key = format!("key/{:02}", number % 30);
+        let value = format!("{number}");
         let leased = PutOptions::new().lease(if number % 7 == 0 { lease } else { 0 });
         let put = Op::put(&key, &value, leased);
         let other = Op::put(format!("{key}/more"), &value, PutOptions::new());
@@ -331,10 +332,8 @@ async fn members_that_come_back_late_copy_what_was_compacted() -> Result<()> {
     compare(&old, &cluster, expected).await?;
     // Without values, the versions come from the index.
     let everything = || GetOptions::new().from_key().keys_only();
-    let (copied, pairs) = (
-        new.get("", everything()).await?,
-        old.get("", everything()).await?,
-    );
+    let copied = new.get("", everything()).await?;
+    let pairs = old.get("", everything()).await?;
     ensure!(copied.kvs == pairs.kvs);
     Ok(())
 }

@@ -47,7 +47,8 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed() -
 
     source.members[0].kill()?;
     until_refused(&cluster, "make it reachable").await?;
-    let (data, saved) = (source.members[0].data_dir(), source.folder().join("saved"));
+    let data = source.members[0].data_dir();
+    let saved = source.folder().join("saved");
     fs::rename(&data, &saved)?;
     source.members[0].add_arguments(&["--initial-cluster-token=another"]);
     source.restart(0).await?;
@@ -101,7 +102,8 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed() -
 #[tokio::test(flavor = "multi_thread")]
 async fn no_answer_of_a_restored_source_reaches_a_client() -> Result<()> {
     let mut source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
-    let (data, saved) = (source.members[0].data_dir(), source.folder().join("saved"));
+    let data = source.members[0].data_dir();
+    let saved = source.folder().join("saved");
     source.members[0].terminate(SOON).await?;
     copy_dir(&data, &saved)?;
     source.restart(0).await?;
@@ -130,10 +132,8 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
         let mut auth = AuthClient::new(cluster.members[0].channel().await?);
         anyhow::Ok(auth.authenticate(login).await?.into_inner().token.parse()?)
     };
-    let (url, tokens) = (
-        cluster.members[0].client_url(),
-        watch::Sender::new(log_in().await?),
-    );
+    let url = cluster.members[0].client_url();
+    let tokens = watch::Sender::new(log_in().await?);
     let running = Workload::with_tokens(&url, tokens.subscribe(), &slow())?;
     running.progress(20).await?;
 
@@ -172,7 +172,8 @@ async fn a_nested_transaction_within_equal_limits_does_not_block_the_cutover() -
 #[tokio::test(flavor = "multi_thread")]
 async fn an_endpoint_of_another_cluster_with_the_same_id_is_skipped() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
-    let (name, peer_url) = (source.members[0].name(), source.members[0].peer_url());
+    let name = source.members[0].name();
+    let peer_url = source.members[0].peer_url();
     let same_id = [
         &format!("--initial-advertise-peer-urls={peer_url}")[..],
         &format!("--initial-cluster={name}={peer_url}"),

@@ -37,7 +37,8 @@ fn repeat<F: Future<Output: Send> + Send>(
     pause: Duration,
     request: impl Fn(Client) -> F + Send + 'static,
 ) -> JoinSet<()> {
-    let (mut tasks, client) = (JoinSet::new(), client.clone());
+    let mut tasks = JoinSet::new();
+    let client = client.clone();
     tasks.spawn(async move {
         loop {
             // The test sees the effects.
@@ -52,7 +53,8 @@ fn repeat<F: Future<Output: Send> + Send>(
 async fn clients_that_stay_behind_are_named_until_they_have_moved() -> Result<()> {
     let source = Cluster::start_program(any_etcd()?.as_deref(), 1, &[]).await?;
     let cluster = follower(&source.members[0].client_url(), &[]).await?;
-    let (old, new) = (client(&source)?, client(&cluster)?);
+    let old = client(&source)?;
+    let new = client(&cluster)?;
     let slow = Options {
         clients: 2,
         pause: Duration::from_millis(20),
@@ -107,7 +109,8 @@ async fn a_write_above_the_limit_of_the_new_cluster_is_named() -> Result<()> {
         &["--max-request-bytes=10000", "--max-txn-ops=2"],
     )
     .await?;
-    let (old, new) = (client(&source)?, client(&cluster)?);
+    let old = client(&source)?;
+    let new = client(&cluster)?;
     let puts = (0..3).map(|number| Op::put(format!("many/{number}"), "", PutOptions::new()));
     old.txn(Txn::new().and_then(puts)).await?;
     let reason = refusal(kvctl(&cluster, TAKE_OVER)?)?;
@@ -150,7 +153,8 @@ async fn balance(listener: TcpListener, targets: watch::Receiver<SocketAddr>) {
 async fn no_request_follows_a_load_balancer_to_another_cluster_or_into_a_loop() -> Result<()> {
     let (source, foreign) = tokio::try_join!(Cluster::start(1, &[]), Cluster::start(1, &[]))?;
     let address = |cluster: &Cluster| cluster.members[0].client_address().parse();
-    let (port, target) = (Port::reserve()?, watch::Sender::new(address(&source)?));
+    let port = Port::reserve()?;
+    let target = watch::Sender::new(address(&source)?);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port.number())).await?;
     tokio::spawn(balance(listener, target.subscribe()));
     let cluster = follower(&format!("http://127.0.0.1:{}", port.number()), &[]).await?;
@@ -216,7 +220,8 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready() -> Result<()> {
     let url = source.members[0].client_url();
     let (cluster, standby) =
         tokio::try_join!(follower(&url, &[]), follower(&url, &["--follow-read-only"]))?;
-    let (new, copy) = (client(&cluster)?.with_timeout(SOON), client(&standby)?);
+    let new = client(&cluster)?.with_timeout(SOON);
+    let copy = client(&standby)?;
     let ready = || http::get(&standby.members[0].client_address(), "/readyz");
     wait::until("a cutover", SOON, || async {
         Ok(new.take_over(true, false).await?)
@@ -245,14 +250,13 @@ async fn two_clusters_that_take_over_at_once_do_not_both_open() -> Result<()> {
     let source = Cluster::start(1, &[]).await?;
     let url = source.members[0].client_url();
     let (one, other) = tokio::try_join!(follower(&url, &[]), follower(&url, &[]))?;
-    let (one, other) = (
-        client(&one)?.with_timeout(SOON),
-        client(&other)?.with_timeout(SOON),
-    );
+    let one = client(&one)?.with_timeout(SOON);
+    let other = client(&other)?.with_timeout(SOON);
     let answers = tokio::join!(one.take_over(true, false), other.take_over(true, false));
     ensure!(answers.0.is_err() || answers.1.is_err(), "{answers:?}");
     // A cluster that has given up lifts its own fence.
-    let (old, opened) = (client(&source)?, answers.0.is_ok() || answers.1.is_ok());
+    let old = client(&source)?;
+    let opened = answers.0.is_ok() || answers.1.is_ok();
     wait::until("the end of the other fence", SOON, || async {
         ensure!(old.alarm_list().await?.alarms.len() == usize::from(opened));
         Ok(())

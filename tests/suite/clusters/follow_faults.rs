@@ -94,7 +94,8 @@ impl Lockers {
         let mut tasks = Vec::new();
         for url in cluster.client_urls() {
             let client = Client::builder([url]).build()?;
-            let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
+            let stop = Arc::clone(&stop);
+            let rounds = Arc::clone(&rounds);
             let is_held = Arc::clone(&is_held);
             tasks.push(tokio::spawn(async move {
                 let session = Session::new(&client, 10).await?;
@@ -228,7 +229,8 @@ async fn clients_notice_no_take_over_after_faults_and_interruptions() -> Result<
         name: "served".into(),
         lease,
     };
-    let (holder, waiter) = (new.lease_grant(60, 0).await?, new.lease_grant(60, 0).await?);
+    let holder = new.lease_grant(60, 0).await?;
+    let waiter = new.lease_grant(60, 0).await?;
     let held = locks.lock(lock(holder.id)).await?.into_inner();
     let mut others = locks.clone();
     let waiting = tokio::spawn(async move { others.lock(lock(waiter.id)).await });

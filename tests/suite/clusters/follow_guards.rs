@@ -29,7 +29,8 @@ pub(super) async fn disarm(source: &Client) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_source_cluster_stops_the_copy_for_good() -> Result<()> {
     let (mut source, mut cluster) = pair().await?;
-    let (data, saved) = (source.members[0].data_dir(), source.folder().join("saved"));
+    let data = source.members[0].data_dir();
+    let saved = source.folder().join("saved");
     source.members[0].terminate(SOON).await?;
     copy_dir(&data, &saved)?;
     source.restart(0).await?;
@@ -115,7 +116,8 @@ async fn a_lifted_fence_is_raised_again_until_the_migration_is_finished() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lease_that_is_renewed_at_the_source_cluster_outlives_one_that_is_not() -> Result<()> {
     let (source, cluster) = pair().await?;
-    let (old, new) = (client(&source)?, client(&cluster)?);
+    let old = client(&source)?;
+    let new = client(&cluster)?;
     for (key, ttl) in [("renewed", 10), ("abandoned", 13)] {
         old.lease_grant(ttl, ttl).await?;
         old.put(key, "", PutOptions::new().lease(ttl)).await?;

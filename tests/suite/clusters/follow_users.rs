@@ -70,7 +70,8 @@ impl Pair {
 
     /// Logs in at the new cluster. The clients of both clusters cannot log in again.
     async fn with_one_token(&self) -> Result<(Client, Client)> {
-        let (old, new) = (client(&self.old)?, client(&self.new)?);
+        let old = client(&self.old)?;
+        let new = client(&self.new)?;
         let token = new.authenticate("alice", "first").await?.token;
         Ok((old.with_token(Some(&token)), new.with_token(Some(&token))))
     }

@@ -49,7 +49,8 @@ async fn save(member: &Member, path: &Path) -> Result<u64> {
     let mut maintenance = member.maintenance().await?;
     let mut messages = maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
     let mut file = File::create(path)?;
-    let (mut bytes, mut total) = (0, None);
+    let mut bytes = 0;
+    let mut total = None;
     while let Some(message) = messages.message().await? {
         ensure!(message.header.is_none(), "etcd sends no header");
         ensure!(message.version == "3.7.0", "{}", message.version);
@@ -74,8 +75,10 @@ fn kvutl(arguments: &[&str]) -> Result<Output> {
 }
 
 fn restore(file: &Path, member: &Member, cluster: &Cluster) -> Result<()> {
-    let (file, data) = (file.display().to_string(), member.data_dir());
-    let (data, url) = (data.display().to_string(), member.peer_url());
+    let file = file.display().to_string();
+    let data = member.data_dir();
+    let data = data.display().to_string();
+    let url = member.peer_url();
     let output = kvutl(&[
         "snapshot",
         "restore",

@@ -452,7 +452,8 @@ async fn who_joins_with_what_does_not_fit_is_told_which_entry() -> Result<()> {
     // Start a member on the data of another one.
     cluster.members[0].kill()?;
     cluster.members[1].kill()?;
-    let (first, second) = (cluster.members[0].data_dir(), cluster.members[1].data_dir());
+    let first = cluster.members[0].data_dir();
+    let second = cluster.members[1].data_dir();
     let aside = first.with_extension("aside");
     std::fs::rename(&first, &aside)?;
     std::fs::rename(&second, &first)?;

@@ -276,7 +276,8 @@ async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> R
     for round in 0..2 {
         let leader = cluster.leader().await?;
         // In the first round a follower misses the new limits, and gets them with the store.
-        let (victim, writer) = ((leader + 1 - round) % 3, (leader + 2) % 3);
+        let victim = (leader + 1 - round) % 3;
+        let writer = (leader + 2) % 3;
         let writing = client(&cluster.members[writer])?;
         refusals += churn(&writing, &mut random).await?;
         cluster.members[victim].kill()?;

@@ -106,7 +106,8 @@ async fn a_streamed_range_and_a_snapshot_keep_to_the_rate_of_bytes() -> Result<(
             .set(key.to_string(), vec![0; 10_000])
             .await?;
     }
-    let (key, range_end) = ("a".into(), "z".into());
+    let key = "a".into();
+    let range_end = "z".into();
     let range = RangeRequest {
         key,
         range_end,
@@ -206,7 +207,8 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[])?;
     cluster.members[2].set_program(Some(&programs::older()?.join("kvd")));
     cluster.start_all().await?;
-    let (new, old) = (&cluster.members[0], &cluster.members[2]);
+    let new = &cluster.members[0];
+    let old = &cluster.members[2];
     ensure!(fails(old, "limit list")?.contains("needs a newer kvd"));
     wait::until("the name of the old member", SOON, || async {
         let refusal = fails(new, "quota set a/ --keys=0")?;

@@ -61,7 +61,8 @@ pub(super) struct Server {
 impl Server {
     /// Starts `command` with etcd's flags on `data` and waits until it serves.
     async fn start(mut command: Command, folder: &Path, data: &str) -> Result<Server> {
-        let (client, peer) = (Port::reserve()?, Port::reserve()?);
+        let client = Port::reserve()?;
+        let peer = Port::reserve()?;
         let url = |port: &Port| format!("http://127.0.0.1:{}", port.number());
         for (flag, value) in [
             ("--name", "one".to_owned()),
@@ -170,7 +171,8 @@ async fn fill(server: &Server, seed: u64) -> Result<()> {
         client.role_add(role).await?;
         client.user_grant_role(user, role).await?;
     }
-    let (key, end) = ("key/".into(), "key0".into());
+    let key = "key/".into();
+    let end = "key0".into();
     client
         .role_grant_permission("some", PermissionType::Readwrite, key, end)
         .await?;
@@ -249,7 +251,8 @@ async fn content(server: &Server) -> Result<Content> {
 ///
 /// Errors: the first part that differs.
 fn same(actual: &Content, expected: &Content) -> Result<()> {
-    let (left, right) = (actual, expected);
+    let left = actual;
+    let right = expected;
     ensure!(
         left.revision == right.revision,
         "{} {}",
@@ -447,7 +450,8 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     }
     // etcdctl and kvctl save snapshots of the same kvd server. Both files must have the same
     // status.
-    let (theirs, kvd_file) = (folder.path().join("a.db"), folder.path().join("b.db"));
+    let theirs = folder.path().join("a.db");
+    let kvd_file = folder.path().join("b.db");
     let mut command = Command::new(etcd.with_file_name("etcdctl"));
     command.args(["--endpoints", &ours.url(), "--user", "root:secret"]);
     succeed(command.args(["snapshot", "save"]).arg(&theirs).output())?;
@@ -462,7 +466,8 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
         status["hash"].take();
         Ok(status)
     };
-    let (first, second) = (status(&theirs)?, status(&kvd_file)?);
+    let first = status(&theirs)?;
+    let second = status(&kvd_file)?;
     ensure!(first == second, "{first} {second}");
     let data = folder.path().join("theirs");
     restore(snapshot_tool(&etcd), &kvd_file, &data)?;

@@ -158,7 +158,8 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
     }
     cluster.equal_hashes(AGREE).await?;
     let leader = cluster.leader().await?;
-    let (sender, receiver) = (&cluster.members[leader], &cluster.members[(leader + 1) % 3]);
+    let sender = &cluster.members[leader];
+    let receiver = &cluster.members[(leader + 1) % 3];
     let transfers = || sender.log().matches("sending a snapshot\"").count();
     let earlier = transfers();
     receiver.signal(Signal::STOP)?;
@@ -180,7 +181,8 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
         sender.kv().await?.compact(request).await?;
     }
     wait::until("the space returns", AGREE, || async {
-        let (log, size) = (sender.log(), sender.status().await?.db_size_in_use);
+        let log = sender.log();
+        let size = sender.status().await?.db_size_in_use;
         ensure!(
             log.contains("cancelled the transfer") && size < QUOTA,
             "{size} bytes: {log}"
@@ -382,7 +384,8 @@ async fn memory_and_time_of_a_large_snapshot() -> Result<()> {
     cluster.members[1].add_arguments(&["--initial-cluster-state", "existing"]);
     let started = Instant::now();
     cluster.members[1].start(&both)?;
-    let (mut longest, mut writes) = (Duration::ZERO, 0_u64);
+    let mut longest = Duration::ZERO;
+    let mut writes = 0_u64;
     let mut kv = cluster.members[0].kv().await?;
     while !cluster.members[1].log().contains("installed a snapshot") {
         ensure!(

@@ -55,7 +55,8 @@ fn words(arguments: &[String]) -> Vec<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn names_that_do_not_resolve_are_retried_each_second_until_sigterm() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let mut arguments = arguments("m0", &client, &peer);
     arguments.push("--name=m0".to_owned());
     arguments.push(format!(
@@ -86,7 +87,8 @@ async fn names_that_do_not_resolve_are_retried_each_second_until_sigterm() -> Re
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_whose_name_does_not_resolve_is_retried_until_sigterm() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let mut arguments = arguments("m0", &client, &peer);
     arguments.push("--name=m0".to_owned());
     arguments.push(format!(
@@ -113,7 +115,8 @@ async fn a_peer_whose_name_does_not_resolve_is_retried_until_sigterm() -> Result
 /// Returns the command line of the etcd document's StatefulSet, with names that this machine can
 /// resolve. The advertised peer URL has another host name than the one in `--initial-cluster`.
 fn stateful_set(name: &str, ports: &(Port, Port), cluster: &str, data: &Path) -> Vec<String> {
-    let (client, peer) = (ports.0.number(), ports.1.number());
+    let client = ports.0.number();
+    let peer = ports.1.number();
     [
         "--name",
         name,
@@ -201,8 +204,10 @@ fn ask_unix(path: &Path, request: &str) -> Result<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restart() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (first, second) = (Port::reserve()?, Port::reserve()?);
-    let (peer, metrics) = (Port::reserve()?, Port::reserve()?);
+    let first = Port::reserve()?;
+    let second = Port::reserve()?;
+    let peer = Port::reserve()?;
+    let metrics = Port::reserve()?;
     let socket = folder.path().join("kvd.sock");
     let wal = folder.path().join("log/wal");
     let mut arguments = arguments("m0", &first, &peer);
@@ -261,7 +266,8 @@ async fn several_urls_a_unix_socket_metrics_and_a_log_elsewhere_survive_a_restar
 #[tokio::test(flavor = "multi_thread")]
 async fn a_config_file_stands_alone() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let (client_url, peer_url) = (
         format!("http://127.0.0.1:{}", client.number()),
         format!("http://127.0.0.1:{}", peer.number()),
@@ -298,7 +304,8 @@ async fn a_config_file_stands_alone() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn our_variables_win_over_etcds_and_both_over_defaults() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let arguments = arguments("ours", &client, &peer);
     let mut command = kvd(&words(&arguments))?;
     command

@@ -93,7 +93,8 @@ fn words(arguments: &[String]) -> Vec<&str> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_supervisor_is_told_and_one_that_cannot_be_reached_stops_nothing() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let arguments = alone(&client, &peer);
     let socket = folder.path().join("notify");
     let supervisor = UnixDatagram::bind(&socket)?;
@@ -202,7 +203,8 @@ async fn members_whose_log_is_not_mounted_lose_nothing_and_come_back() -> Result
 #[tokio::test(flavor = "multi_thread")]
 async fn signals_that_etcd_ignores_do_not_end_a_member() -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let (client, peer) = (Port::reserve()?, Port::reserve()?);
+    let client = Port::reserve()?;
+    let peer = Port::reserve()?;
     let mut member = Process::start(kvd(&words(&alone(&client, &peer)))?, folder.path(), "log")?;
     member.wait_log(READY, SOON).await?;
     ensure!(

@@ -31,7 +31,8 @@ impl Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let running = (0..count)
             .map(|number| {
-                let (stop, urls) = (stop.clone(), urls.clone());
+                let stop = stop.clone();
+                let urls = urls.clone();
                 tokio::spawn(write_on(urls, number, patience, stop))
             })
             .collect();
@@ -61,7 +62,8 @@ async fn write_on(
         let endpoint = Endpoint::from_shared(url)?.connect_timeout(Duration::from_millis(500));
         endpoints.push(endpoint);
     }
-    let (mut turn, mut value) = (number, 0);
+    let mut turn = number;
+    let mut value = 0;
     let mut connected = None;
     while !stop.load(Ordering::Relaxed) {
         value += 1;

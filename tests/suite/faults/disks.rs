@@ -99,10 +99,8 @@ async fn a_follower_with_an_older_copy_of_its_disk_stops_and_is_replaced() -> Re
     let away = (leader + 1) % 3;
     put(&cluster, leader, "before", "1".into()).await?;
     cluster.members[away].kill()?;
-    let (data, copy) = (
-        cluster.members[away].data_dir(),
-        cluster.folder().join("copy"),
-    );
+    let data = cluster.members[away].data_dir();
+    let copy = cluster.folder().join("copy");
     copy_dir(&data, &copy)?;
     cluster.restart(away).await?;
     put(&cluster, away, "since", "1".into()).await?;

@@ -62,10 +62,8 @@ async fn client_leaves_the_leader(signal: Signal) -> Result<()> {
         ensure!(watches.len() < 1_000, "a member gets no watch");
         watches.push(client.watch("key", WatchOptions::new()).await?);
     }
-    let (holder, waiter) = (
-        Session::new(&client, 600).await?,
-        Session::new(&client, 600).await?,
-    );
+    let holder = Session::new(&client, 600).await?;
+    let waiter = Session::new(&client, 600).await?;
     let held = holder.lock("lock").await?;
     let lease = holder.lease();
     let waiting = tokio::spawn(async move { waiter.lock("lock").await });

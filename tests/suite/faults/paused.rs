@@ -46,7 +46,8 @@ async fn a_leader_that_was_paused_never_answers_a_read_with_what_is_old() -> Res
     for round in 0..3 {
         let leader = cluster.leader().await?;
         let other = (leader + 1) % 3;
-        let (old, new) = (format!("old{round}"), format!("new{round}"));
+        let old = format!("old{round}");
+        let new = format!("new{round}");
         put_soon(&cluster, leader, put("k", &old)).await?;
         let kv = cluster.members[leader].kv().await?;
         cluster.members[leader].signal(Signal::STOP)?;

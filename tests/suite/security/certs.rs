@@ -13,10 +13,8 @@ use kvd_tests::{printed, process, wait};
 /// output and its errors.
 fn shell(folder: &Path, line: &str) -> Result<(bool, String, String)> {
     let output = process::run_with(printed::shell(line)?.current_dir(folder), "")?;
-    let (out, err) = (
-        String::from_utf8(output.stdout)?,
-        String::from_utf8(output.stderr)?,
-    );
+    let out = String::from_utf8(output.stdout)?;
+    let err = String::from_utf8(output.stderr)?;
     Ok((output.status.success(), out, err))
 }
 
@@ -29,10 +27,8 @@ fn succeed(folder: &Path, line: &str) -> Result<String> {
 #[tokio::test]
 async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Result<()> {
     let mut cluster = Cluster::prepare_with_tls(3, &[], (true, true))?;
-    let (folder, initial_cluster) = (
-        cluster.folder().to_owned(),
-        cluster.initial_cluster().to_owned(),
-    );
+    let folder = cluster.folder().to_owned();
+    let initial_cluster = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members {
         let mut config = succeed(
             &folder,
@@ -48,10 +44,8 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
     cluster.start_all().await?;
     let variables = succeed(&folder, "kvctl certs user ann")?;
     let other = succeed(&folder, "kvctl certs user ann --dir=other")?;
-    let (url, peer_url) = (
-        cluster.members[0].client_url(),
-        cluster.members[0].peer_url(),
-    );
+    let url = cluster.members[0].client_url();
+    let peer_url = cluster.members[0].peer_url();
     let put = format!("kvctl --endpoints={url} put a 1");
     succeed(&folder, &format!("{variables}{put}"))?;
     let mode = fs::metadata(folder.join("certs/ca.key"))?

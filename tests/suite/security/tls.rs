@@ -580,7 +580,8 @@ async fn foreign_clients_are_served_with_their_own_tls() -> Result<()> {
         std::fs::write(&path, text)?;
         Ok(path.display().to_string())
     };
-    let (cert, key) = (write("a.crt", &alice.cert)?, write("a.key", &alice.key)?);
+    let cert = write("a.crt", &alice.cert)?;
+    let key = write("a.key", &alice.key)?;
     let ca = setup.secret.path("ca.crt");
     let etcdctl = std::env::var("ETCDCTL_BIN").unwrap_or_else(|_| "etcdctl".to_owned());
     let tls = [

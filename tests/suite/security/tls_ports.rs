@@ -130,11 +130,9 @@ async fn handshake(
 
 /// Returns the output of `openssl s_client` for a connection.
 fn openssl(files: &Files, address: &str, extra: &[&str]) -> Result<String> {
-    let (ca, cert, key) = (
-        files.path("ca.crt"),
-        files.path("50.crt"),
-        files.path("50.key"),
-    );
+    let ca = files.path("ca.crt");
+    let cert = files.path("50.crt");
+    let key = files.path("50.key");
     let line = [
         "s_client", "-connect", address, "-CAfile", &ca, "-cert", &cert, "-key", &key,
     ];
@@ -242,7 +240,8 @@ async fn a_revoked_certificate_is_refused_on_every_port() -> Result<()> {
     let mut cluster = files.cluster(1, &extra)?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    let (client, peer) = (member.client_address(), member.peer_address());
+    let client = member.client_address();
+    let peer = member.peer_address();
     let good = files.identity(&Leaf::new("alice", 50))?;
     let bad = files.identity(&Leaf::new("alice", REVOKED))?;
 

@@ -44,11 +44,9 @@ impl Files {
 }
 
 fn arguments(secret: &Secret) -> Vec<String> {
-    let (cert, key, ca) = (
-        secret.path("tls.crt"),
-        secret.path("tls.key"),
-        secret.path("ca.crt"),
-    );
+    let cert = secret.path("tls.crt");
+    let key = secret.path("tls.key");
+    let ca = secret.path("ca.crt");
     [
         ("--cert-file", &cert),
         ("--key-file", &key),
@@ -144,7 +142,8 @@ async fn wait_load(done: &AtomicU64, requests: u64) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Result<()> {
-    let (old, new) = (Authority::new("old")?, Authority::new("new")?);
+    let old = Authority::new("old")?;
+    let new = Authority::new("new")?;
     let folder = tempfile::tempdir()?;
     let leaf = old.issue(&Leaf::new("member", 1))?;
     let secret = Secret::new(
@@ -170,10 +169,8 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     let both = format!("{}{}", old.pem(), new.pem());
     let before = Identity::new(&old.pem(), Some(&old_leaf))?;
     let (switch, identity) = watch::channel(before);
-    let (stop, done) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let stop = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicU64::new(0));
     let mut clients = Vec::new();
     for member in &cluster.members {
         for number in 0..CLIENTS {
@@ -254,7 +251,8 @@ async fn an_authority_is_exchanged_under_load_without_a_failed_request() -> Resu
     );
     wait_load(&done, ENOUGH).await?;
 
-    let (made, took) = (done.load(Ordering::Relaxed), begun.elapsed());
+    let made = done.load(Ordering::Relaxed);
+    let took = begun.elapsed();
     let rate = made as f64 / took.as_secs_f64();
     eprintln!("{made} requests in {took:?}, {rate:.0} a second");
     stop.store(true, Ordering::Relaxed);

@@ -123,7 +123,8 @@ impl Contender {
 
     /// Checks the clients' history, prints a summary, and returns the number of elections.
     async fn finish(self, name: &str) -> Result<u64> {
-        let (acknowledged, failed) = (self.clients.acknowledged(), self.clients.failures().len());
+        let acknowledged = self.clients.acknowledged();
+        let failed = self.clients.failures().len();
         workload::verify(&self.clients.finish(&Histories::new()).await?)?;
         let count = self.elections.values().sum();
         println!("{name}: {count} elections: {:?}", self.elections);
@@ -156,9 +157,11 @@ async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<
     let mut current = Contender::start(None, seed).await?;
     let mut release = Contender::start(Some(&released), seed).await?;
     let length = Duration::from_secs(number("KVD_ELECTIONS_SECONDS")?.unwrap_or(3_600));
-    let (begun, mut faults) = (Instant::now(), 0);
+    let begun = Instant::now();
+    let mut faults = 0;
     while begun.elapsed() < length {
-        let (draw, distance) = (Fault::draw(&mut random), random.random_range(1..3));
+        let draw = Fault::draw(&mut random);
+        let distance = random.random_range(1..3);
         let terms = (current.term, release.term);
         tokio::try_join!(
             current.suffer(draw, distance),
@@ -166,7 +169,9 @@ async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<
         )?;
         faults += 1;
         if terms != (current.term, release.term) {
-            let (time, ours, theirs) = (begun.elapsed(), current.term, release.term);
+            let time = begun.elapsed();
+            let ours = current.term;
+            let theirs = release.term;
             println!("{time:.0?}, {draw:?}: this build is in term {ours}, the release in {theirs}");
         }
     }

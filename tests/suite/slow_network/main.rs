@@ -75,7 +75,8 @@ async fn works_at(round_trip: Duration, rounds: usize) -> Result<Cluster> {
     let (cluster, _network) = start(3, round_trip).await?;
     let leader = cluster.leader().await?;
     let before = term(&cluster).await?;
-    let (begun, mut slowest) = (Instant::now(), Duration::ZERO);
+    let begun = Instant::now();
+    let mut slowest = Duration::ZERO;
     for round in 0..rounds {
         for member in 0..3 {
             let key = format!("{round}/{member}");

@@ -163,7 +163,8 @@ impl Objects for Cloud {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         async move {
             let client = self.client()?;
-            let (path, bytes) = (self.path(name), body.len());
+            let path = self.path(name);
+            let bytes = body.len();
             let put = client.put(&path, body.into());
             let done = self.within(format!("write {name}"), bytes, put).await;
             done.map(drop)

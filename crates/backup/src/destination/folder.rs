@@ -70,7 +70,8 @@ impl Objects for Folder {
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Bytes>> {
-        let (relative, missing) = (name.to_owned(), Error::Missing(name.to_owned()));
+        let relative = name.to_owned();
+        let missing = Error::Missing(name.to_owned());
         let read = self.blocking(format!("read {name}"), move |root| {
             match fs::read(root.join(relative)) {
                 Ok(body) => Ok(Some(Bytes::from(body))),

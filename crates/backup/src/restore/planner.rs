@@ -228,10 +228,8 @@ impl Planner {
     pub fn record_ranges(&self) -> Vec<(i64, i64)> {
         let mut ranges: Vec<(i64, i64)> = Vec::new();
         for chain in self.chains(Link::Records) {
-            let (first, end) = (
-                chain.full.segment.since.max(1),
-                chain.end().segment.revision,
-            );
+            let first = chain.full.segment.since.max(1);
+            let end = chain.end().segment.revision;
             match ranges.last_mut() {
                 Some((_, last)) if first <= *last + 1 => *last = end.max(*last),
                 _ => ranges.push((first, end)),
@@ -242,7 +240,8 @@ impl Planner {
 
     /// Returns segments with all records that are in the backup. They may overlap.
     pub fn all_records(&self) -> Vec<Arc<StoredSegment>> {
-        let (mut segments, mut end) = (Vec::new(), 0);
+        let mut segments = Vec::new();
+        let mut end = 0;
         for chain in self.chains(Link::Records) {
             if chain.end().segment.revision > end {
                 end = chain.end().segment.revision;

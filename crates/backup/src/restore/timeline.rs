@@ -60,9 +60,11 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
         .segments()
         .map(|stored| stored.written - stored.segment.seconds);
     let skew = delays.max().unwrap_or(0).min(0);
-    let (mut steps, mut trusted) = (Vec::new(), i64::MIN);
+    let mut steps = Vec::new();
+    let mut trusted = i64::MIN;
     for stored in segments {
-        let (claimed, uploaded) = (stored.segment.seconds, stored.written - skew);
+        let claimed = stored.segment.seconds;
+        let uploaded = stored.written - skew;
         let is_doubtful = claimed > uploaded + CLOCKS_DIFFER || claimed + CLOCKS_DIFFER < trusted;
         if !is_doubtful {
             trusted = trusted.max(claimed);
@@ -146,7 +148,8 @@ pub(crate) fn revision_at(
         let warning = "the time was found in a full backup, which is exact to ten seconds";
         return Ok((revision, Some(warning.to_owned())));
     }
-    let (wanted, first) = (time(seconds), time(step.seconds));
+    let wanted = time(seconds);
+    let first = time(step.seconds);
     Err(Error::Unreachable(match before {
         None => format!("the backup begins after {wanted}: its first exact moment is {first}"),
         Some(_) => format!("the changes around {wanted} are missing in the backup"),

@@ -127,7 +127,8 @@ impl Cluster {
 
     /// Reads a full backup, or the changes after the head.
     pub fn read(&self, kind: Kind, key: KeyId) -> Upload {
-        let (index, revision) = (self.index(), self.last().revision);
+        let index = self.index();
+        let revision = self.last().revision;
         let (since, first) = match kind {
             Kind::Full => (self.compacted, self.compacted.max(1)),
             Kind::Delta => (self.head.revision, self.head.revision + 1),

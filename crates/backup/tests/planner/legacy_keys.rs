@@ -9,7 +9,8 @@ use crate::memory::Memory;
 
 #[tokio::test]
 async fn segments_of_a_removed_key_are_neither_restorable_nor_damaged() {
-    let (memory, mut cluster) = (Arc::new(Memory::default()), Cluster::new(0));
+    let memory = Arc::new(Memory::default());
+    let mut cluster = Cluster::new(0);
     let repository =
         |digit: &str| Repository::new(memory.clone(), Keyring::parse(&digit.repeat(64)).unwrap());
     // That version made no full backup for a new key.

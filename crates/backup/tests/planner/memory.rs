@@ -36,7 +36,8 @@ impl Memory {
 impl Objects for Memory {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> BoxFuture<'a, Result<()>> {
         let mut content = self.lock();
-        let (written, listed_from) = (content.now, content.now + content.listing_delay);
+        let written = content.now;
+        let listed_from = content.now + content.listing_delay;
         content.objects.insert(
             name.to_owned(),
             Object {

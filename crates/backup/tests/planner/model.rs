@@ -179,7 +179,9 @@ impl Run<'_> {
             self.land(self.read_delta(), false);
             self.write();
         }
-        let (delta, mut rival, mut full) = (self.read_delta(), None, None);
+        let delta = self.read_delta();
+        let mut rival = None;
+        let mut full = None;
         if self.chance(10) {
             self.write();
             rival = self.read_delta();
@@ -221,7 +223,8 @@ impl Run<'_> {
 
     /// Loses or damages an object. A verification follows, because only that can find damage.
     fn damage(&mut self) {
-        let (is_lost, is_damaged) = (self.fault(2), self.fault(2));
+        let is_lost = self.fault(2);
+        let is_damaged = self.fault(2);
         let mut content = self.memory.lock();
         let segments = content
             .objects
@@ -242,7 +245,8 @@ impl Run<'_> {
             content.now += 60;
             content.listing_delay = 0;
             drop(content);
-            let (auditor, catalog) = (Auditor::new(&self.repository(), HISTORY), self.catalog());
+            let auditor = Auditor::new(&self.repository(), HISTORY);
+            let catalog = self.catalog();
             let scrub = auditor.scrub(&catalog, self.head(), 0, |_| true);
             self.runtime.block_on(scrub).unwrap();
         }
@@ -328,7 +332,8 @@ impl Run<'_> {
             assert_eq!(self.spoiled, i64::MAX, "no fault explains {audit:?}");
             return;
         }
-        let (last, head) = (audit.ranges.last().unwrap(), self.cluster.head.revision);
+        let last = audit.ranges.last().unwrap();
+        let head = self.cluster.head.revision;
         if self.spoiled == i64::MAX && self.cluster.head.index > self.fault_index {
             self.spoiled = last.first;
         }
@@ -492,7 +497,8 @@ impl Run<'_> {
 
     fn compare(&self, history: &History, plan: &Plan) -> kvd_backup::Result<()> {
         let mut pages = Pages::new(&history.repository, HISTORY, plan.segments.clone());
-        let (mut replay, mut records) = (Replay::new(plan), Vec::new());
+        let mut replay = Replay::new(plan);
+        let mut records = Vec::new();
         while let Some(page) = self.runtime.block_on(pages.next())? {
             records.extend(page.into_iter().filter_map(|entry| replay.apply(entry)));
         }

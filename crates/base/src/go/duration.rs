@@ -13,7 +13,8 @@ pub fn format_duration(duration: Duration) -> String {
         1_000..1_000_000 => format!("{}µs", fraction(nanos, 1_000)),
         1_000_000..1_000_000_000 => format!("{}ms", fraction(nanos, 1_000_000)),
         _ => {
-            let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+            let minutes = nanos / 60_000_000_000;
+            let rest = nanos % 60_000_000_000;
             let seconds = fraction(rest, 1_000_000_000);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{seconds}s"),
@@ -26,7 +27,8 @@ pub fn format_duration(duration: Duration) -> String {
 
 /// Formats `nanos / unit` with as many decimals as it needs.
 fn fraction(nanos: u128, unit: u128) -> String {
-    let (whole, part) = (nanos / unit, nanos % unit);
+    let whole = nanos / unit;
+    let part = nanos % unit;
     if part == 0 {
         return whole.to_string();
     }

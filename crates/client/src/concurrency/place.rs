@@ -94,7 +94,8 @@ impl QueuedKey {
         value: Bytes,
     ) -> Result<(QueuedKey, i64)> {
         let (sender, receiver) = oneshot::channel();
-        let (session, prefix) = (session.clone(), prefix.clone());
+        let session = session.clone();
+        let prefix = prefix.clone();
         let mut state = session.state();
         session.runtime().clone().spawn(async move {
             let claim = session.claim(&prefix);
@@ -237,7 +238,8 @@ impl QueuedKey {
     fn withdraw(&mut self) -> Option<Leaving> {
         let claim = self.claim.take()?;
         let (sender, receiver) = watch::channel(None);
-        let (client, revision) = (self.session.client().clone(), self.revision);
+        let client = self.session.client().clone();
+        let revision = self.revision;
         let mut state = self.session.state();
         self.session.runtime().spawn(async move {
             let mut pause = RETRY_PAUSE.0;
@@ -312,7 +314,8 @@ async fn delete(client: &Client, key: &Bytes, created: Option<i64>) -> Result<i6
 /// Deletes a key that a request may have created or may still create, until the session is over.
 /// The claim reserves the key until then.
 async fn sweep(session: Session, claim: Claim) {
-    let (client, mut state) = (session.watcher(), session.state());
+    let client = session.watcher();
+    let mut state = session.state();
     // This task does not keep the session alive. Even if the session ends at once, the key is
     // deleted once, because the lease may last much longer.
     drop(session);

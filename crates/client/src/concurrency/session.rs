@@ -50,7 +50,8 @@ impl Session {
     /// Renews an existing lease, so that a restarted process can take over its locks.
     pub fn with_lease(client: &Client, lease: i64, ttl_seconds: i64) -> Self {
         let alive = Arc::new(watch::Sender::new(true));
-        let (renewer, state) = (client.clone(), Arc::clone(&alive));
+        let renewer = client.clone();
+        let state = Arc::clone(&alive);
         let renewal = tokio::spawn(async move {
             let _why = lease::renew(renewer, lease, Some(ttl_seconds), |_| ()).await;
             state.send_replace(false);

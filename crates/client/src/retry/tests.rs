@@ -334,7 +334,8 @@ async fn no_write_is_repeated_when_the_server_is_unavailable() {
     let client = client(&[address], LONG);
     let one = address.to_string();
     let put = Op::put("a", "1", PutOptions::new());
-    let (alarm, read) = (pb::AlarmMember::default(), PermissionType::Read);
+    let alarm = pb::AlarmMember::default();
+    let read = PermissionType::Read;
     let enable = DowngradeAction::Enable;
     let failures = [
         client.put("a", "1", PutOptions::new()).await.err(),
@@ -486,7 +487,8 @@ async fn a_write_waits_for_a_server_that_is_not_there_yet() {
 
 #[tokio::test]
 async fn nobody_listening_is_told_with_every_endpoint() {
-    let (one, two) = (nobody().await, nobody().await);
+    let one = nobody().await;
+    let two = nobody().await;
     let client = client(&[one, two], SHORT);
     let started = Instant::now();
     let err = client

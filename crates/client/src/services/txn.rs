@@ -274,7 +274,8 @@ impl Client {
     pub async fn run(&self, op: Op) -> Result<OpResponse> {
         // All kinds take the same path, also within a namespace.
         let answer = self.txn(Txn::new().and_then([op])).await?;
-        let (header, response) = (answer.header, answer.responses.into_iter().next());
+        let header = answer.header;
+        let response = answer.responses.into_iter().next();
         Ok(match response.and_then(|one| one.response) {
             Some(Response::ResponseRange(mut range)) => {
                 range.header = range.header.or(header);

@@ -243,7 +243,8 @@ impl Task {
 
     async fn serve(&mut self, wire: &mut Wire) -> Ended {
         let mut has_handles = true;
-        let (balancer, connection) = (self.client.balancer(), wire.connection.clone());
+        let balancer = self.client.balancer();
+        let connection = wire.connection.clone();
         let mut silence = Box::pin(balancer.silence(&connection));
         loop {
             if !wire.asked_for_first

@@ -284,7 +284,9 @@ fn objects_are_found_at_any_split_of_the_body() {
     let second = "\n{}";
     let body = format!("{first}{second}  ");
     for piece in 1..=body.len() {
-        let (mut scanner, mut buffer, mut objects) = (ObjectScanner::default(), vec![], vec![]);
+        let mut scanner = ObjectScanner::default();
+        let mut buffer = vec![];
+        let mut objects = vec![];
         for data in body.as_bytes().chunks(piece) {
             buffer.extend_from_slice(data);
             while let Some(end) = scanner.next_end(&buffer).expect("objects only") {

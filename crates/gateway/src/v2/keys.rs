@@ -89,7 +89,8 @@ async fn reserve(
 }
 
 fn failure(cause: String) -> Response {
-    let (code, cause) = (RAFT_INTERNAL, cause.into());
+    let code = RAFT_INTERNAL;
+    let cause = cause.into();
     error::of_keys(&V2Error { code, cause }, 0)
 }
 
@@ -248,7 +249,8 @@ async fn long_reply(
     no_value: bool,
     index: u64,
 ) -> Result<Response, Status> {
-    let (rpcs, bytes) = (Arc::clone(&api.rpcs), event.encoded_len() as u64);
+    let rpcs = Arc::clone(&api.rpcs);
+    let bytes = event.encoded_len() as u64;
     let reserved = (rpcs.reserve(peer, Stage::Answering, bytes * COPIES)).now_or_never();
     if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
         return Err(rpcs.refuse());

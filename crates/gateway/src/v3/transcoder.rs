@@ -62,7 +62,8 @@ impl Transcoder {
                 .rpcs
                 .reserve(&self.peer, Stage::Decoding, bytes)
                 .await?;
-            let (input, length) = (input.clone(), text.len());
+            let input = input.clone();
+            let length = text.len();
             let decode = move || -> Result<Bytes> {
                 let _until_decoded = decoding;
                 Ok(keeping(json::decode(&input, &text)?, text))
@@ -70,7 +71,8 @@ impl Transcoder {
             run_long(&*self.rpcs, &self.peer, length as u64, decode).await??
         };
         if message.len() > self.max_message_bytes {
-            let (size, max) = (message.len(), self.max_message_bytes);
+            let size = message.len();
+            let max = self.max_message_bytes;
             return Err(Error::MessageTooLarge { size, max });
         }
         Ok(message)

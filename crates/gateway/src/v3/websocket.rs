@@ -128,7 +128,8 @@ async fn answer(
         .unwrap_or_default();
     let rpcs = gateway.rpcs();
     let mut body = v3::answer(gateway, request).await.into_body();
-    let (mut line, mut reserved) = (BytesMut::new(), Vec::new());
+    let mut line = BytesMut::new();
+    let mut reserved = Vec::new();
     while let Some(Ok(frame)) = body.frame().await {
         let Ok(data) = frame.into_data() else {
             continue;

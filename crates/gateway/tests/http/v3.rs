@@ -53,7 +53,8 @@ async fn a_unary_call_has_etcds_body_and_headers() {
 
 #[tokio::test]
 async fn errors_have_etcds_status_and_body() {
-    let (range, nothing) = ("/v3/kv/range", Body::empty);
+    let range = "/v3/kv/range";
+    let nothing = Body::empty;
     let not_found = r#"{"code":5,"message":"Not Found"}"#;
     for (path, body, status, want) in [
         (

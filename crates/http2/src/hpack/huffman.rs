@@ -52,7 +52,8 @@ static CODE: LazyLock<Code> = LazyLock::new(|| {
         short: [(0, 0); 1 << SHORT],
         long: Vec::new(),
     };
-    let (mut next, mut last) = (0_u64, 0);
+    let mut next = 0_u64;
+    let mut last = 0;
     for (length, characters) in LENGTHS {
         next <<= length - last;
         last = length;
@@ -82,7 +83,8 @@ pub(super) fn decode(mut coded: &[u8]) -> Option<Vec<u8>> {
     let code = &*CODE;
     let mut text = Vec::with_capacity(coded.len() * 8 / 5 + 1);
     // The lowest `count` bits of `bits` are to be decoded.
-    let (mut bits, mut count) = (0_u64, 0_u32);
+    let mut bits = 0_u64;
+    let mut count = 0_u32;
     loop {
         while count <= 56
             && let Some((byte, rest)) = coded.split_first()

@@ -85,7 +85,8 @@ fn old_headers_make_room_for_new_ones() {
     let mut decoder = Decoder::default();
     let mut newest = Vec::new();
     for number in 0..300 {
-        let (name, value) = (format!("name-{number:03}"), "v".repeat(60));
+        let name = format!("name-{number:03}");
+        let value = "v".repeat(60);
         let block = [b"\x40\x08", name.as_bytes(), b"\x3c", value.as_bytes()].concat();
         assert!(headers(&mut decoder, &block).is_some());
         newest.insert(0, (name, value));
@@ -111,7 +112,8 @@ fn writes_what_it_reads() {
         ("grpc-message", "no"),
     ];
     for table in [4096, 100, 0] {
-        let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
+        let mut encoder = Encoder::default();
+        let mut decoder = Decoder::default();
         encoder.limit(table);
         let mut lengths = Vec::new();
         for _ in 0..3 {

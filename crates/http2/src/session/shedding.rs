@@ -98,7 +98,8 @@ impl<H: Handler> Session<H> {
             return;
         };
         let kept = Some(stream.kept_bytes()).filter(|bytes| *bytes > SMALL);
-        let (kept, footprint) = (kept.unwrap_or(0), &mut self.footprint);
+        let kept = kept.unwrap_or(0);
+        let footprint = &mut self.footprint;
         footprint.intake += kept.saturating_sub(stream.counted);
         footprint.kept = footprint.kept + kept - stream.counted;
         footprint.recall = None;

@@ -214,7 +214,8 @@ impl Files<'_> {
             (Some(cert), Some(key)) => options = options.identity(cert, key),
             (None, None) => {}
             (cert, key) => {
-                let (cert, key) = (cert.unwrap_or_default(), key.unwrap_or_default());
+                let cert = cert.unwrap_or_default();
+                let key = key.unwrap_or_default();
                 return Err(Failure::bad_args(format!(
                     "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
                 )));

@@ -95,7 +95,8 @@ pub(crate) fn parse(
 fn given_globals(root: &clap::Command, matches: &ArgMatches) -> Profile {
     let globals = root.get_arguments().filter(|arg| arg.is_global_set());
     let values = globals.filter_map(|arg| {
-        let (name, id) = (arg.get_long()?, arg.get_id().as_str());
+        let name = arg.get_long()?;
+        let id = arg.get_id().as_str();
         if name == "profile" || !is_set(matches, id) {
             return None;
         }

@@ -86,7 +86,8 @@ fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
 }
 
 fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
-    let (validity, mut names) = (validity(args)?, words(args));
+    let validity = validity(args)?;
+    let mut names = words(args);
     let mut authority = Authority::open(&args.dir)?;
     if names.is_empty() {
         names = authority.names()?;

@@ -108,7 +108,9 @@ async fn put_all(clients: Vec<Client>, keys: u64, prefix: &str) -> BTreeMap<Stri
     let next = Arc::new(AtomicU64::new(0));
     let mut workers = JoinSet::new();
     for client in clients {
-        let (next, bar, prefix) = (Arc::clone(&next), bar.clone(), prefix.to_owned());
+        let next = Arc::clone(&next);
+        let bar = bar.clone();
+        let prefix = prefix.to_owned();
         workers.spawn(async move {
             let mut errors = BTreeMap::<String, usize>::new();
             let value = vec![0; VALUE_BYTES];

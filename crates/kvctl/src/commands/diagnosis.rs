@@ -126,7 +126,8 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
         Some(format!("  {}: {reason}\n", contact.name()))
     };
     let missing: Vec<String> = members.iter().filter_map(absence).collect();
-    let (all, missing_count) = (members.len(), missing.len());
+    let all = members.len();
+    let missing_count = missing.len();
     let mut text = format!("{endpoint} answers but has no leader");
     if missing_count > 0 {
         text.push_str(&format!(

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn endpoints_without_tls_are_left_out_and_told() {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut to = Streams {
             out: &mut out,
             err: &mut err,

@@ -42,7 +42,8 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
     let has_colours =
         matches!(command, Command::Diff(_) | Command::History(_)) && globals.write_out != "json";
     let outcome = if command.is_own() && !has_colours {
-        let (out, err) = (&mut Escaping(to.out), &mut Escaping(to.err));
+        let out = &mut Escaping(to.out);
+        let err = &mut Escaping(to.err);
         dispatch(globals, command, &mut Streams { out, err })
     } else {
         dispatch(globals, command, to)

@@ -258,7 +258,8 @@ mod tests {
             let Ok(Parsed::Run(globals, _)) = parsed else {
                 panic!("{parsed:?}")
             };
-            let (mut out, mut err) = (Vec::new(), Vec::new());
+            let mut out = Vec::new();
+            let mut err = Vec::new();
             let mut to = Streams {
                 out: &mut out,
                 err: &mut err,

@@ -136,7 +136,8 @@ mod tests {
     use super::*;
 
     fn render(format: &str, status: &Status) -> String {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let mut to = Streams {
             out: &mut out,
             err: &mut err,

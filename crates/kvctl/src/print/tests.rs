@@ -19,7 +19,8 @@ fn render(
     hex: bool,
     print: impl Fn(&dyn Printer, &mut Streams<'_>) -> Outcome,
 ) -> String {
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let printer = printer(format, hex).expect("format");
     let mut to = Streams {
         out: &mut out,
@@ -83,7 +84,8 @@ fn get_in_every_format() {
 fn values_only_leaves_keys_out() {
     let mut simple = printer("simple", false).expect("format");
     assert!(simple.print_values_only());
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     simple
         .get(
             &mut Streams {
@@ -345,7 +347,8 @@ fn alarms_in_every_format() {
 #[test]
 fn formats_refuse_what_etcdctl_refuses() {
     let refused = |format: &str, print: fn(&dyn Printer, &mut Streams<'_>) -> Outcome| {
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut err = Vec::new();
         let printer = printer(format, false).expect("format");
         print(
             &*printer,
@@ -427,7 +430,8 @@ fn watch_in_every_format() {
         "{json}"
     );
     let table = printer("table", false).expect("format");
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let mut to = Streams {
         out: &mut out,
         err: &mut err,

@@ -330,7 +330,8 @@ pub(super) fn expect(answer: &HttpResponse, statuses: &[u16]) -> Result<(), Erro
 }
 
 fn curl(endpoint: &str, action: &Action) -> String {
-    let (method, target) = (&action.method, &action.target);
+    let method = &action.method;
+    let target = &action.target;
     let mut command = format!("curl -X {method} {endpoint}{target}");
     if let Some((_, body)) = action.body.as_ref().filter(|(_, body)| !body.is_empty()) {
         command.push_str(&format!(" -d {body:?}"));

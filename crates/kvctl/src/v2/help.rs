@@ -41,7 +41,9 @@ pub(super) fn member() -> String {
 
 /// Returns the help of one command.
 pub(super) fn command(command: &Command) -> String {
-    let (name, help, args) = (command.name, command.help, command.args);
+    let name = command.name;
+    let help = command.help;
+    let args = command.args;
     let options = match command.flags {
         [] => "",
         _ => "[command options] ",

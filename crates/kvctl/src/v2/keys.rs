@@ -141,7 +141,8 @@ fn compared<'a>(words: &Words, value: &str, index: &str) -> Vec<(&'a str, String
 
 /// `set KEY VALUE`.
 pub(super) async fn set(words: &Words, to: &mut Streams<'_>) -> Outcome {
-    let (key, value) = (words.key()?, words.value()?);
+    let key = words.key()?;
+    let value = words.value()?;
     let query = compared(words, "swap-with-value", "swap-with-index");
     let reply = put(words, key, query, Some(value), false, to).await?;
     print::reply(words, &reply, to)
@@ -149,7 +150,8 @@ pub(super) async fn set(words: &Words, to: &mut Streams<'_>) -> Outcome {
 
 /// `mk KEY VALUE`.
 pub(super) async fn mk(words: &Words, to: &mut Streams<'_>) -> Outcome {
-    let (key, value) = (words.key()?, words.value()?);
+    let key = words.key()?;
+    let value = words.value()?;
     let reply = if words.is("in-order") {
         let mut action = Action::new(Method::POST, target(key, Vec::new()));
         action.body = Some(body(words, Some(value)));
@@ -164,7 +166,8 @@ pub(super) async fn mk(words: &Words, to: &mut Streams<'_>) -> Outcome {
 
 /// `update KEY VALUE`.
 pub(super) async fn update(words: &Words, to: &mut Streams<'_>) -> Outcome {
-    let (key, value) = (words.key()?, words.value()?);
+    let key = words.key()?;
+    let value = words.value()?;
     let query = vec![("prevExist", "true".to_owned())];
     let reply = put(words, key, query, Some(value), false, to).await?;
     print::reply(words, &reply, to)

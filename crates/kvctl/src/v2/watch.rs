@@ -87,7 +87,8 @@ pub(super) async fn exec_watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
     else {
         return Err(Failure::bad_args("key and command to exec required"));
     };
-    let (program, args) = (&command[0], &command[1..]);
+    let program = &command[0];
+    let args = &command[1..];
     let mut watcher = Watcher::new(words, key, to).await?;
     let run = async {
         loop {

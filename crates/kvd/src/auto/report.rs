@@ -14,7 +14,8 @@ const PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// Returns the answer of `GET /v1/autopilot`.
 pub async fn status(autopilot: &Autopilot) -> Status {
-    let (member, here) = (autopilot.member(), autopilot::report(autopilot));
+    let member = autopilot.member();
+    let here = autopilot::report(autopilot);
     if here.from_leader || here.leader.is_empty() {
         return here;
     }

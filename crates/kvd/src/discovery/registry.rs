@@ -150,7 +150,8 @@ impl Registration {
 
     async fn attempt(&self) -> Result<String, AttemptError> {
         self.list_members().await?;
-        let (key, value) = (self.own_key.clone(), self.own_urls.clone());
+        let key = self.own_key.clone();
+        let value = self.own_urls.clone();
         self.client.put(key, value, PutOptions::new()).await?;
         info!(
             memberKey = self.own_key,
@@ -233,7 +234,8 @@ impl Listing {
     /// Adds a registration, unless it is known or invalid.
     fn add(&mut self, pair: &KeyValue) {
         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-        let (key, urls) = (text(&pair.key), text(&pair.value));
+        let key = text(&pair.key);
+        let urls = text(&pair.value);
         let is_known = self.members.iter().any(|member| member.key == key);
         if is_known || !urls.contains('=') {
             warn!(

@@ -68,7 +68,8 @@ pub async fn members(
         "" => String::new(),
         name => format!("-{name}"),
     };
-    let (mut entries, mut failures) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut failures = Vec::new();
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let service = format!("{service}{suffix}");
         let name = format!("_{service}._tcp.{}", domain.domain);
@@ -158,7 +159,8 @@ impl Search<'_> {
         records: &impl Records,
         resolver: &impl Resolve,
     ) -> Result<Vec<String>, String> {
-        let (mut entries, mut others) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut others = 0;
         let mut last = format!("lookup {name}: no records");
         for Target { host, port } in records.srv(name).await? {
             // A record has the full name of its host, so search domains must not apply.

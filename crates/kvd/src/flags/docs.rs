@@ -30,7 +30,8 @@ pub fn markdown() -> String {
 fn rows(flags: impl Iterator<Item = &'static Flag>) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     for flag in flags {
-        let (name, rest) = (format!("`{}`", flag.name), rest_of(flag));
+        let name = format!("`{}`", flag.name);
+        let rest = rest_of(flag);
         match rows.last_mut() {
             Some((names, shared)) if *shared == rest => names.push_str(&format!(", {name}")),
             _ => rows.push((name, rest)),

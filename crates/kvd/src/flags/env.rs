@@ -115,7 +115,8 @@ fn set(
         });
         return Ok(());
     };
-    let (shown, complaint) = (excerpt(&shown), excerpt(&complaint));
+    let shown = excerpt(&shown);
+    let complaint = excerpt(&complaint);
     let reason = format!("invalid value {shown:?} for {variable}: {complaint}");
     if !is_dropped {
         return Err(unusable(reason));

@@ -268,7 +268,8 @@ fn take<'a>(
         .set(flag, value, Source::CommandLine)
         .map_err(|complaint| {
             let value = secrets::shown(flag.kind, value);
-            let (value, complaint) = (excerpt(&value), excerpt(&complaint));
+            let value = excerpt(&value);
+            let complaint = excerpt(&complaint);
             Error::Usage(if bare {
                 format!("invalid boolean value {value:?} for -{name}: {complaint}")
             } else {

@@ -54,7 +54,8 @@ pub async fn first_answer<'a, T, F>(
 where
     F: Future<Output = Result<T, String>>,
 {
-    let (mut urls, mut asking) = (urls.iter(), FuturesUnordered::new());
+    let mut urls = urls.iter();
+    let mut asking = FuturesUnordered::new();
     let mut failures = Vec::new();
     loop {
         if let Some(url) = urls.next() {

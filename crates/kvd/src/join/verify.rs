@@ -221,7 +221,8 @@ async fn matched<'a>(
         pairs.push((*name, members.swap_remove(place)));
         false
     });
-    let (listed, running) = (settings.initial_cluster.len(), cluster.members.len());
+    let listed = settings.initial_cluster.len();
+    let running = cluster.members.len();
     ensure!(
         listed == running,
         "error validating peerURLs: member count is unequal: --initial-cluster names {listed} members, \
@@ -279,7 +280,8 @@ fn differences(entries: &[(&str, &[Url])], members: &[&Member]) -> String {
         );
     }
     for member in members {
-        let (id, urls) = (member.id, member.peer_urls.join(","));
+        let id = member.id;
+        let urls = member.peer_urls.join(",");
         let name = match member.name.as_str() {
             "" => "not started".to_owned(),
             name => format!("{name:?}"),

@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn a_message_that_repeats_is_counted_and_hides_no_other() {
-        let (mut repeats, now) = (Repeats::default(), Instant::now());
+        let mut repeats = Repeats::default();
+        let now = Instant::now();
         let admitted = (0..25).filter_map(|_| repeats.admit("often", now));
         assert_eq!(admitted.count(), 10);
         assert_eq!(repeats.admit("rare", now), Some(0));

@@ -153,7 +153,8 @@ fn write_all(receiver: &Receiver<Message>, waiting: &AtomicUsize, mut sinks: Vec
     let mut batch = String::new();
     while let Ok(Message::Line(line)) = receiver.recv() {
         batch.push_str(&line);
-        let (mut lines, mut end) = (1, false);
+        let mut lines = 1;
+        let mut end = false;
         while batch.len() < 1 << 20 && !end {
             match receiver.try_recv() {
                 Ok(Message::Line(line)) => {

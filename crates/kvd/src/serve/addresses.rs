@@ -46,7 +46,8 @@ impl Addresses {
     ) -> Admitted {
         let mut open = self.0.lock();
         open.next += 1;
-        let (number, stops) = (open.next, open.stops.entry(address).or_default());
+        let number = open.next;
+        let stops = open.stops.entry(address).or_default();
         if stops.len() >= CONNECTIONS_MIN
             && is_exhausted()
             && let Some(victim) = stops.keys().nth_back(SPARED).copied()
@@ -86,7 +87,8 @@ mod tests {
 
     #[test]
     fn only_an_address_with_many_connections_loses_one_and_only_without_memory() {
-        let (addresses, mut open) = (Arc::new(Addresses::default()), Vec::new());
+        let addresses = Arc::new(Addresses::default());
+        let mut open = Vec::new();
         let mut evicted_after = |address: &str, is_exhausted| {
             let stop = Stop::default();
             let admitted = addresses.admit(address.parse().ok(), stop.clone(), || is_exhausted);

@@ -84,7 +84,8 @@ mod tests {
     #[test]
     fn the_oldest_is_evicted_when_all_places_are_taken() {
         let pending = Pending::new(2);
-        let (first, second) = (pending.enter(), pending.enter());
+        let first = pending.enter();
+        let second = pending.enter();
         drop(second);
         let third = pending.enter();
         assert!(!first.eviction.is_cancelled());

@@ -44,7 +44,8 @@ impl Workers {
             None => std::thread::available_parallelism().map_or(1, usize::from),
         };
         let stop = CancellationToken::new();
-        let (mut threads, mut handles) = (Vec::new(), Vec::new());
+        let mut threads = Vec::new();
+        let mut handles = Vec::new();
         for index in 0..count {
             let stop = stop.clone();
             let (sender, receiver) = sync_channel(1);

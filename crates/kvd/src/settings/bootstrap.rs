@@ -83,7 +83,8 @@ impl Settings {
             .map(|url| format!("{}={url}", self.member.name))
             .collect();
         if !missing.is_empty() {
-            let (missing, advertised) = (missing.join(","), urls::join(advertised));
+            let missing = missing.join(",");
+            let advertised = urls::join(advertised);
             return Err(unusable(format!(
                 "--initial-cluster has {missing} but missing from \
                  --initial-advertise-peer-urls={advertised} ({cause})"

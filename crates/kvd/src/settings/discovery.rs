@@ -70,7 +70,8 @@ impl Discovery {
     /// Errors: those of etcd about flags that exclude or need each other.
     pub(super) fn read(read: &Reader<'_>) -> Result<Discovery> {
         let given = read.given;
-        let (domain, token) = (read.text("discovery-srv"), given.secret("discovery-token"));
+        let domain = read.text("discovery-srv");
+        let token = given.secret("discovery-token");
         let mut endpoints = value::list(given.get("discovery-endpoints"));
         endpoints.sort();
         endpoints.dedup();

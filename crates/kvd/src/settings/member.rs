@@ -101,10 +101,8 @@ pub(super) fn features(read: &Reader<'_>) -> Result<features::Settings> {
 }
 
 fn timing(read: &Reader<'_>) -> Result<(Duration, Duration)> {
-    let (heartbeat_ms, election_ms) = (
-        read.uint("heartbeat-interval"),
-        read.uint("election-timeout"),
-    );
+    let heartbeat_ms = read.uint("heartbeat-interval");
+    let election_ms = read.uint("election-timeout");
     for (flag, ms) in [
         ("heartbeat-interval", heartbeat_ms),
         ("election-timeout", election_ms),

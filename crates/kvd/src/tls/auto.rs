@@ -45,7 +45,8 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
             "selfSignedCertValidity is invalid,it should be greater than 0",
         ));
     }
-    let (cert_path, key_path) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert_path = dir.join("cert.pem");
+    let key_path = dir.join("key.pem");
     if !(cert_path.exists() && key_path.exists() && is_usable(&cert_path, &key_path)?) {
         generate(dir, &cert_path, &key_path, hosts, years)?;
     }
@@ -68,7 +69,8 @@ fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
             source,
         })
     };
-    let (cert_pem, key_pem) = (read(cert_path)?, read(key_path)?);
+    let cert_pem = read(cert_path)?;
+    let key_pem = read(key_path)?;
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now = since.unwrap_or_default().as_secs();
     let is_usable = expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);

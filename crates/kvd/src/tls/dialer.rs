@@ -61,7 +61,8 @@ impl PeerDialer {
 
     /// Connects to a place, whichever member is there.
     pub fn dial_at(&self, place: &PeerAddress) -> Dialing {
-        let (dialer, place) = (self.clone(), place.clone());
+        let dialer = self.clone();
+        let place = place.clone();
         Box::pin(async move {
             let connecting = dialer.connect(0, &place.url, Some(place.address), Hints::default());
             connecting.await.map_err(|error| named(&place.url, &error))

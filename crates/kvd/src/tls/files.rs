@@ -99,7 +99,8 @@ fn mark(path: &Path) -> Option<FileStamp> {
     let metadata = std::fs::metadata(path).ok()?;
     let modified = (metadata.mtime(), metadata.mtime_nsec());
     let changed = (metadata.ctime(), metadata.ctime_nsec());
-    let (device, inode) = (metadata.dev(), metadata.ino());
+    let device = metadata.dev();
+    let inode = metadata.ino();
     Some((device, inode, metadata.size(), modified, changed))
 }
 

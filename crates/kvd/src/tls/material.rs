@@ -81,7 +81,8 @@ impl Identity {
     }
 
     fn unusable(&self, source: rustls::Error) -> Error {
-        let (cert, key) = (self.cert_path.display(), self.key_path.display());
+        let cert = self.cert_path.display();
+        let key = self.key_path.display();
         unusable(match source {
             rustls::Error::InconsistentKeys(_) => {
                 format!("tls: private key does not match public key (cert: {cert}, key: {key})")

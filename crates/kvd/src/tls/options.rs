@@ -52,16 +52,15 @@ impl Options {
     /// Checks the flags that need or exclude each other.
     pub fn check(&self) -> Result<(), Error> {
         if self.cert_file.is_none() || self.key_file.is_none() {
-            let (key, cert) = (path_text(&self.key_file), path_text(&self.cert_file));
+            let key = path_text(&self.key_file);
+            let cert = path_text(&self.cert_file);
             return Err(unusable(format!(
                 "KeyFile and CertFile must both be present[key: {key}, cert: {cert}]"
             )));
         }
         if self.client_cert_file.is_some() != self.client_key_file.is_some() {
-            let (key, cert) = (
-                path_text(&self.client_key_file),
-                path_text(&self.client_cert_file),
-            );
+            let key = path_text(&self.client_key_file);
+            let cert = path_text(&self.client_cert_file);
             return Err(unusable(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, \
                  cert: {cert}]"

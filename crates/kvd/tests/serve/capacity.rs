@@ -54,7 +54,8 @@ async fn a_connection_leaves_the_quiet_thread_while_that_has_no_time() {
     let listeners = vec![listen("http://127.0.0.1:0")];
     let services = services(&Gate::default());
     let serving = start(listeners, &services, Options::default(), &workers, &limit).expect("start");
-    let (address, runtime) = (serving.addresses()[0], consensus.handle().clone());
+    let address = serving.addresses()[0];
+    let runtime = consensus.handle().clone();
     blocking(move || {
         let mut stream = TcpStream::connect(address).expect("connect");
         stream.set_read_timeout(Some(PATIENCE)).expect("timeout");
@@ -186,7 +187,8 @@ async fn connections_of_peers_that_ask_nothing_do_not_keep_others_out() {
         stream
             .write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")
             .expect("write");
-        let (mut answer, mut read) = ([0; 1024], 0);
+        let mut answer = [0; 1024];
+        let mut read = 0;
         while !answer[..read].ends_with(b"hello") {
             let more = stream.read(&mut answer[read..]).expect("an answer");
             assert_ne!(more, 0, "the connection is open");

@@ -53,7 +53,8 @@ fn services(gate: &Gate) -> Services<Routes, Router> {
         gate.open.notified().await;
         "finished"
     };
-    let (slow, unread) = (gate.clone(), gate.clone());
+    let slow = gate.clone();
+    let unread = gate.clone();
     let slow = move || wait(slow);
     let unread = move |body: Body| async move {
         let answer = wait(unread).await;
@@ -144,7 +145,8 @@ fn ask(stream: &mut TcpStream) -> String {
     stream
         .write_all(b"GET /hello HTTP/1.1\r\nhost: x\r\n\r\n")
         .expect("write");
-    let (mut answer, mut piece) = (Vec::new(), [0; 512]);
+    let mut answer = Vec::new();
+    let mut piece = [0; 512];
     while !answer.ends_with(b"hello") {
         match stream.read(&mut piece).expect("read") {
             0 => break,

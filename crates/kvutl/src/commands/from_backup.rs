@@ -110,7 +110,8 @@ fn print(
         restored.revision, history
     )?;
     if let Some(newest) = newest {
-        let (last, time) = (newest.revision, time(newest.seconds));
+        let last = newest.revision;
+        let time = time(newest.seconds);
         writeln!(out, "The backup ends with revision {last} of {time}")?;
     }
     for warning in &restored.warnings {

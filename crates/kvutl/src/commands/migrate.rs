@@ -98,9 +98,11 @@ fn tell_source(
         writeln!(out, "member: {id:x} {name}={urls}{learner}")?;
     }
     let database = &source.database;
-    let (path, index) = (database.path.display(), database.index);
+    let path = database.path.display();
+    let index = database.index;
     writeln!(out, "database: {path}, up to index {index}")?;
-    let (term, last) = (log.last_term.max(database.term), log.last);
+    let term = log.last_term.max(database.term);
+    let last = log.last;
     writeln!(
         out,
         "log: up to term {term}, index {last}; entries taken from it: {taken}"

@@ -121,7 +121,8 @@ fn warn_of_log(args: &Save, applied: u64) {
         }
         Err(error) => return tracing::warn!(%error, "the log was not checked"),
     };
-    let (cluster, member) = (identity.cluster_id, identity.member_id);
+    let cluster = identity.cluster_id;
+    let member = identity.member_id;
     match wal::inspect(dir, cluster, member, &mut |_, _, _| {}) {
         Ok(log) => {
             let last = log.last.map_or(0, |last| last.index);

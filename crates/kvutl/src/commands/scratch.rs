@@ -51,7 +51,8 @@ fn copy(from: &Path, to: &Path) -> Outcome {
     fs::create_dir(to).with_context(|| to.display().to_string())?;
     for entry in fs::read_dir(from).with_context(|| from.display().to_string())? {
         let entry = entry.with_context(|| from.display().to_string())?;
-        let (path, target) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let target = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy(&path, &target)?;
         } else {

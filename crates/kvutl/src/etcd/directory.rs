@@ -101,7 +101,8 @@ impl Directory {
 ///
 /// Errors: `dir` is not a data directory of etcd.
 fn member_dir(dir: &Path) -> Outcome<PathBuf> {
-    let (member, path) = (dir.join("member"), dir.display());
+    let member = dir.join("member");
+    let path = dir.display();
     let problem = if !dir.exists() {
         format!("{path} does not exist: name the data directory of etcd with --from")
     } else if member.join("store").exists() || member.join("identity").exists() {

@@ -16,7 +16,8 @@ pub fn log(data: &[u8]) {
     let Some((is_raw, mut data)) = data.split_first() else {
         return;
     };
-    let (mut file, mut crc) = (Vec::new(), 0);
+    let mut file = Vec::new();
+    let mut crc = 0;
     while let Some(([kind, length], rest)) = data.split_first_chunk()
         && is_raw % 2 == 0
     {

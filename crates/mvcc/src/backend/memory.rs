@@ -69,7 +69,8 @@ impl Backend for Memory {
         }
         let guard = self.state.read();
         let pairs = &guard.as_ref().ok_or(Error::Closed)?.pairs;
-        let (mut page_pairs, mut bytes) = (Vec::new(), 0);
+        let mut page_pairs = Vec::new();
+        let mut bytes = 0;
         for (key, value) in pairs.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
             if !page.has_room(page_pairs.len(), bytes) {
                 break;

@@ -146,7 +146,8 @@ impl Backend for Redb {
         self.with("scan", |database| {
             let read = database.begin_read()?;
             let pairs = read.open_table(PAIRS)?;
-            let (mut page_pairs, mut bytes) = (Vec::new(), 0);
+            let mut page_pairs = Vec::new();
+            let mut bytes = 0;
             let mut range = pairs.range(from..to)?;
             while page.has_room(page_pairs.len(), bytes)
                 && let Some((key, value)) = range.next().transpose()?

@@ -117,7 +117,8 @@ impl Sled {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             other => other?,
         };
-        let (mut snapshot, mut log) = (None, None);
+        let mut snapshot = None;
+        let mut log = None;
         for entry in entries {
             let file_name = entry?.file_name();
             let name = file_name.to_string_lossy();
@@ -267,7 +268,8 @@ impl Backend for Sled {
             return Ok(Vec::new());
         }
         let (page_pairs, bytes) = self.read("scan", |db| {
-            let (mut page_pairs, mut bytes) = (Vec::new(), 0);
+            let mut page_pairs = Vec::new();
+            let mut bytes = 0;
             let mut pairs = db.range(from..to);
             while page.has_room(page_pairs.len(), bytes)
                 && let Some((key, value)) = pairs.next().transpose()?

@@ -41,7 +41,8 @@ struct Worker {
 
 impl Worker {
     fn start() -> Result<Worker> {
-        let ((jobs, queue), (sender, task)) = (mpsc::channel::<Job>(), mpsc::channel());
+        let (jobs, queue) = mpsc::channel::<Job>();
+        let (sender, task) = mpsc::channel();
         let spawned = thread::Builder::new()
             .name("mvcc-engine".into())
             .spawn(move || {
@@ -176,7 +177,8 @@ impl Backend for Watched {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], page: Page) -> Result<Vec<(Bytes, Bytes)>> {
-        let (from, to) = (from.to_vec(), to.to_vec());
+        let from = from.to_vec();
+        let to = to.to_vec();
         self.call(move |engine| engine.scan(&from, &to, page))
     }
 

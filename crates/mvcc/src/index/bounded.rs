@@ -39,7 +39,8 @@ impl Index {
     ) -> Option<Weight> {
         let state = self.state.read();
         let at = if at <= 0 { state.current } else { at };
-        let (mut weight, mut resume) = (Weight::default(), None);
+        let mut weight = Weight::default();
+        let mut resume = None;
         if state.check(at).is_err() {
             return Some(weight);
         }
@@ -87,7 +88,8 @@ impl Index {
         most: VisitLimits,
         mut each: impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Result<Visited> {
-        let (at, mut walk) = (before.main - 1, Walk::new(range, before, most));
+        let at = before.main - 1;
+        let mut walk = Walk::new(range, before, most);
         loop {
             let state = self.state.read();
             if at < state.compacted && installs != self.installs.load(Ordering::Relaxed) {

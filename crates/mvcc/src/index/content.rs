@@ -150,7 +150,8 @@ impl IndexContent {
             }
             return None;
         }
-        let (mut left, mut last) = (most, None);
+        let mut left = most;
+        let mut last = None;
         self.keys.visit(range.span(resume)?, at, |key, entry| {
             left -= 1;
             let goes_on = each(key, entry) && left > 0;

@@ -305,40 +305,38 @@ impl Node {
         tally: &mut Tally,
         change: impl FnOnce(KeySlot<'_>) -> T,
     ) -> T {
-        let (before, result) = (
-            tally.live,
-            match self {
-                Node::Leaf(entries) => match search(entries, key) {
-                    Ok(at) => {
-                        let entry = &mut entries[at].1;
-                        tally.live -= i64::from(entry.exists());
-                        let result = change(KeySlot::Taken(entry));
-                        tally.live += i64::from(entry.exists());
-                        result
-                    }
-                    Err(at) => {
-                        let len = entries.len();
-                        let result = change(KeySlot::Free(Vacancy { entries, at, key }));
-                        let is_live = entries.len() > len && entries[at].1.exists();
-                        tally.live += i64::from(is_live);
-                        result
-                    }
-                },
-                Node::Inner(children) => {
-                    let at = child_of(children, key);
-                    let child = &mut children[at];
-                    tally.live -= child.tally.live;
-                    let result = child.node.change(key, revision, &mut child.tally, change);
-                    tally.live += child.tally.live;
-                    if child.node.len() == WIDTH {
-                        let next = child.split(key);
-                        make_room(children);
-                        children.insert(at + 1, next);
-                    }
+        let before = tally.live;
+        let result = match self {
+            Node::Leaf(entries) => match search(entries, key) {
+                Ok(at) => {
+                    let entry = &mut entries[at].1;
+                    tally.live -= i64::from(entry.exists());
+                    let result = change(KeySlot::Taken(entry));
+                    tally.live += i64::from(entry.exists());
+                    result
+                }
+                Err(at) => {
+                    let len = entries.len();
+                    let result = change(KeySlot::Free(Vacancy { entries, at, key }));
+                    let is_live = entries.len() > len && entries[at].1.exists();
+                    tally.live += i64::from(is_live);
                     result
                 }
             },
-        );
+            Node::Inner(children) => {
+                let at = child_of(children, key);
+                let child = &mut children[at];
+                tally.live -= child.tally.live;
+                let result = child.node.change(key, revision, &mut child.tally, change);
+                tally.live += child.tally.live;
+                if child.node.len() == WIDTH {
+                    let next = child.split(key);
+                    make_room(children);
+                    children.insert(at + 1, next);
+                }
+                result
+            }
+        };
         if tally.live != before {
             tally.changed = revision;
         }

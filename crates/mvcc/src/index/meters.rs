@@ -123,7 +123,8 @@ impl IndexContent {
                 Counted::UpTo(last) => Some(last),
                 Counted::None | Counted::All => None,
             };
-            let (end, mut changes) = (prefix_end(prefix), 0);
+            let end = prefix_end(prefix);
+            let mut changes = 0;
             let range = KeyRange::new(prefix, &end);
             let last = self.slice(range, resume.as_deref(), SLICE, |key, entry| {
                 meter.change(key, None, entry.latest());

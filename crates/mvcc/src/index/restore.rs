@@ -54,7 +54,9 @@ pub(crate) fn resume(state: &mut IndexContent, tables: &Entries) -> Result<Optio
 
 /// Adds a record, which must be the newest.
 pub(crate) fn restore_record(state: &mut IndexContent, key: &RevKey, pair: Bytes) -> Result<()> {
-    let (modified, length, pair) = (key.revision(), pair.len(), key.decode_pair(pair)?);
+    let modified = key.revision();
+    let length = pair.len();
+    let pair = key.decode_pair(pair)?;
     if key.is_tombstone() {
         state.restore_tombstone(&pair.key, modified);
         return Ok(());

@@ -139,7 +139,8 @@ fn counts_are_those_of_a_walk_after_any_changes() {
             if published {
                 walked.index.publish(main);
             }
-            let (from, to) = (key(random), key(random));
+            let from = key(random);
+            let to = key(random);
             let span: (&[u8], &[u8]) = (&from.min(to), &from.max(to));
             let current = main - i64::from(!published);
             let old = random.random_range(compacted..=current);

@@ -59,7 +59,8 @@ impl Writer {
     /// Calls `each` with the existing keys in `[key, range_end)`, and the length of each with its value.
     /// `each` must not use the store.
     pub fn visit_sizes(&self, key: &[u8], range_end: &[u8], mut each: impl FnMut(&[u8], u64)) {
-        let (index, range) = (&self.parts().index, KeyRange::new(key, range_end));
+        let index = &self.parts().index;
+        let range = KeyRange::new(key, range_end);
         index.visit_latest(range, None, |key, state, lease| {
             each(key, key.len() as u64 + state.value_length(key, lease));
         });
@@ -88,7 +89,8 @@ mod tests {
     /// Computes the usage from a range and from the records.
     fn measure(store: &Store, prefix: &str) -> Usage {
         let decode = |pair: &Bytes| KeyValue::decode(pair.clone()).unwrap();
-        let (prefix, mut usage) = (prefix.as_bytes(), Usage::default());
+        let prefix = prefix.as_bytes();
+        let mut usage = Usage::default();
         let range = store.range(prefix, &prefix_end(prefix), &RangeOptions::default());
         for pair in range.unwrap().kvs.iter().map(decode) {
             usage.keys += 1;

@@ -58,8 +58,12 @@ impl<'a> Walk<'a> {
         slice: usize,
         each: &mut impl FnMut(&[u8], KeyState, Option<i64>),
     ) -> Option<i64> {
-        let (range, before, limit) = (self.range, self.before, self.limit);
-        let (at, resume, mut count) = (before.main - 1, self.resume.as_deref(), self.count);
+        let range = self.range;
+        let before = self.before;
+        let limit = self.limit;
+        let at = before.main - 1;
+        let resume = self.resume.as_deref();
+        let mut count = self.count;
         let passes =
             |it: KeyState| (range.filter).is_none_or(|by| by.passes(it.created, it.modified.main));
         // The tallies of the tree know only whole revisions.

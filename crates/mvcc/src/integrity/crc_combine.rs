@@ -14,7 +14,8 @@ const DIGIT_BITS: u32 = 11;
 
 /// `POWERS[place][digit]` is x^(8n) for the length n that has only this digit at this place.
 static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
-    let (mut unit, mut places) = (ONE >> 8, Vec::new());
+    let mut unit = ONE >> 8;
+    let mut places = Vec::new();
     for _ in 0..u32::BITS.div_ceil(DIGIT_BITS) {
         let powers = std::iter::successors(Some(ONE), |power| Some(multiply(*power, unit)));
         let powers: Vec<u32> = powers.take((1 << DIGIT_BITS) + 1).collect();
@@ -26,7 +27,8 @@ static POWERS: LazyLock<Vec<Vec<u32>>> = LazyLock::new(|| {
 
 /// Returns the CRC of some bytes with the CRC `first`, followed by `length` bytes with the CRC `second`.
 pub(crate) fn combine(first: u32, second: u32, length: u32) -> u32 {
-    let (mut shifted, mut rest) = (first, length);
+    let mut shifted = first;
+    let mut rest = length;
     for powers in POWERS.iter() {
         let digit = rest % (1 << DIGIT_BITS);
         if digit != 0 {
@@ -53,7 +55,8 @@ mod tests {
         let bytes: Vec<u8> = (0..5_000_000_u32).map(|it| (it % 251) as u8).collect();
         for length in [0, 1, 17, 2047, 2048, 2049, 1 << 22, 4_999_990] {
             let (first, second) = bytes[..10 + length].split_at(10);
-            let (first, second) = (crc32c::crc32c(first), crc32c::crc32c(second));
+            let first = crc32c::crc32c(first);
+            let second = crc32c::crc32c(second);
             let whole = crc32c::crc32c(&bytes[..10 + length]);
             assert_eq!(super::combine(first, second, length as u32), whole);
         }

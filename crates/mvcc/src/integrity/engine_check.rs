@@ -50,7 +50,8 @@ pub(crate) fn read_former(
 ) -> Result<Stored> {
     let mut verifier = Verifier::begin(engine)?;
     let newest = verifier.stored.durable.as_ref().map(|it| it.revision);
-    let (mut digest, mut has_unfinished) = (Digest::default(), false);
+    let mut digest = Digest::default();
+    let mut has_unfinished = false;
     backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
         let mut records = Vec::new();
         for (key, sealed) in &pairs {

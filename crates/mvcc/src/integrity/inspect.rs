@@ -42,7 +42,8 @@ pub struct Inspection {
 /// Errors: [`Error::Locked`], and [`Error::Corrupt`] if the files cannot be read at all.
 pub fn inspect(dir: &Path) -> Result<Inspection> {
     let (mut directory, condition, options) = lock_store(dir)?;
-    let (is_clean, mut problems) = (condition == Condition::Clean, Vec::new());
+    let is_clean = condition == Condition::Clean;
+    let mut problems = Vec::new();
     let opened = open_files(&mut directory, condition, &options);
     let durable = match opened.and_then(|(generation, _)| check(generation, &mut problems)) {
         Err(error @ Error::Corrupt { .. }) => {

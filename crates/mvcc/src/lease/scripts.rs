@@ -54,7 +54,8 @@ impl goldenscript::Runner for Runner {
         let ttl: i64 = args.lookup_parse("ttl")?.unwrap_or(0);
         let left: i64 = args.lookup_parse("left")?.unwrap_or(0);
         let limit: usize = args.lookup_parse("limit")?.unwrap_or(100);
-        let (from, to) = (args.lookup_parse("from")?, args.lookup_parse("to")?);
+        let from = args.lookup_parse("from")?;
+        let to = args.lookup_parse("to")?;
         let position = args.next_pos().map(|arg| arg.value.clone());
         args.reject_rest()?;
         let id = || -> Result<i64, Box<dyn Error>> {

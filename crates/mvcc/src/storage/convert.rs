@@ -65,7 +65,9 @@ fn convert(
     let total = durable.as_ref().map(|it| it.records).unwrap_or_default();
     let needed = total.bytes + total.count * RECORD_OVERHEAD + ENGINE_BYTES;
     check_room(&directory.generation_dir(), needed)?;
-    let (records, bytes, started) = (total.count, total.bytes, Instant::now());
+    let records = total.count;
+    let bytes = total.bytes;
+    let started = Instant::now();
     tracing::info!(records, bytes, "converting the store to format 3");
     let files = directory.next_generation()?;
     let copied = copy(&*old, condition, &files, options, total);

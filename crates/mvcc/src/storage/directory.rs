@@ -336,7 +336,8 @@ impl Directory {
             .filter(|name| name.parse::<EngineKind>().is_ok())
             .ok_or_else(|| self.damaged("FORMAT", "the engine is missing or unknown"))?;
         if name != engine.to_string() {
-            let (found, wanted) = (name.to_owned(), engine.to_string());
+            let found = name.to_owned();
+            let wanted = engine.to_string();
             return Err(Error::WrongEngine { found, wanted });
         }
         Ok(())

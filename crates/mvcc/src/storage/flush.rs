@@ -214,7 +214,8 @@ impl WriteBack {
     fn commit(&self) -> Result<()> {
         let mut generation = self.lock_generation()?;
         let count = self.tail.read().written_count();
-        let (started, before) = (Instant::now(), generation.committed_index());
+        let started = Instant::now();
+        let before = generation.committed_index();
         if generation.commit()? {
             let took = started.elapsed();
             self.update_sizes(&generation)?;

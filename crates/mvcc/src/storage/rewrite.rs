@@ -58,7 +58,8 @@ impl Records {
         let write_back = &self.write_back;
         let _rebuild = write_back.rebuild_guard();
         write_back.commit_now()?;
-        let (before, segments) = (write_back.disk_bytes(), write_back.segments());
+        let before = write_back.disk_bytes();
+        let segments = write_back.segments();
         let mut sizes = segments.sizes();
         sizes.retain(|size| size.dead_bytes > 0);
         // The emptiest need the least room, and make room for the others.
@@ -194,7 +195,8 @@ impl WriteBack {
         if free < room(&sizes[numbers.clone()]) {
             numbers = number..number + 1;
         }
-        let (action, needed) = ("rewrite a segment", room(&sizes[numbers.clone()]));
+        let action = "rewrite a segment";
+        let needed = room(&sizes[numbers.clone()]);
         if free < needed {
             return Err(Error::NoRoom {
                 action,
@@ -226,10 +228,8 @@ impl WriteBack {
         copy: &Segments,
         pace: Pace,
     ) -> Result<()> {
-        let (mut next, last) = (
-            Some(originals[0].first),
-            originals[originals.len() - 1].last,
-        );
+        let mut next = Some(originals[0].first);
+        let last = originals[originals.len() - 1].last;
         while let Some(from) = next {
             // Entries after a snapshot cannot be applied until it is installed, so that must not wait.
             if self.installs_waiting.load(Ordering::Acquire) > 0 {

@@ -108,7 +108,8 @@ impl Segments {
         let folder = Folder::open(dir, options.access)?;
         let mut damage = Damage::default();
         damage.patch(&options.patches);
-        let (mut segments, mut keys) = (Vec::new(), KeyList::default());
+        let mut segments = Vec::new();
+        let mut keys = KeyList::default();
         for (id, entry) in manifest {
             segments.push(Segment::load(
                 folder.open_file(*id)?,
@@ -211,7 +212,8 @@ impl Segments {
         keys: &mut KeyList,
         records: &[(RevKey, Bytes)],
     ) -> Result<()> {
-        let (limit, mut encoded) = (self.bytes_limit(), Vec::new());
+        let limit = self.bytes_limit();
+        let mut encoded = Vec::new();
         let mut last = self.list.read().segments.last().map(Segment::last);
         for (key, pair) in records {
             if last.is_some_and(|last| key.revision() <= last) {

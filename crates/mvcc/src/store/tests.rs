@@ -83,7 +83,8 @@ impl Runner {
 
 fn show(kv: &Bytes) -> Outcome<String> {
     let kv = KeyValue::decode(kv.clone())?;
-    let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
+    let key = kv.key.escape_ascii();
+    let value = kv.value.escape_ascii();
     let KeyValue {
         create_revision,
         mod_revision,
@@ -122,7 +123,8 @@ fn change(txn: &mut WriteTxn<'_>, args: &[goldenscript::Argument], lease: i64) -
     let mut output = String::new();
     for arg in args {
         if let Some(key) = &arg.key {
-            let (key, value) = (Bytes::from(unescape(key)), Bytes::from(arg.value.clone()));
+            let key = Bytes::from(unescape(key));
+            let value = Bytes::from(arg.value.clone());
             txn.put(key, value, lease)?;
         } else if let Some(key) = arg.value.strip_prefix('-') {
             let (deleted, _) = txn.delete_range(key.as_bytes(), b"", false)?;
@@ -215,8 +217,10 @@ impl goldenscript::Runner for Runner {
             }
             "status" => {
                 let store = self.store();
-                let (current, compacted) = (store.current_revision(), store.compacted_revision());
-                let (keys, leased) = (store.keys_count(), store.leased_keys());
+                let current = store.current_revision();
+                let compacted = store.compacted_revision();
+                let keys = store.keys_count();
+                let leased = store.leased_keys();
                 let index = store.applied().map(|position| position.index);
                 writeln!(
                     output,
@@ -258,7 +262,8 @@ fn memory() -> (TempDir, Store, Writer) {
 
 fn put(writer: &mut Writer, key: &str, value: &str) -> i64 {
     let mut txn = writer.txn();
-    let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
+    let key = Bytes::from(key.to_owned());
+    let value = Bytes::from(value.to_owned());
     txn.put(key, value, 0).expect("puts");
     let revision = txn.end();
     writer.commit(Position {
@@ -433,7 +438,8 @@ fn a_long_list_is_read_piece_by_piece() {
         panic!("a thousand pairs are longer than a thousand bytes");
     };
     let read = |long: &listing::LongRange, places: Range<usize>| {
-        let (first, mut copies) = (places.start, vec![Bytes::new(); places.len()]);
+        let first = places.start;
+        let mut copies = vec![Bytes::new(); places.len()];
         let done = long.read(places, |place, pair| {
             copies[place - first] = Bytes::copy_from_slice(pair);
         });

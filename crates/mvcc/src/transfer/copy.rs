@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_copy_has_the_history_and_the_hash_of_its_source_also_after_a_restart() {
-        let (source_dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let source_dir = tempfile::tempdir().unwrap();
+        let copy_dir = tempfile::tempdir().unwrap();
         let (source, mut writer) = opened(&source_dir);
         write_history(&mut writer);
         writer.compact(20).expect("compacts");
@@ -228,7 +229,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_missed_compacted_revisions_gets_the_rest_at_once() {
-        let (source_dir, copy_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let source_dir = tempfile::tempdir().unwrap();
+        let copy_dir = tempfile::tempdir().unwrap();
         let (source, mut writer) = opened(&source_dir);
         let (copy, mut copier) = opened(&copy_dir);
         write_history(&mut writer);

@@ -214,7 +214,8 @@ impl Edits {
         while let Some(edit) = state.closed.front()
             && edit.index <= index
         {
-            let (size, index) = (edit.size(), edit.index);
+            let size = edit.size();
+            let index = edit.index;
             state.bytes -= size;
             // An upload that began from an earlier state must not miss this edit without noticing.
             state.complete_after = state.complete_after.max(index);

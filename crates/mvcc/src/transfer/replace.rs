@@ -39,7 +39,8 @@ impl Replacement {
     /// machine.
     pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
         self.directory.begin_replacement()?;
-        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        let options = &self.options;
+        let dir = self.directory.replacement_dir();
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
         snapshot_file::load(snapshot, &mut generation, None)?;
         generation.engine.close()?;
@@ -51,7 +52,8 @@ impl Replacement {
     /// Errors: [`Corrupt`](crate::Error::Corrupt) if the disk has not kept them; other faults of this
     /// machine.
     pub fn check(&self, position: &Position) -> Result<()> {
-        let (options, dir) = (&self.options, self.directory.replacement_dir());
+        let options = &self.options;
+        let dir = self.directory.replacement_dir();
         reload_engine(&dir, &mut || true)?;
         let (generation, _) = Generation::open(&dir, open_engine(&dir, options)?, options)?;
         generation.segments.check_strictly()?;

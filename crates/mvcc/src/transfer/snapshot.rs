@@ -100,7 +100,8 @@ impl SnapshotReader {
     }
 
     fn head(&mut self) -> Bytes {
-        let (position, revision) = (self.content.position(), self.content.last());
+        let position = self.content.position();
+        let revision = self.content.last();
         let mut body = BytesMut::new();
         body.put_u64(position.index);
         body.put_i64(revision.main);
@@ -113,7 +114,8 @@ impl SnapshotReader {
     }
 
     fn table_frames(&mut self) -> Bytes {
-        let (mut out, mut body) = (BytesMut::new(), BytesMut::new());
+        let mut out = BytesMut::new();
+        let mut body = BytesMut::new();
         for (table, key, value) in self.content.take_tables() {
             body.put_u8(table as u8);
             put_bytes(&mut body, &key);

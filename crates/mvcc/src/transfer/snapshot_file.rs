@@ -80,7 +80,8 @@ pub(crate) fn load(
 ) -> Result<Entries> {
     let mut source = Source::open(stream)?;
     let (own_position, revision) = source.head()?;
-    let (mut tables, mut last_logged) = (Entries::new(), Instant::now());
+    let mut tables = Entries::new();
+    let mut last_logged = Instant::now();
     loop {
         let (kind, body) = source.frame()?;
         let Digest { count, bytes, .. } = generation.segments.digest();
@@ -118,7 +119,8 @@ impl<'a> Source<'a> {
         let version = start[MAGIC.len()];
         if version != VERSION {
             let place = PLACE.to_owned();
-            let (found, supported) = (version.into(), VERSION.into());
+            let found = version.into();
+            let supported = VERSION.into();
             return Err(Error::NewerFormat {
                 place,
                 found,
@@ -141,7 +143,9 @@ impl<'a> Source<'a> {
         let mut head = [0; 9];
         self.read(&mut head)?;
         let mut fields = &head[..];
-        let (length, crc, kind) = (fields.get_u32() as usize, fields.get_u32(), fields.get_u8());
+        let length = fields.get_u32() as usize;
+        let crc = fields.get_u32();
+        let kind = fields.get_u8();
         if length == 0 || length > FRAME_BYTES_MAX {
             return Err(self.corrupt(format!("frame {} of {length} bytes", self.frames)));
         }

@@ -155,7 +155,8 @@ fn move_to_hub(
 fn read_slice(parts: &StoreParts, from: i64, to: i64) -> Result<Slice> {
     let last = Revision::new(to, i64::MAX);
     let mut records: Vec<(RevKey, Bytes)> = Vec::new();
-    let (mut bytes, bytes_max) = (0, SLICE_BYTES.min(parts.hub.room.for_each()));
+    let mut bytes = 0;
+    let bytes_max = SLICE_BYTES.min(parts.hub.room.for_each());
     let mut next = Revision::new(from, 0);
     loop {
         let limit = SLICE_RECORDS.saturating_sub(records.len()).max(1);

@@ -216,7 +216,8 @@ pub(crate) fn encode_with_prev(
         ..RangeOptions::default()
     };
     let key = event.key();
-    let (range, view) = (KeyRange::new(&key, &[]), View::At(event.mod_revision() - 1));
+    let range = KeyRange::new(&key, &[]);
+    let view = View::At(event.mod_revision() - 1);
     let previous = match read::range(&parts.index, view, range, &options, &parts.records) {
         Ok(mut result) => result.kvs.pop(),
         Err(error) if error.is_answer() => None,

@@ -306,7 +306,8 @@ fn a_watcher_that_starts_in_compacted_history_is_ended() {
 fn a_client_that_does_not_read_falls_behind_and_loses_nothing() {
     const PUTS: i64 = 5000;
     let (_dir, store, mut writer) = store();
-    let (mut slow, mut quick) = (store.watch_stream(), store.watch_stream());
+    let mut slow = store.watch_stream();
+    let mut quick = store.watch_stream();
     slow.watch(one("k", 0)).expect("watches");
     quick.watch(one("k", 0)).expect("watches");
     for revision in 2..2 + PUTS {

@@ -101,10 +101,8 @@ fn engines_agree_with_a_plain_map() {
                 engine.get(&random_key).expect("get"),
                 model.get(&random_key).cloned()
             );
-            let (from, to) = (
-                key(rng.random_range(0..2100)),
-                key(rng.random_range(0..2100)),
-            );
+            let from = key(rng.random_range(0..2100));
+            let to = key(rng.random_range(0..2100));
             let limit = rng.random_range(1..300);
             let pairs = engine.scan(&from, &to, Page::pairs(limit)).expect("scan");
             let expected: Vec<_> = model
@@ -243,7 +241,8 @@ fn readers_continue_while_one_thread_writes() {
         let done = AtomicBool::new(false);
         thread::scope(|scope| {
             for reader in 0..4 {
-                let (engine, done) = (&engine, &done);
+                let engine = &engine;
+                let done = &done;
                 scope.spawn(move || {
                     let mut last = 0;
                     while !done.load(Ordering::Relaxed) {
@@ -341,7 +340,9 @@ fn a_full_disk_is_an_error_and_tears_no_batch() {
         storage
             .left
             .store(rng.random_range(0..400), Ordering::SeqCst);
-        let (mut flushed, mut written, mut failed) = (None, None, None);
+        let mut flushed = None;
+        let mut written = None;
+        let mut failed = None;
         for round in 0..60_u32 {
             let mut batch = Batch::default();
             (0..50).for_each(|name| batch.put(key(name), format!("{round:08}")));

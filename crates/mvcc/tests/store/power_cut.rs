@@ -217,7 +217,8 @@ impl redb::StorageBackend for Cached {
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut pages = self.0.lock().expect("no panic");
-        let (start, end) = (offset as usize, offset as usize + data.len());
+        let start = offset as usize;
+        let end = offset as usize + data.len();
         if pages.cache.len() < end {
             pages.cache.resize(end, 0);
         }
@@ -277,7 +278,8 @@ fn data_lost_by_a_failed_sync_is_written_again() {
         pages.lock().expect("no panic").rng = Some(StdRng::seed_from_u64(rng.random()));
         let engine = Redb::open_storage(storage.clone(), CACHE).expect("open");
         pages.lock().expect("no panic").good_syncs = Some(rng.random_range(0..12));
-        let (mut number, mut flushed) = (0, 0);
+        let mut number = 0;
+        let mut flushed = 0;
         loop {
             number += 1;
             // Writing sometimes syncs, too.
@@ -331,7 +333,8 @@ fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
     let engine = Redb::open_storage(recorder.clone(), CACHE).expect("open");
     let created = recorder.count();
     // (number of events, batch) for each started batch and each finished flush.
-    let (mut begun, mut flushed) = (Vec::new(), vec![(created, 0)]);
+    let mut begun = Vec::new();
+    let mut flushed = vec![(created, 0)];
     let mut unused = BTreeMap::new();
     for number in 1..=BATCHES {
         begun.push((recorder.count(), number));
@@ -374,7 +377,8 @@ fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
             .scan(b"", b"\xff", Page::pairs(usize::MAX))
             .expect("scan");
         let position = position_of(&engine);
-        let (least, most) = (at_cut(&flushed, cut), at_cut(&begun, cut));
+        let least = at_cut(&flushed, cut);
+        let most = at_cut(&begun, cut);
         let least = least.expect("the creation is there");
         assert!(
             (least..=most.unwrap_or(0)).contains(&position),

@@ -85,7 +85,8 @@ fn a_reader_sees_whole_revisions_or_that_they_are_compacted() -> Result<(), Box<
         thread::scope(|scope| {
             let readers: Vec<_> = [0, 1, 3]
                 .map(|back| {
-                    let (store, done) = (&store, &done);
+                    let store = &store;
+                    let done = &done;
                     scope.spawn(move || -> Result<(), Box<dyn StdError + Send + Sync>> {
                         while !done.load(Ordering::Acquire) {
                             let revision = store.current_revision() - back;

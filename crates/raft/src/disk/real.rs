@@ -202,7 +202,8 @@ mod tests {
     #[test]
     fn an_unsynced_disk_never_syncs() {
         // Linux cannot sync a device without storage, nor a directory that is missing.
-        let (device, missing) = (Path::new("/dev/null"), Path::new("/missing"));
+        let device = Path::new("/dev/null");
+        let missing = Path::new("/missing");
         let sync = |disk: RealDisk| {
             let file = disk.open(device).expect("opens");
             (file.sync_data().is_ok(), disk.sync_dir(missing).is_ok())

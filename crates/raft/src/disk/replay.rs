@@ -258,7 +258,8 @@ pub(super) fn apply_content(content: &mut Vec<u8>, event: &Event, kept: &mut dyn
     match event {
         Event::Resize { bytes, .. } if kept() => content.resize(*bytes as usize, 0),
         Event::Write { offset, bytes, .. } => {
-            let (mut at, end) = (*offset, *offset + bytes.len() as u64);
+            let mut at = *offset;
+            let end = *offset + bytes.len() as u64;
             while at < end {
                 let stop = end.min((at / BLOCK_BYTES + 1) * BLOCK_BYTES);
                 if kept() {

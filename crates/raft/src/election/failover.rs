@@ -127,7 +127,8 @@ fn followed(context: &NodeContext) -> Option<(Vote, Arc<StoredMembership>)> {
     context.contact.age()?;
     let receiver = context.raft().server_metrics();
     let metrics = receiver.borrow_watched();
-    let (vote, membership) = (metrics.vote, &metrics.membership_config);
+    let vote = metrics.vote;
+    let membership = &metrics.membership_config;
     let follows = vote.committed && vote.leader_id.voted_for != me;
     (follows && membership.voter_ids().any(|id| id == me)).then(|| (vote, Arc::clone(membership)))
 }
@@ -168,7 +169,8 @@ async fn is_gone(context: &NodeContext, leader: &Vote) -> bool {
 
 /// Campaigns if a majority has lost `leader`.
 async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMembership>) {
-    let (me, old) = (context.options.member_id, leader.leader_id.voted_for);
+    let me = context.options.member_id;
+    let old = leader.leader_id.voted_for;
     let others = Vec::from_iter(membership.voter_ids().filter(|id| *id != old && *id != me));
     let step = STAGGER + context.peers.round_trip();
     let mut wait = step * others.iter().filter(|id| **id < me).count() as u32;
@@ -219,7 +221,8 @@ async fn ask_voters(
     membership: &Arc<StoredMembership>,
     others: &[u64],
 ) -> bool {
-    let (me, old) = (context.options.member_id, leader.leader_id.voted_for);
+    let me = context.options.member_id;
+    let old = leader.leader_id.voted_for;
     let vote = Vote::new(leader.leader_id.term + 1, me);
     let request = VoteRequest::new(vote, context.log.last().map(id_in));
     let request = pb::VoteRequest {

@@ -31,7 +31,8 @@ pub(crate) async fn transfer_leadership(context: &NodeContext, to: Option<u64>) 
     if leader != Some(me) {
         return Err(Error::NotLeader { leader });
     }
-    let (mut tried, mut down) = (BTreeSet::new(), BTreeSet::new());
+    let mut tried = BTreeSet::new();
+    let mut down = BTreeSet::new();
     let mut take_over = TAKE_OVER + 3 * context.peers.round_trip();
     loop {
         let target = match to {

@@ -21,12 +21,14 @@ const PURGE_FRACTION: u64 = 10;
 
 /// Takes a snapshot when enough entries were applied, and purges entries that no member needs.
 pub(crate) async fn check(context: &NodeContext) {
-    let (options, receiver) = (&context.options, context.raft().data_metrics());
+    let options = &context.options;
+    let receiver = context.raft().data_metrics();
     let metrics: RaftDataMetrics<TypeConfig> = receiver.borrow_watched().clone();
     let Some(applied) = metrics.last_applied.map(|id| id.index) else {
         return;
     };
-    let (segments, transfers) = (context.log.segment_count(), context.peers.transfers());
+    let segments = context.log.segment_count();
+    let transfers = context.peers.transfers();
     let caught_up = applied.saturating_sub(options.catchup_entries);
     transfers.note_laggards(progress_below(&metrics, caught_up));
     // The entries between two snapshots, and the last entry that may go.

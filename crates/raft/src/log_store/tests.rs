@@ -368,7 +368,8 @@ async fn the_term_does_not_go_back() {
 #[tokio::test]
 async fn the_commit_index_does_not_go_back() {
     let mut store = log_of_term_3(&SimDisk::new()).await;
-    let (newer, older) = (log_id(3, 2), log_id(4, 1));
+    let newer = log_id(3, 2);
+    let older = log_id(4, 1);
     store.save_committed(Some(newer)).await.expect("saved");
     let error = store
         .save_committed(Some(older))

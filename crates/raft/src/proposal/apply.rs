@@ -45,7 +45,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     fn advance(&self, applied: &LogId) {
-        let (previous, index) = (self.index.load(Ordering::Relaxed), applied.index);
+        let previous = self.index.load(Ordering::Relaxed);
+        let index = applied.index;
         assert!(
             index >= previous,
             "the applied index goes back from {previous} to {index}"

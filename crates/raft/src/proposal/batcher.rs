@@ -156,10 +156,8 @@ impl Batcher {
     /// Frames the drained proposals into one batch. Drops those whose deadline has passed.
     fn frame(&mut self, slot: OwnedSemaphorePermit) -> Option<Batch> {
         let now = Instant::now();
-        let (commands_max, bytes_max) = (
-            self.context.options.batch_commands_max,
-            self.context.options.batch_bytes_max,
-        );
+        let commands_max = self.context.options.batch_commands_max;
+        let bytes_max = self.context.options.batch_bytes_max;
         let framed_len = |proposal: &Proposal| FRAME_HEADER_BYTES + proposal.command.len();
         let expected: usize = self.drained.iter().map(framed_len).sum();
         let mut builder = CommandsBuilder::with_capacity(expected.min(bytes_max));
@@ -193,7 +191,8 @@ impl Batcher {
     /// Proposes the batch here or through the leader. Waits while there is no leader. If the task
     /// is cancelled during that time, the batch is reported as failed.
     async fn dispatch(&mut self, mut batch: Batch) {
-        let (pause, deadline) = (batch.pause.take(), batch.deadline);
+        let pause = batch.pause.take();
+        let deadline = batch.deadline;
         let in_flight = InFlight::new(self.context.clone(), batch, self.refuse.clone());
         if let Some(Pause { leader, end }) = pause {
             let changed = self.status.wait_for(|now| Leader::of(now) != Some(leader));

@@ -114,7 +114,8 @@ impl InFlight {
         if !self.context.log.has_room() {
             return self.end(leader, Outcome::Refused(REFUSED_PAUSE));
         }
-        let (context, commands) = (Arc::clone(&self.context), self.commands());
+        let context = Arc::clone(&self.context);
+        let commands = self.commands();
         let ticket = context.verdicts.track(&commands, leader.term);
         let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
         let write = context.raft().write(commands).with_leader(leader.term);
@@ -149,7 +150,8 @@ impl InFlight {
 
     /// Sends the batch to the `leader`, and waits for its reply or for the verdict.
     pub(crate) async fn forward(self, leader: Leader) {
-        let (context, commands) = (Arc::clone(&self.context), self.commands());
+        let context = Arc::clone(&self.context);
+        let commands = self.commands();
         let Some(peer) = context.peer(leader.id) else {
             return self.end(leader, Outcome::Refused(UNREACHABLE_PAUSE));
         };

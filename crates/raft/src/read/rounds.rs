@@ -81,7 +81,8 @@ impl<T: Copy + Send + 'static> Rounds<T> {
         let is_served = std::mem::replace(&mut schedule.running, true);
         drop(schedule);
         if !is_served {
-            let (schedule, whom) = (self.schedule.clone(), whom.clone());
+            let schedule = self.schedule.clone();
+            let whom = whom.clone();
             runtime.spawn(async move { run(&schedule, &whom, ask).await });
         }
         Part::Shared(receiver)

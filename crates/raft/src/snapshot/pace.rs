@@ -22,8 +22,10 @@ pub(crate) struct Pace {
 /// Logs the outcome of the transfer.
 impl Drop for Pace {
     fn drop(&mut self) {
-        let (what, took) = (self.what, self.started.elapsed());
-        let (peer, bytes) = (format!("{:x}", self.peer), self.bytes);
+        let what = self.what;
+        let took = self.started.elapsed();
+        let peer = format!("{:x}", self.peer);
+        let bytes = self.bytes;
         let bytes_per_second = self.rate(Instant::now());
         if self.is_complete {
             tracing::info!(peer, bytes, ?took, bytes_per_second, "{what}: done")

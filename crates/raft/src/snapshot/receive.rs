@@ -130,7 +130,8 @@ impl Receiver {
                     .begin(header.transfer_id, header.size_hint, &meta)
                     .await?;
                 if download.id != 0 {
-                    let (context, term) = (Arc::downgrade(context), vote.leader_id.term);
+                    let context = Arc::downgrade(context);
+                    let term = vote.leader_id.term;
                     tokio::spawn(keep(download.clone(), context, term));
                 }
                 download

@@ -119,7 +119,8 @@ impl Upload<'_> {
     async fn stream(&mut self) -> Result<pb::SnapshotReply, Status> {
         let (parts, outgoing) = mpsc::channel(1);
         // The connection may keep a broken stream, which must not keep the log.
-        let (begun, transfers) = (Arc::downgrade(&self.transfer), self.peer.transfers.clone());
+        let begun = Arc::downgrade(&self.transfer);
+        let transfers = self.peer.transfers.clone();
         let outgoing = ReceiverStream::new(outgoing).map(move |part| {
             if let Some(begun) = begun.upgrade() {
                 begun.get_or_init(|| transfers.begin());

@@ -189,7 +189,8 @@ where
         link.next_sequence += 1;
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-        let (term, has_entries) = (request.vote.leader_id.term, !request.entries.is_empty());
+        let term = request.vote.leader_id.term;
+        let has_entries = !request.entries.is_empty();
         let message = pb::AppendRequest {
             notice,
             heartbeat: self.purpose == Purpose::Control,

@@ -56,7 +56,8 @@ impl PeerChannel {
     /// Creates a channel without a connection. Its task runs on the current runtime.
     pub(crate) fn new(purpose: Purpose, target: &Target, limits: Limits) -> PeerChannel {
         let current = Arc::new(Mutex::new(CancellationToken::new()));
-        let (target, tokens) = (target.clone(), current.clone());
+        let target = target.clone();
+        let tokens = current.clone();
         let hints = Hints::new(&target.addresses, matches!(purpose, Purpose::Control));
         let dial_hints = hints.clone();
         let connector = tower::service_fn(move |_: Uri| {

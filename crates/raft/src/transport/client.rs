@@ -280,7 +280,8 @@ impl Peer {
             addresses: addresses.clone(),
         };
         let channel = |purpose| PeerChannel::new(purpose, &target, peers.limits);
-        let (control, forward) = (channel(Purpose::Control), channel(Purpose::Forward));
+        let control = channel(Purpose::Control);
+        let forward = channel(Purpose::Forward);
         let metadata = peers.identity.metadata(id);
         Peer {
             id,

@@ -80,7 +80,9 @@ impl Identity {
             text.and_then(|text| u64::from_str_radix(text, 16).ok())
                 .ok_or(Refusal::Anonymous)
         };
-        let (theirs, from, to) = (read(CLUSTER)?, read(SENDER_HEADER)?, read(TO)?);
+        let theirs = read(CLUSTER)?;
+        let from = read(SENDER_HEADER)?;
+        let to = read(TO)?;
         if theirs != self.cluster_id {
             return Err(Refusal::OtherCluster {
                 from,
@@ -201,7 +203,8 @@ mod tests {
             member_id: 1,
             origin: None,
         };
-        let (current, released) = (identity.metadata(2), MetadataMap::new());
+        let current = identity.metadata(2);
+        let released = MetadataMap::new();
         assert_eq!(check_level(&released, 1, 0), Ok(()));
         assert!(check_level(&released, 1, 1).is_err());
         assert_eq!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL), Ok(()));

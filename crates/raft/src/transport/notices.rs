@@ -107,7 +107,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_notice_waits_only_in_a_row_that_the_follower_does_not_wait_for() {
-        let (mut notices, hurry) = (Notices::new(), NoticeWanted::default());
+        let mut notices = Notices::new();
+        let hurry = NoticeWanted::default();
         assert!(delay(&mut notices, &hurry).await.is_zero());
         notices.replace_by_entries();
         hurry.set();

@@ -132,7 +132,8 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::VoteReply>, Status> {
         let from = sender(&request)?;
         let request = request.into_inner();
-        let (pre_vote, leader_is_gone) = (request.pre_vote, request.leader_is_gone);
+        let pre_vote = request.pre_vote;
+        let leader_is_gone = request.leader_is_gone;
         let request = codec::vote_request_in(request).map_err(malformed)?;
         // A candidate stores its own vote before it asks others.
         if let Some(evidence) = self.context.peers.evidence(from).filter(|_| !pre_vote) {
@@ -249,7 +250,8 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<pb::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        let (context, from) = (self.context.clone(), sender(&request)?);
+        let context = self.context.clone();
+        let from = sender(&request)?;
         let replies = request
             .into_inner()
             .map_ok(move |request| forwarded::answer(context.clone(), from, request))
@@ -366,7 +368,8 @@ fn answer(context: &NodeContext, request: &pb::AppendRequest) -> Result<InFlight
 /// Hands one request to openraft when it is first polled. The caller polls the requests in the
 /// order in which they came.
 fn append(context: Arc<NodeContext>, request: pb::AppendRequest) -> Result<InFlight, Status> {
-    let (sequence, wants_reply) = (request.sequence, !request.notice);
+    let sequence = request.sequence;
+    let wants_reply = !request.notice;
     let is_heartbeat = request.heartbeat;
     let request = codec::append_in(request).map_err(malformed)?;
     let ids = request.entries.iter().map(|entry| entry.log_id);

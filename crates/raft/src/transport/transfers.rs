@@ -84,7 +84,8 @@ mod tests {
     fn the_log_is_kept_while_a_snapshot_is_sent_and_for_a_while_after() {
         let transfers = Arc::new(Transfers::default());
         assert!(!transfers.need_log());
-        let (first, second) = (transfers.begin(), transfers.begin());
+        let first = transfers.begin();
+        let second = transfers.begin();
         drop(first);
         assert!(transfers.need_log(), "one transfer is still in progress");
         transfers.installed();

@@ -147,7 +147,8 @@ pub struct Finding {
 
 impl Finding {
     pub(crate) fn new(file: &Path, offset: u64, what: impl Into<String>) -> Finding {
-        let (file, what) = (file.to_owned(), what.into());
+        let file = file.to_owned();
+        let what = what.into();
         Finding {
             file,
             offset,

@@ -40,7 +40,9 @@ impl Frame {
     pub(crate) fn encode_again(&self, log: &Log, out: &mut Vec<u8>) {
         // The frame itself may have removed entries, its own and those before it. The log may also
         // still have the frame. So the entries that the frame left are appended to those that it kept.
-        let (mut last_kept, mut entries, mut vote) = (self.before, Vec::new(), None);
+        let mut last_kept = self.before;
+        let mut entries = Vec::new();
+        let mut vote = None;
         let mut rest = self.payload.clone();
         while let Some(record) = Record::decode(&mut rest) {
             match record {
@@ -208,7 +210,8 @@ impl<'a> FrameReader<'a> {
 
     /// Searches the file from `from` on for a frame header whose sequence is above `bad`.
     fn search(&mut self, from: u64, bad: u64, seed: u32) -> Result<Next> {
-        let (mut at, mut marks) = (from, Vec::new());
+        let mut at = from;
+        let mut marks = Vec::new();
         while at + FRAME_HEADER_BYTES as u64 <= self.size {
             let length = WINDOW_BYTES.min(self.size - at);
             let Some(bytes) = self.get(at, length)? else {

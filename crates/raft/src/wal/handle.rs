@@ -84,7 +84,8 @@ impl Wal {
     /// Errors: [`Error::Corrupt`] if it is the only copy and has lost entries, [`Error::Locked`], the
     /// `Wrong…` variants, and errors of the disk.
     pub fn open(options: Options) -> Result<Wal> {
-        let (disk, dir) = (options.disk.clone(), options.dir.clone());
+        let disk = options.disk.clone();
+        let dir = options.dir.clone();
         disk.create_dir_all(&dir)
             .map_err(|error| Error::io("create the directory", &dir, error))?;
         let path = dir.join("LOCK");
@@ -103,7 +104,8 @@ impl Wal {
         )?;
         let (ops, inbox) = mpsc::channel();
         let writer = Arc::new(Mutex::new(Some(writer)));
-        let (served, failing) = (writer.clone(), context.clone());
+        let served = writer.clone();
+        let failing = context.clone();
         let thread = std::thread::Builder::new()
             .name("wal".into())
             .spawn(move || {
@@ -112,7 +114,8 @@ impl Wal {
                 }
             })
             .map_err(|error| Error::io("start a thread for", &dir, error))?;
-        let (ops, thread) = (Mutex::new(Some(ops)), Mutex::new(Some(thread)));
+        let ops = Mutex::new(Some(ops));
+        let thread = Mutex::new(Some(thread));
         Ok(Wal {
             writer: Arc::new(WriterHandle {
                 context,

@@ -221,7 +221,8 @@ impl Log {
     /// `bytes_max` bytes of data. Returns at least one entry if there is any.
     pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {
         let present = self.range();
-        let (start, end) = (range.start.max(present.start), range.end.min(present.end));
+        let start = range.start.max(present.start);
+        let end = range.end.min(present.end);
         let mut places = Vec::new();
         let mut bytes = 0;
         for index in start..end {

@@ -70,7 +70,8 @@ pub(crate) fn rebuild(
     vote: Option<Vote>,
     sequence: u64,
 ) -> Result<()> {
-    let (disk, dir) = (options.disk.as_ref(), &options.dir);
+    let disk = options.disk.as_ref();
+    let dir = &options.dir;
     let header = SegmentHeader {
         identity: options.identity(),
         // The missing number keeps the old segments apart from the new one.
@@ -79,7 +80,8 @@ pub(crate) fn rebuild(
         sequence: sequence + SEQUENCE_GAP,
     };
     let spare = reserve(options, &dir.join(spare_name(0)), 0)?;
-    let (run, mut indexes) = (salvage.run, salvage.indexes.clone());
+    let run = salvage.run;
+    let mut indexes = salvage.indexes.clone();
     let committed = run
         .committed
         .filter(|id| indexes.contains(&id.index) && run.id_at(id.index) == Some(*id));
@@ -94,7 +96,8 @@ pub(crate) fn rebuild(
         .iter()
         .flatten()
         .for_each(|record| record.encode(&mut frame));
-    let (mut offset, mut sequence) = (SEGMENT_HEADER_BYTES, header.sequence);
+    let mut offset = SEGMENT_HEADER_BYTES;
+    let mut sequence = header.sequence;
     loop {
         for entry in load(run.find(indexes.clone(), options.batch_bytes_max))? {
             encode_entry(&entry, &mut frame);

@@ -132,7 +132,8 @@ impl Record {
             }
             Record::Repeat(sequence) => {
                 out.push(COMMITTED);
-                let (term, index) = (REPEAT_TERM, !sequence);
+                let term = REPEAT_TERM;
+                let index = !sequence;
                 encode_id(LogId { term, index }, out);
             }
         }

@@ -240,7 +240,8 @@ fn widest(one: Doubt, other: Doubt) -> Doubt {
 }
 
 fn remove_spares(options: &Options) -> Result<()> {
-    let (disk, dir) = (&options.disk, &options.dir);
+    let disk = &options.disk;
+    let dir = &options.dir;
     let names = disk
         .list(dir)
         .map_err(|error| Error::io("list the directory", dir, error))?;
@@ -283,7 +284,8 @@ fn make_durable(options: &Options, scan: &mut Scan) -> Result<()> {
 /// Returns a frame with the same effect as `newest`, and its offset after it. If there is no room, or
 /// `newest` is itself a repeat, it returns `newest` and its own offset.
 fn repeat(scan: &mut Scan, segment: &Segment, newest: &Frame) -> Result<(Vec<u8>, u64)> {
-    let (offset, sequence) = (scan.offset, scan.sequence);
+    let offset = scan.offset;
+    let sequence = scan.sequence;
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
     newest.encode_again(&scan.log, &mut bytes);
     let size = segment.file.size();

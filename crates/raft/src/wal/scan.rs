@@ -278,7 +278,8 @@ impl Scan {
         if self.has_lost_end {
             return;
         }
-        let (path, sequence) = (&last.path, self.sequence);
+        let path = &last.path;
+        let sequence = self.sequence;
         if let Some(mark) = mark.filter(|mark| mark.sequence > sequence) {
             let what = format!(
                 "frame {sequence} is damaged or missing: the log had been synced up to frame {}",

@@ -68,7 +68,9 @@ fn check_segment(
         named => named?,
     };
     let mut window = FrameReader::new(path, named.file.as_ref())?;
-    let (mut offset, mut sequence, mut reported) = (SEGMENT_HEADER_BYTES, segment.sequence, 0);
+    let mut offset = SEGMENT_HEADER_BYTES;
+    let mut sequence = segment.sequence;
+    let mut reported = 0;
     while sequence < end {
         let Next::Frame(frame) = window.next(offset, sequence, segment.seed)? else {
             return Err(Error::corrupt(

@@ -228,7 +228,8 @@ impl Worker {
         let bytes = self.pool.segment_bytes;
         let zeros = vec![0; ZERO_BYTES.min(bytes) as usize];
         for at in (0..bytes).step_by(ZERO_BYTES as usize) {
-            let (started, end) = (Instant::now(), bytes.min(at + ZERO_BYTES));
+            let started = Instant::now();
+            let end = bytes.min(at + ZERO_BYTES);
             let written = spare.file.write_at(&zeros[..(end - at) as usize], at);
             written.map_err(|error| Error::io("zero a segment", &spare.path, error))?;
             let synced = spare.file.sync_data();

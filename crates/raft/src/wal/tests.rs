@@ -204,7 +204,9 @@ impl Runner {
             let won = if vote.committed { " won" } else { "" };
             format!("term {} for {}{won}", vote.term, vote.node)
         });
-        let (committed, purged, last) = (show(wal.committed()), show(purged), show(last));
+        let committed = show(wal.committed());
+        let purged = show(purged);
+        let last = show(last);
         Ok(format!(
             "vote={vote} committed={committed} purged={purged} last={last}"
         ))

@@ -131,7 +131,8 @@ impl Stored {
             term: vote.term,
             index: vote.node,
         });
-        let (bound, synced) = (doubt.map(|it| it.bound), doubt.and_then(|it| it.synced));
+        let bound = doubt.map(|it| it.bound);
+        let synced = doubt.and_then(|it| it.synced);
         for id in [mark.last, term_and_node, bound, synced] {
             encode_optional_id(id, &mut out);
         }
@@ -156,7 +157,8 @@ impl Stored {
         }
         let [last, term_and_node, bound, synced] = [(); 4].map(|()| decode_optional_id(&mut rest));
         let [committed, is_closed, has_copy] = [(); 3].map(|()| decode_flag(&mut rest));
-        let (committed, synced) = (committed?, synced?);
+        let committed = committed?;
+        let synced = synced?;
         let record = VoteRecord {
             vote: term_and_node?.map(|id| Vote {
                 term: id.term,
@@ -327,7 +329,8 @@ impl VoteFiles {
             bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
         let (path, file) = self.open_file(self.files.len() - 1);
-        let (path, file) = (path.to_owned(), file.clone());
+        let path = path.to_owned();
+        let file = file.clone();
         Ok(move || {
             file.sync_data()
                 .map_err(|error| Error::io("sync the vote", &path, error))

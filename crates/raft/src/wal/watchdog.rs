@@ -96,7 +96,8 @@ mod tests {
             after: ms(1_000),
             recovery: ms(5_000),
         };
-        let (mut detector, start) = (StallDetector::new(limits), Instant::now());
+        let mut detector = StallDetector::new(limits);
+        let start = Instant::now();
         let mut check = |at, age| detector.check(ms(age), start + ms(at));
         assert_eq!(check(0, 0), None);
         assert_eq!(check(100, 1_000), None);

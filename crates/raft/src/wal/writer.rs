@@ -393,7 +393,8 @@ impl Writer {
         };
         self.frame
             .extend_from_slice(&end_mark.encode(self.active.seed));
-        let (file, path) = (&self.active.file, &self.active.path);
+        let file = &self.active.file;
+        let path = &self.active.path;
         let events = &self.context.options.events;
         let start = Instant::now();
         let written = file.write_at(&self.frame, self.offset);

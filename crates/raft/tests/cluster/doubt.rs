@@ -52,7 +52,8 @@ fn delete_log_and_vote(member: &TestMember) {
 /// leader, the follower and the third, and a function that takes the command out of a state machine.
 fn acknowledge(cluster: &mut Cluster) -> ([usize; 3], impl Fn(&TestMember) + use<>) {
     let leader = cluster.leader();
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     cluster.members[leader].write(1);
     cluster.converge(1);
     let before = cluster.members[follower].state.content.lock().clone();
@@ -285,7 +286,8 @@ fn a_leader_stops_instead_of_sending_a_damaged_entry() {
 fn a_follower_that_is_sent_another_term_for_an_applied_index_stops() {
     let mut cluster = Cluster::start(3, Setup::default());
     let leader = cluster.leader();
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
     cluster.members[leader].write(1);
     cluster.converge(1);
     crash(&mut cluster.members[third]);

@@ -55,7 +55,8 @@ fn a_killed_leader_is_replaced_at_once_and_each_proposal_is_applied_once() {
 #[test]
 fn proposals_that_a_deposed_leader_has_appended_go_to_its_successor() {
     let cluster = start_without_timeouts(3);
-    let (old, follower) = (&cluster.members[0], &cluster.members[1]);
+    let old = &cluster.members[0];
+    let follower = &cluster.members[1];
     let last = old.status().last_index;
     // The leader gets forwarded proposals, but cannot replicate. The followers' probes reach it, so they
     // wait.

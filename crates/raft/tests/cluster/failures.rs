@@ -83,7 +83,8 @@ fn depose_after_forwarding(writes: u64) {
     let old = cluster.leader();
     let others: Vec<usize> = (0..3).filter(|place| *place != old).collect();
     let ids = others.iter().map(|place| cluster.members[*place].id);
-    let (leader, asking) = (&cluster.members[old], &cluster.members[others[0]]);
+    let leader = &cluster.members[old];
+    let asking = &cluster.members[others[0]];
     // Opens the connection of forwarded proposals.
     (100..100 + writes).for_each(|id| asking.write(id));
     cluster.net.mute(leader.id, &ids.collect::<Vec<_>>());
@@ -124,7 +125,8 @@ fn a_restarted_member_is_reached_at_once() {
 #[test]
 fn a_member_with_an_older_disk_is_reported_and_the_others_continue() {
     let mut cluster = Cluster::start(3, Setup::default());
-    let (leader, away) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let away = cluster.follower();
     let third = (0..3)
         .find(|place| ![leader, away].contains(place))
         .expect("three members");

@@ -144,10 +144,12 @@ impl TestMember {
             .enable_all()
             .build()
             .expect("a runtime");
-        let (options, toy) = (self.options(), Toy(self.state.clone()));
+        let options = self.options();
+        let toy = Toy(self.state.clone());
         // The lock of a killed member's log is released when its last thread has ended.
         let node = eventually("the member starts", || {
-            let (options, toy) = (options.clone(), Toy(toy.0.clone()));
+            let options = options.clone();
+            let toy = Toy(toy.0.clone());
             match runtime.block_on(Node::start(options, toy, bootstrap.clone())) {
                 Ok(node) => Some(node),
                 Err(Error::Wal(kvd_raft::wal::Error::Locked { .. })) => None,

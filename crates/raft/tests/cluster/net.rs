@@ -82,7 +82,8 @@ struct TestDialer {
 
 impl Dialer for TestDialer {
     fn dial(&self, to: u64, _urls: Vec<String>) -> Dialing {
-        let (net, pair) = (self.net.clone(), (self.from, to));
+        let net = self.net.clone();
+        let pair = (self.from, to);
         Box::pin(async move {
             let address = net
                 .addresses

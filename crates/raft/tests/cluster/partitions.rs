@@ -69,7 +69,8 @@ fn survive(cluster: &Cluster, links: &Links) {
     let mut places: Vec<usize> = (0..size).collect();
     places.swap(0, old);
     let id = |place: usize| cluster.members[places[place]].id;
-    let (leader, term) = (&cluster.members[old], cluster.members[old].status().term);
+    let leader = &cluster.members[old];
+    let term = cluster.members[old].status().term;
     leader.write(cluster.new_id());
     let cut = pairs(size).into_iter().filter(|pair| !links.contains(pair));
     let started = Instant::now();

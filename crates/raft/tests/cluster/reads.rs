@@ -28,7 +28,8 @@ fn a_read_index_is_of_a_committed_entry() {
             Fault::Stall(Duration::from_millis(700)),
         );
     }
-    let (from, to) = (&cluster.members[old], &cluster.members[new]);
+    let from = &cluster.members[old];
+    let to = &cluster.members[new];
     let moved = from.wait(from.node().transfer_leadership(Some(to.id)));
     assert_eq!(moved.expect("it takes over"), to.id);
     eventually("the new leader knows that it leads", || {

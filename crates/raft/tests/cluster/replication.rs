@@ -87,7 +87,8 @@ fn proposals_of_all_members_are_applied_everywhere_in_the_same_order() {
 fn forwarded_proposals_are_applied_once_while_streams_end_and_begin() {
     let cluster = Cluster::start(3, Setup::default());
     let follower = &cluster.members[cluster.follower()];
-    let (started, mut last) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut last = 0;
     while started.elapsed() < Duration::from_millis(2_500) {
         last += 1;
         follower.write(last);

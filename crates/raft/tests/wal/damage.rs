@@ -142,7 +142,8 @@ fn a_flipped_bit_is_refused_or_cuts_the_last_frame_only() {
     let (path, frame) = last_frame(&before, &after);
     let cut = content(&Wal::open(options(&SimDisk::with_files(before))).expect("intact"));
     let whole = content(&Wal::open(options(&SimDisk::with_files(after.clone()))).expect("intact"));
-    let (mut refused, mut cuts) = (0, 0);
+    let mut refused = 0;
+    let mut cuts = 0;
     for (file, bytes) in &after {
         for bit in 0..bytes.len() * 8 {
             let mut files = after.clone();

@@ -68,7 +68,9 @@ struct Life {
 
 impl Life {
     fn done(&self) -> Box<dyn FnOnce(std::io::Result<()>) + Send> {
-        let (disk, acked, change) = (self.disk.clone(), self.acked.clone(), self.models.len());
+        let disk = self.disk.clone();
+        let acked = self.acked.clone();
+        let change = self.models.len();
         Box::new(move |outcome| {
             if outcome.is_ok() {
                 acked

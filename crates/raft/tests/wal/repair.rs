@@ -160,7 +160,8 @@ fn check(disk: &SimDisk, what: &str) -> Wal {
 
 #[test]
 fn after_any_damage_the_log_has_its_entries_or_doubts_it() {
-    let (mut harmless, mut doubts) = (0, 0);
+    let mut harmless = 0;
+    let mut doubts = 0;
     for (what, files) in damages(&killed()) {
         let disk = SimDisk::with_files(files);
         let wal = check(&disk, &what);

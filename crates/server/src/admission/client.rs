@@ -81,7 +81,9 @@ mod tests {
 
     #[test]
     fn a_client_is_a_user_or_a_certificate_or_an_address() {
-        let (here, also_here, there) = ("10.0.0.1:1", "10.0.0.1:2", "10.0.0.2:1");
+        let here = "10.0.0.1:1";
+        let also_here = "10.0.0.1:2";
+        let there = "10.0.0.2:1";
         for (one, other, is_same) in [
             (id(None, None, here), id(None, None, also_here), true),
             (id(None, None, here), id(None, None, there), false),

@@ -149,7 +149,8 @@ mod tests {
     #[tokio::test]
     async fn a_newcomer_passes_a_backlog_and_a_waiter_that_left_takes_nothing() {
         let turns = Turns::new(1);
-        let (noisy, quiet) = (ClientId::of(1, 1), ClientId::of(2, 1));
+        let noisy = ClientId::of(1, 1);
+        let quiet = ClientId::of(2, 1);
         let first = turns.try_take(noisy, 1).expect("there is room");
         let mut backlog: Vec<_> = (0..9).map(|_| turns.take(noisy, 1, 1).boxed()).collect();
         let mut newcomer = turns.take(quiet, 1, 1).boxed();
@@ -166,7 +167,8 @@ mod tests {
     #[tokio::test]
     async fn a_light_turn_passes_the_backlog_of_other_connections() {
         let turns = Turns::new(128);
-        let (noisy, quiet) = (ClientId::of(1, 1), ClientId::of(1, 2));
+        let noisy = ClientId::of(1, 1);
+        let quiet = ClientId::of(1, 2);
         let _full = turns.try_take(noisy, 128).expect("there is room");
         let mut waiter = turns.take(noisy, 1, 1).boxed();
         assert!(poll!(&mut waiter).is_pending());

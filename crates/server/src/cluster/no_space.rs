@@ -108,7 +108,8 @@ impl Monitor {
 
     /// Measuring the index visits every key, so it is left out while the whole process is small enough.
     async fn check_index(&mut self, member: &MemberContext) -> Result<()> {
-        let (bytes_max, process_bytes) = (member.config.index_bytes_max(), recent_private_bytes());
+        let bytes_max = member.config.index_bytes_max();
+        let process_bytes = recent_private_bytes();
         if has_margin(process_bytes, bytes_max) {
             self.index_bytes = process_bytes;
         } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
@@ -146,7 +147,8 @@ impl Monitor {
     /// A compaction keeps the keys that its own revision has deleted, and the next one needs a write. So
     /// until then they are excused as far as it takes to get the margin.
     async fn measure_index(&mut self, member: &MemberContext) -> Result<u64> {
-        let (store, started) = (&member.store, Instant::now());
+        let store = &member.store;
+        let started = Instant::now();
         let compacted = store.compacted_revision();
         let is_compacted = !store.is_compacting();
         let (existing, deleted) = off_thread(store, |store| Ok(store.index_bytes())).await?;
@@ -183,7 +185,8 @@ impl Monitor {
             shortage: None,
         };
         member.propose(Request::Alarm(alarm)).await?;
-        let (member_id, size) = (format!("{member_id:x}"), member.store.size());
+        let member_id = format!("{member_id:x}");
+        let size = member.store.size();
         tracing::info!(member_id, size, "there is room again: disarmed NOSPACE");
         Ok(())
     }

@@ -33,7 +33,8 @@ pub(crate) async fn note_removal(member: &Arc<MemberContext>) {
 
 /// Marks the data of a member whose disk is an older copy. Returns a description with the remedy.
 pub(crate) async fn outdated(member: &Arc<MemberContext>, lost: &str) -> String {
-    let (marking, lost) = (Arc::clone(member), lost.to_owned());
+    let marking = Arc::clone(member);
+    let lost = lost.to_owned();
     let marked = tokio::task::spawn_blocking(move || {
         let config = &marking.config;
         let what = identity::outdated(config, marking.member_id, &lost);

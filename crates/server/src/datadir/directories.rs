@@ -109,7 +109,8 @@ pub fn explain(path: &Path, error: io::Error) -> io::Error {
     let Some((existing, metadata)) = existing else {
         return error;
     };
-    let (user, group) = (rustix::process::geteuid(), rustix::process::getegid());
+    let user = rustix::process::geteuid();
+    let group = rustix::process::getegid();
     let owner = metadata.uid();
     let text = format!(
         "{error}: kvd runs as user {user}, and {} belongs to user {owner}; change the owner with chown, \

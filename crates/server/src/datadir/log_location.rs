@@ -138,7 +138,8 @@ fn check_moved(
     applied: Option<u64>,
 ) -> Result<()> {
     let end = |dir: &Path| {
-        let (cluster, member) = (identity.cluster_id, identity.member_id);
+        let cluster = identity.cluster_id;
+        let member = identity.member_id;
         let log = wal::inspect(dir, cluster, member, &mut |_, _, _| {}).ok()?;
         Some((
             log.vote.map_or(0, |vote| vote.term),

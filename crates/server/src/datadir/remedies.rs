@@ -98,7 +98,8 @@ pub(super) fn stray_snapshot(config: &Config) -> String {
 
 /// Returns the steps that convert the data of an etcd in this member's directories.
 pub(super) fn migration(config: &Config) -> String {
-    let (mut from, mut to) = (path_flag("from", &config.data_dir), "--data-dir=OTHER");
+    let mut from = path_flag("from", &config.data_dir);
+    let mut to = "--data-dir=OTHER";
     if let Some(wal_dir) = &config.wal_dir {
         from = format!("{from} {}", path_flag("from-wal-dir", wal_dir));
         to = "--data-dir=OTHER --wal-dir=OTHER-WAL";

@@ -159,7 +159,8 @@ impl Space {
     /// Returns a test if a log file may grow by a number of bytes. On a disk of the member it must leave
     /// one and a half reserves, so that writes go on when it has stopped.
     pub fn room_for_logs(&self) -> impl Fn(&File, u64) -> bool + Send + use<> {
-        let (disks, passing) = (self.disks.clone(), Arc::clone(&self.passing));
+        let disks = self.disks.clone();
+        let passing = Arc::clone(&self.passing);
         move |file, bytes| {
             let file_device = file.metadata().map(|metadata| metadata.dev()).ok();
             let shared = disks.iter().find(|disk| device(&disk.path) == file_device);
@@ -244,7 +245,9 @@ impl Space {
 
     /// Measures the disks, less `waiting` bytes. Returns one that is nearly full, if any.
     pub(crate) fn measure(&self, waiting: u64) -> Option<Room> {
-        let (mut low, mut tight, mut credit) = (None, false, u64::MAX);
+        let mut low = None;
+        let mut tight = false;
+        let mut credit = u64::MAX;
         for disk in &self.disks {
             let room = match disk.room() {
                 Ok(room) => room,

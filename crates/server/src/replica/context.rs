@@ -285,7 +285,8 @@ impl MemberContext {
         if committed > self.applied_index() + limits::APPLY_GAP_MAX {
             return Err(Overload::Apply.refuse().into());
         }
-        let (row, started) = (commands::row(&request), Instant::now());
+        let row = commands::row(&request);
+        let started = Instant::now();
         if row.level > 0 {
             Box::pin(self.require_level(row.name, row.level)).await?;
         }

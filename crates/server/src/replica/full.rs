@@ -159,7 +159,8 @@ impl MemberContext {
         let remedy = no_space_remedy();
         match full {
             Full::Store => {
-                let (quota, size) = (self.config.quota(), self.store.size());
+                let quota = self.config.quota();
+                let size = self.store.size();
                 tracing::warn!(quota, size, remedy, "the store is full: raising NOSPACE");
             }
             Full::Disk(room) => tracing::warn!(

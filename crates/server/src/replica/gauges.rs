@@ -26,7 +26,8 @@ impl MemberContext {
 
     /// Sets the gauges that the history has.
     fn collect_sizes(&self) {
-        let (metrics, store) = (&self.metrics, &self.store);
+        let metrics = &self.metrics;
+        let store = &self.store;
         metrics.mvcc_db_size.set(gauge(store.size()));
         metrics.mvcc_db_size_in_use.set(gauge(store.size_in_use()));
         metrics.debugging_mvcc_keys.set(gauge(store.keys_count()));

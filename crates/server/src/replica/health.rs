@@ -81,7 +81,8 @@ impl MemberContext {
     fn judge_figures(&self) -> Result<Vec<Condition>> {
         let lags = self.store.watch_lag().watchers;
         let lagging = lags.iter().find(|(revisions, _)| *revisions == WATCH_LAG);
-        let (now, expiries) = (unix_seconds(), self.metrics.certificate_expiries());
+        let now = unix_seconds();
+        let expiries = self.metrics.certificate_expiries();
         let figures = Figures {
             name: &self.config.name,
             status: &status(self)?,
@@ -145,7 +146,8 @@ impl MemberContext {
     }
 
     fn panics(&self) -> Condition {
-        let (name, panics) = (&self.config.name, PANICS.load(Ordering::Relaxed));
+        let name = &self.config.name;
+        let panics = PANICS.load(Ordering::Relaxed);
         Condition::checked(
             "panics",
             (panics > 0).then(|| {

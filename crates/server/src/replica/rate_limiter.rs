@@ -123,7 +123,8 @@ impl MemberContext {
     /// Waits until a request fits into the rates of its sender, however long that takes.
     pub(crate) async fn throttle_patiently(&self, sender: &Sender, bytes: u64) {
         // With the same limit as other requests, a flood of them would leave no place for this one.
-        let (limits, delay_max) = (&self.rate_limits, 2 * RATE_WAIT_MAX);
+        let limits = &self.rate_limits;
+        let delay_max = 2 * RATE_WAIT_MAX;
         loop {
             match limits.reserve(sender, bytes, Instant::now(), delay_max) {
                 Some(delay) => return self.delay(delay).await,

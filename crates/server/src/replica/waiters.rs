@@ -187,7 +187,8 @@ impl Drop for PendingResult<'_> {
         if self.done {
             return;
         }
-        let (id, waiters) = (self.id, Arc::clone(self.waiters));
+        let id = self.id;
+        let waiters = Arc::clone(self.waiters);
         let (Some((turn, deadline)), Ok(runtime)) = (self.turn.take(), Handle::try_current())
         else {
             waiters.shard(id).lock().remove(&id);
@@ -224,7 +225,8 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_proposal_keeps_its_turn_until_its_result() {
         use crate::admission::{ClientId, Turns};
-        let (waiters, turns) = (Arc::new(Waiters::default()), Turns::new(1));
+        let waiters = Arc::new(Waiters::default());
+        let turns = Turns::new(1);
         let client = ClientId::default();
         let (id, mut waiting) = waiters.register();
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);

@@ -77,7 +77,8 @@ impl Reader {
             return Ok(None);
         }
         let mut prefix = self.bytes(PREFIX_BYTES).await?;
-        let (flag, length) = (prefix.get_u8(), prefix.get_u32() as usize);
+        let flag = prefix.get_u8();
+        let length = prefix.get_u32() as usize;
         self.check(flag, length)?;
         self.work += MESSAGE_WORK + length;
         if flag == 1 || length > SHORT_REQUEST_BYTES {
@@ -116,7 +117,8 @@ impl Reader {
             }
         }
         // One share for both forms, because waiting for a second one could last for ever.
-        let (limit, share) = (self.limit, self.share(length + self.limit).await?);
+        let limit = self.limit;
+        let share = self.share(length + self.limit).await?;
         let packed = match packed {
             Some(packed) => packed,
             None => self.bytes(length).await?,
@@ -133,7 +135,8 @@ impl Reader {
     }
 
     fn share(&self, bytes: usize) -> impl Future<Output = Result<Share, Status>> + use<> {
-        let (budget, client) = (Arc::clone(&self.budget), self.client);
+        let budget = Arc::clone(&self.budget);
+        let client = self.client;
         async move { Ok(budget.share(client, Use::Request, bytes as u64).await?) }
     }
 

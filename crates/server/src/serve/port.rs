@@ -109,10 +109,8 @@ impl ClientPort {
         kind: Use,
         bytes: u64,
     ) -> BoxFuture<'static, Result<Share, Status>> {
-        let (budget, client) = (
-            Arc::clone(&self.0.host.member.budget),
-            ClientId::new(None, peer),
-        );
+        let budget = Arc::clone(&self.0.host.member.budget);
+        let client = ClientId::new(None, peer);
         Box::pin(async move { Ok(budget.share(client, kind, bytes).await?) })
     }
 
@@ -170,7 +168,8 @@ impl UnaryCalls {
         peer: &PeerInfo,
         body: Bytes,
     ) -> BoxFuture<'static, Result<Bytes, Response<Body>>> {
-        let (route, peer) = (Arc::clone(&self.0), peer.clone());
+        let route = Arc::clone(&self.0);
+        let peer = peer.clone();
         let message = route.arrived(&peer, body);
         Box::pin(async move { route.reply(peer, message).await })
     }
@@ -193,7 +192,8 @@ where
             .extensions_mut()
             .remove::<PeerInfo>()
             .unwrap_or_default();
-        let (path, headers) = (request.uri().path(), request.headers());
+        let path = request.uri().path();
+        let headers = request.headers();
         if let Some(route) = self.route(path, headers) {
             let message = route.arriving(&peer, request.into_body());
             return Box::pin(async move {

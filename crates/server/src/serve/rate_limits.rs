@@ -38,7 +38,8 @@ impl Head {
             user: login_name(call, message),
             address: None,
         })?;
-        let (sender, bytes) = (call.sender(), message.len() as u64);
+        let sender = call.sender();
+        let bytes = message.len() as u64;
         let deadline = self.deadline();
         call.member.throttle(&sender, bytes, deadline).await?;
         count.bill = Some(Bill::new(&call.member, sender, deadline));

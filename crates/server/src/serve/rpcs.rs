@@ -167,7 +167,8 @@ mod tests {
             for file in &files.file {
                 for service in &file.service {
                     for method in &service.method {
-                        let (package, service) = (file.package(), service.name());
+                        let package = file.package();
+                        let service = service.name();
                         let path = format!("/{package}.{service}/{}", method.name());
                         let streams = method.client_streaming() || method.server_streaming();
                         rpcs[usize::from(streams)].insert(path);

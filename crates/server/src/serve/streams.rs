@@ -124,8 +124,10 @@ where
     F: Future<Output = Result<Counted<M>, Status>> + Send + 'static,
 {
     let respond = move |opening: Opening, body| -> BoxFuture<'static, Response<Body>> {
-        let (member, head) = (&opening.host.member, &opening.head);
-        let (encoding, client) = (head.encoding, head.client(member, &opening.peer));
+        let member = &opening.host.member;
+        let head = &opening.head;
+        let encoding = head.encoding;
+        let client = head.client(member, &opening.peer);
         let lender = member.budget.loans.to(&opening.peer);
         let keeps_share = head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));

@@ -41,7 +41,8 @@ async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeade
 
 /// Proposes a change. Returns the header of the answer.
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
-    let (member, client) = (&call.member, call.client());
+    let member = &call.member;
+    let client = call.client();
     let changed_by = match member.upstream() {
         Some(upstream) => upstream.change_users(call.caller.as_ref(), &change).await?,
         None => ChangedBy::Here,

@@ -30,7 +30,8 @@ impl Version {
             let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
             is_number.then(|| part.parse::<u64>().ok()).flatten()
         };
-        let (major, minor) = (number()?, number()?);
+        let major = number()?;
+        let minor = number()?;
         match parts.next() {
             Some(patch) if patch.parse::<u64>().is_err() => return None,
             // Only a version with three numbers may have a suffix.

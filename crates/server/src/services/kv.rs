@@ -122,7 +122,8 @@ async fn long_range(
         }
     }
     let share = reads::reserve_long(call, vec![request.clone()]).await?;
-    let (client, context) = (call.client(), Arc::clone(member));
+    let client = call.client();
+    let context = Arc::clone(member);
     let lay_out = move |store: &Store| Layout::of_range(store, &request, |at| context.header(at));
     let layout = read_off_thread(&member.store, client, lay_out).await?;
     Ok(Answer::Long(layout.pieces(call, share)?))
@@ -214,7 +215,8 @@ async fn write(
     } else {
         None
     };
-    let (client, caller) = (call.client(), call.caller.clone());
+    let client = call.client();
+    let caller = call.caller.clone();
     let submitted = call.member.submit(client, caller, request, form);
     Ok(match submitted.await?.applied {
         Applied::Unread(applied, deferred) => (*applied, deferred, share),
@@ -311,7 +313,8 @@ async fn read_only_txn(
 
 /// Answers Compact.
 pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<CompactionResponse> {
-    let (client, Call { member, caller, .. }) = (call.client().urgent(), call);
+    let client = call.client().urgent();
+    let Call { member, caller, .. } = call;
     let CompactionRequest { revision, physical } = request;
     let request = command::Request::Compaction(request);
     let result = member.submit(client, caller, request, Ok(())).await;

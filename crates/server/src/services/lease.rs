@@ -33,7 +33,8 @@ pub(crate) async fn grant(
     call: Call,
     mut request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse> {
-    let (client, Call { member, caller, .. }) = (call.client(), call);
+    let client = call.client();
+    let Call { member, caller, .. } = call;
     let chooses = request.id == 0;
     // Raised here, as members may be started with different timeouts.
     request.ttl = request.ttl.max(member.config.lease_ttl_min_seconds());
@@ -63,7 +64,8 @@ pub(crate) async fn grant(
 
 /// Answers LeaseRevoke.
 pub(crate) async fn revoke(call: Call, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-    let (client, Call { member, caller, .. }) = (call.client().urgent(), call);
+    let client = call.client().urgent();
+    let Call { member, caller, .. } = call;
     let request = command::Request::LeaseRevoke(request);
     let Reply { revision, applied } = member.submit(client, caller, request, Ok(())).await?;
     match applied {

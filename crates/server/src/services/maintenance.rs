@@ -21,7 +21,8 @@ use crate::state::auth::View;
 
 /// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {
-    let (client, Call { member, caller, .. }) = (call.client(), call);
+    let client = call.client();
+    let Call { member, caller, .. } = call;
     if request.action != AlarmAction::Get as i32 {
         let check = |view: &View| {
             view.admin(caller.as_ref())?;
@@ -126,10 +127,8 @@ pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<Defra
 /// Returns the unused space of the store to the file system.
 pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let metrics = &member.metrics;
-    let (inflight, times) = (
-        metrics.defrag_inflight.clone(),
-        metrics.backend_defrag.clone(),
-    );
+    let inflight = metrics.defrag_inflight.clone();
+    let times = metrics.backend_defrag.clone();
     let turn = member.scans.defragmentations.turn().await;
     let copying = member
         .space
@@ -146,7 +145,8 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
         times.observe(took.as_secs_f64());
         match done {
             Ok(done) => {
-                let (before, after) = (done.before, done.after);
+                let before = done.before;
+                let after = done.after;
                 tracing::info!(before, after, ?took, "finished defragment");
                 Ok(())
             }

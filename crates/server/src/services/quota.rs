@@ -96,7 +96,8 @@ pub(crate) async fn list(call: Call, request: ListLimitsRequest) -> Result<Quota
     if !request.serializable {
         call.member.read_barrier().await?;
     }
-    let (member, caller) = (&call.member, call.current_caller()?);
+    let member = &call.member;
+    let caller = call.current_caller()?;
     let reading = member
         .auth
         .reading(caller.clone(), |view, caller| view.somebody(caller))?;

@@ -29,7 +29,8 @@ pub(crate) async fn inspect(call: Call, request: InspectRequest) -> Result<Inspe
 
 /// Answers Relay.
 pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
-    let (member, id) = (&call.member, request.member_id);
+    let member = &call.member;
+    let id = request.member_id;
     let Some(task) = request.task else {
         return Err(Error::Refused("kvd: the request names no task".to_owned()));
     };

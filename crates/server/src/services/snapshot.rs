@@ -93,13 +93,15 @@ struct Download {
 
 impl Download {
     async fn send(mut self, export: Export) -> Result<()> {
-        let (started, total_bytes) = (Instant::now(), self.remaining_bytes);
+        let started = Instant::now();
+        let total_bytes = self.remaining_bytes;
         tracing::info!(total_bytes, "sending database snapshot to client");
         if let Err(error) = self.send_chunks(export).await {
             tracing::warn!(total_bytes, %error, "a snapshot was cut off");
             return Err(Error::Backup(format!("the snapshot was cut off: {error}")));
         }
-        let (took, metrics) = (started.elapsed(), &self.member.metrics);
+        let took = started.elapsed();
+        let metrics = &self.member.metrics;
         metrics.backend_snapshot.observe(took.as_secs_f64());
         tracing::info!(
             total_bytes,

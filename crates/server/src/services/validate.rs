@@ -218,7 +218,8 @@ impl<'a> RangeSet<'a> {
         if range_end <= key {
             return;
         }
-        let (mut begin, mut end) = (key, range_end);
+        let mut begin = key;
+        let mut end = range_end;
         if let Some((&before, &End::Before(before_end))) = self.last_at_or_before(key)
             && before_end >= key
         {

@@ -441,7 +441,8 @@ impl Session {
         }
         let wish = self.wishes.get_mut(&id)?;
         wish.progress = wish.progress.map(|_| false);
-        let (prev_kv, fragment) = (wish.prev_kv, wish.fragment);
+        let prev_kv = wish.prev_kv;
+        let fragment = wish.fragment;
         self.call
             .member
             .metrics

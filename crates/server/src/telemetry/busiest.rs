@@ -213,7 +213,8 @@ impl Busiest {
         counted.last_report = now;
         counted.roll(now);
         self.is_on.store(true, Ordering::Relaxed);
-        let (last, current) = (counted.last.clone(), counted.current.clone());
+        let last = counted.last.clone();
+        let current = counted.current.clone();
         drop(windows);
         let mut all = current;
         if let Some(last) = last {

@@ -108,7 +108,8 @@ async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result
 /// of writes.
 async fn check(client: Client, holds: Arc<AtomicUsize>) -> Result<usize> {
     let mut watch = client.watch("out", WatchOptions::new().revision(1)).await?;
-    let (mut writes, mut highest) = (0, 0);
+    let mut writes = 0;
+    let mut highest = 0;
     loop {
         for event in watch.next().await?.events {
             let kv = event.kv.context("a pair")?;

@@ -139,10 +139,8 @@ async fn no_future_of_an_election_leaves_a_candidate_that_nobody_is() -> Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_gives_up_anywhere_in_a_queue_is_not_waited_for() -> Result<()> {
     let (_cluster, client) = start().await?;
-    let (one, two) = (
-        Session::new(&client, 60).await?,
-        Session::new(&client, 60).await?,
-    );
+    let one = Session::new(&client, 60).await?;
+    let two = Session::new(&client, 60).await?;
     let holder = one.lock("l").await?;
     let leader = one.campaign("e", "a").await?;
     for times in 1..=15 {

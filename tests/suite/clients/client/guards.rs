@@ -41,11 +41,10 @@ async fn a_lock_or_term_that_is_over_is_no_permission() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_that_took_too_long_owns_nothing() -> Result<()> {
     let (_cluster, client) = start().await?;
-    let (one, two) = (
-        Session::new(&client, 60).await?,
-        Session::new(&client, 60).await?,
-    );
-    let (mut holder, mut late) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
+    let one = Session::new(&client, 60).await?;
+    let two = Session::new(&client, 60).await?;
+    let mut holder = Mutex::new(&one, "l");
+    let mut late = Mutex::new(&two, "l");
     holder.lock().await?;
     let waited = timeout(Duration::from_millis(300), late.lock()).await;
     ensure!(waited.is_err(), "two hold the lock");
@@ -63,11 +62,10 @@ async fn a_lock_that_took_too_long_owns_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_that_took_too_long_leads_nobody() -> Result<()> {
     let (_cluster, client) = start().await?;
-    let (one, two) = (
-        Session::new(&client, 60).await?,
-        Session::new(&client, 60).await?,
-    );
-    let (mut leader, mut late) = (Election::new(&one, "e"), Election::new(&two, "e"));
+    let one = Session::new(&client, 60).await?;
+    let two = Session::new(&client, 60).await?;
+    let mut leader = Election::new(&one, "e");
+    let mut late = Election::new(&two, "e");
     leader.campaign("a").await?;
     let waited = timeout(Duration::from_millis(300), late.campaign("b")).await;
     ensure!(waited.is_err(), "two lead");
@@ -98,7 +96,8 @@ async fn a_guard_unlocks_when_it_is_dropped_and_tells_when_it_is_lost() -> Resul
     let second = tokio::spawn(async move { other.lock("l").await });
     wait_keys(&client, "l/", 2).await?;
     ensure!(!second.is_finished(), "two tasks hold one lock");
-    let (token, guard) = (first.fencing_token(), first.is_owner());
+    let token = first.fencing_token();
+    let guard = first.is_owner();
     first.unlock().await?;
     let second = timeout(DEADLINE, second).await???;
     ensure!(second.fencing_token() > token);

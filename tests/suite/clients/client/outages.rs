@@ -21,7 +21,8 @@ async fn relay(address: String) -> Result<(String, watch::Sender<bool>)> {
     let (switch, answers) = watch::channel(true);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (address, mut answers) = (address.clone(), answers.clone());
+            let address = address.clone();
+            let mut answers = answers.clone();
             tokio::spawn(async move {
                 let server = TcpStream::connect(address).await?;
                 let (mut from_client, mut to_client) = client.into_split();

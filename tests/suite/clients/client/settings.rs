@@ -18,7 +18,8 @@ use super::{DEADLINE, start};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_and_user_change_while_a_client_lives() -> Result<()> {
-    let ((_one, client), (_two, other)) = (start().await?, start().await?);
+    let (_one, client) = start().await?;
+    let (_two, other) = start().await?;
     let clone = client.clone();
     client.put("where", "one", PutOptions::new()).await?;
     other.put("where", "two", PutOptions::new()).await?;
@@ -45,7 +46,8 @@ async fn endpoints_and_user_change_while_a_client_lives() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_from_memory_change_while_a_client_lives() -> Result<()> {
-    let (trusted, stranger) = (Authority::new("trusted")?, Authority::new("stranger")?);
+    let trusted = Authority::new("trusted")?;
+    let stranger = Authority::new("stranger")?;
     let served = trusted.issue(&Leaf::new("member", 1))?;
     let folder = tempfile::tempdir()?;
     let authority = trusted.pem();
@@ -57,7 +59,9 @@ async fn certificates_from_memory_change_while_a_client_lives() -> Result<()> {
             ("key", served.key.as_bytes()),
         ],
     )?;
-    let (ca, cert, key) = (files.path("ca"), files.path("cert"), files.path("key"));
+    let ca = files.path("ca");
+    let cert = files.path("cert");
+    let key = files.path("key");
     let mut line = vec!["--client-cert-auth", "--trusted-ca-file", &ca];
     line.extend(["--cert-file", &cert, "--key-file", &key]);
     let mut cluster = Cluster::prepare_with_tls(1, &line, (true, false))?;

@@ -103,7 +103,8 @@ async fn a_member_that_lost_its_disk_comes_back_as_another() -> Result<()> {
     let before = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     let lost = id_of(&before, "db-2")?;
     set.members[2].kill()?;
-    let (data, kept) = (set.members[2].data_dir(), set.folder.path().join("kept"));
+    let data = set.members[2].data_dir();
+    let kept = set.folder.path().join("kept");
     std::fs::rename(&data, &kept)?;
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;
@@ -140,7 +141,8 @@ async fn a_member_with_an_older_copy_of_its_disk_joins_anew() -> Result<()> {
     let before = set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
     let restored = id_of(&before, "db-2")?;
     set.members[2].kill()?;
-    let (data, copy) = (set.members[2].data_dir(), set.folder.path().join("copy"));
+    let data = set.members[2].data_dir();
+    let copy = set.folder.path().join("copy");
     copy_dir(&data, &copy)?;
     set.start(2)?;
     set.members[2].wait_ready(SOON).await?;

@@ -81,7 +81,8 @@ fn publish_pods(set: &Set) -> Result<()> {
 fn recreate_pod(set: &mut Set, index: usize) -> Result<()> {
     let folder = set.folder.path();
     let file = |kind: &str| folder.join(format!("{}.{kind}", NAMES[index]));
-    let (deleted, member) = (file("deleted"), &mut set.members[index]);
+    let deleted = file("deleted");
+    let member = &mut set.members[index];
     if !deleted.exists() {
         return Ok(());
     }

@@ -257,7 +257,8 @@ fn list(content: &Content, query: &str) -> String {
         let value = fields.find(|(own, _)| *own == name).map(|(_, value)| value);
         value.unwrap_or_default().replace("%2F", "/")
     };
-    let (prefix, delimiter) = (field("prefix"), field("delimiter"));
+    let prefix = field("prefix");
+    let delimiter = field("delimiter");
     let mut xml = String::from("<ListBucketResult><IsTruncated>false</IsTruncated>");
     let mut folder = String::new();
     let late = match content.behavior {

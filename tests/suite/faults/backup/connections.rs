@@ -29,10 +29,8 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
             vec![CertificateDer::from_pem_file(&files.cert)?],
             PrivateKeyDer::from_pem_file(&files.key)?,
         )?;
-    let (acceptor, listener) = (
-        TlsAcceptor::from(Arc::new(config)),
-        TcpListener::bind("127.0.0.1:0").await?,
-    );
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
     let secure = (
         "AWS_ENDPOINT_URL",
         format!("https://{}", listener.local_addr()?),
@@ -42,7 +40,8 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
     // The tasks end with the runtime of the test.
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (handshake, address) = (acceptor.accept(stream), address.clone());
+            let handshake = acceptor.accept(stream);
+            let address = address.clone();
             tokio::spawn(async move {
                 tokio::io::copy_bidirectional(
                     &mut handshake.await?,
@@ -68,7 +67,8 @@ async fn a_private_ca_and_a_proxy_come_from_their_variables() -> Result<()> {
     ensure!(read(&dir, "a")?.1.as_deref() == Some("1"));
 
     // The bucket is the proxy of a port at which nothing listens.
-    let (closed, dir) = (Port::reserve()?, cluster.folder().join("proxied"));
+    let closed = Port::reserve()?;
+    let dir = cluster.folder().join("proxied");
     let endpoint = (
         "AWS_ENDPOINT_URL",
         format!("http://127.0.0.1:{}", closed.number()),

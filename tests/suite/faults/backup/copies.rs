@@ -46,7 +46,8 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
         let said = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
         ensure!(said.contains("a clone of this cluster"), "{said}");
         ensure!(kvctl(member, &["backup", "status"])?.contains("--branch "));
-        let (branch, dir) = (status["branch"].as_str().context("an ID")?, dir.join(value));
+        let branch = status["branch"].as_str().context("an ID")?;
+        let dir = dir.join(value);
         restore(URL, &["--branch", branch], &dir, &bucket.variables())?;
         ensure!(read(&dir, "a")?.1.as_deref() == Some(value));
     }

@@ -189,7 +189,8 @@ async fn an_encrypted_backup_needs_its_key() -> Result<()> {
         fs::write(&path, digit.repeat(64))?;
         anyhow::Ok(path.display().to_string())
     };
-    let (key, other) = (file("key", "a")?, file("other", "b")?);
+    let key = file("key", "a")?;
+    let other = file("other", "b")?;
     let arguments = [
         "--backup-to",
         &url,

@@ -28,7 +28,8 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
         )?;
         anyhow::Ok(format!("--backup-key-file={}", path.display()))
     };
-    let (variables, mut revisions) = (bucket.variables(), Vec::new());
+    let variables = bucket.variables();
+    let mut revisions = Vec::new();
     // A first key, a rotation that keeps the old key, and one that does not.
     for digits in ["a", "ba", "c"] {
         // A full backup would otherwise have the older revisions, too.
@@ -43,19 +44,15 @@ async fn a_new_key_alone_restores_the_newest_state_as_soon_as_the_status_is_comp
         restore(URL, &[&file(&digits[..1])?], &dir, &variables)?;
         ensure!(read(&dir, "a")?.1.as_deref() == Some(digits));
     }
-    let (dir, first) = (
-        folder.path().join("first"),
-        format!("--revision={}", revisions[0]),
-    );
+    let dir = folder.path().join("first");
+    let first = format!("--revision={}", revisions[0]);
     let error = refused(URL, &[&first, &file("c")?], &dir, &variables)?;
     ensure!(error.contains("is encrypted with the key "), "{error}");
     restore(URL, &[&first, &file("c")?, &file("a")?], &dir, &variables)?;
     ensure!(read(&dir, "a")?.1.as_deref() == Some("a"));
 
-    let (dir, plain) = (
-        folder.path().join("plain"),
-        format!("--revision={unencrypted}"),
-    );
+    let dir = folder.path().join("plain");
+    let plain = format!("--revision={unencrypted}");
     let error = refused(URL, &[&plain, &file("a")?], &dir, &variables)?;
     ensure!(error.contains("--allow-unencrypted"), "{error}");
     restore(

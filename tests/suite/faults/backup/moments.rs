@@ -141,7 +141,8 @@ fn compare(moment: &Moment, url: &str, point: &[&str], cluster: &Cluster) -> Res
         store.close();
         return Ok(false);
     }
-    let (leases, users) = (names(&store, Table::Lease), names(&store, Table::AuthUsers));
+    let leases = names(&store, Table::Lease);
+    let users = names(&store, Table::AuthUsers);
     ensure!(leases == moment.leases, "{leases:?} instead of {moment:?}");
     ensure!(users == moment.users, "{users:?} instead of {moment:?}");
     store.close();

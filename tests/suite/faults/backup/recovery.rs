@@ -135,7 +135,9 @@ async fn three_empty_members_are_restored_by_the_printed_command() -> Result<()>
     .await?;
     let line = printed::command(&advice, "kvutl restore")?;
     let own_flags = |member: &Member| {
-        let (data_dir, name, url) = (member.data_dir(), member.name(), member.peer_url());
+        let data_dir = member.data_dir();
+        let name = member.name();
+        let url = member.peer_url();
         let data_dir = data_dir.display();
         format!("--data-dir={data_dir} --name={name} --initial-advertise-peer-urls={url} ")
     };

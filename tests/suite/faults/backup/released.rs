@@ -31,7 +31,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         let url = format!("file://{}/place", folder.path().display());
         let key = format!("--backup-key-file={}/key", folder.path().display());
         let key = Vec::from_iter((kind == "encrypted").then_some(&*key));
-        let (newest, older) = (folder.path().join("newest"), folder.path().join("older"));
+        let newest = folder.path().join("newest");
+        let older = folder.path().join("older");
         restore(&url, &key, &newest, &[])?;
         let store = open(&newest)?;
         let restored = store.hash_history(0)?;

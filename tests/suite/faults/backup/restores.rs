@@ -35,7 +35,8 @@ fn grant(cluster: &Cluster) -> Result<i64> {
 async fn a_moment_before_the_end_of_a_lease_has_its_key() -> Result<()> {
     let bucket = Bucket::start().await?;
     let cluster = start(&bucket, &[]).await?;
-    let (member, lease) = (&cluster.members[0], grant(&cluster)?);
+    let member = &cluster.members[0];
+    let lease = grant(&cluster)?;
     wait_fresh(member).await?;
     let revision = put(member, "leader", "me", lease).await?;
     let at = quiet_moment().await?;
@@ -87,10 +88,8 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
     put(&cluster.members[0], "a", "common", 0).await?;
     wait_fresh(&cluster.members[0]).await?;
     cluster.members[0].terminate(SOON).await?;
-    let (data, image) = (
-        cluster.members[0].data_dir(),
-        cluster.folder().join("image"),
-    );
+    let data = cluster.members[0].data_dir();
+    let image = cluster.folder().join("image");
     copy_dir(&data, &image)?;
     let mut ends = Vec::new();
     for (value, writes) in [("production", 2), ("clone", 4)] {
@@ -118,10 +117,8 @@ async fn each_branch_of_a_cloned_member_has_its_own_data() -> Result<()> {
         let (before, _) = question
             .split_once(&format!(" with revision {revision} "))
             .context(question.clone())?;
-        let (branch, dir) = (
-            before.rsplit(' ').next().context("an ID")?,
-            cluster.folder().join(value),
-        );
+        let branch = before.rsplit(' ').next().context("an ID")?;
+        let dir = cluster.folder().join(value);
         restore(URL, &["--branch", branch], &dir, &bucket.variables())?;
         ensure!(read(&dir, "a")? == (revision, Some(value.to_owned())));
     }
@@ -136,7 +133,8 @@ async fn members_that_were_restored_from_another_state_or_started_empty_stay_out
     let earlier = format!("--revision={}", put(&old.members[0], "a", "1", 0).await?);
     put(&old.members[0], "a", "2", 0).await?;
     wait_fresh(&old.members[0]).await?;
-    let (mut cluster, variables) = (Cluster::prepare(5, &[])?, bucket.variables());
+    let mut cluster = Cluster::prepare(5, &[])?;
+    let variables = bucket.variables();
     let said = restore_member(&cluster, 0, URL, &[], &variables)?;
     let (_, same) = said
         .split_once("the other members with ")

@@ -101,7 +101,8 @@ async fn start_rclone(program: &Path, folder: &Path, flags: &[&str]) -> Result<(
 #[ignore = "needs KVD_S3_BIN"]
 async fn rclone_holds_a_backup() -> Result<()> {
     let program = program("rclone")?;
-    let (folder, key) = (tempfile::tempdir()?, format!("--auth-key=test,{SECRET}"));
+    let folder = tempfile::tempdir()?;
+    let key = format!("--auth-key=test,{SECRET}");
     let (_rclone, port) = start_rclone(&program, folder.path(), &[&key]).await?;
     works_as_s3(&port).await
 }
@@ -155,7 +156,8 @@ async fn seaweedfs_holds_a_backup() -> Result<()> {
     command.arg(format!("-dir={}", data.display()));
     let mut ports = Vec::new();
     for delta in ["s3", "filer", "master", "volume"] {
-        let (http, grpc) = (Port::reserve()?, Port::reserve()?);
+        let http = Port::reserve()?;
+        let grpc = Port::reserve()?;
         command.arg(format!("-{delta}.port={}", http.number()));
         command.arg(format!("-{delta}.port.grpc={}", grpc.number()));
         ports.extend([http, grpc]);

@@ -57,7 +57,8 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
         patience: SOON,
     };
     let first = cluster.leader().await?;
-    let (mut earlier, mut hashes) = (Histories::new(), Vec::new());
+    let mut earlier = Histories::new();
+    let mut hashes = Vec::new();
     for index in (first..first + 3).map(|turn| turn % 3) {
         let mut others = cluster.client_urls();
         let own = others.remove(index);

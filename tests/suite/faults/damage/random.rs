@@ -95,7 +95,8 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
 async fn damage_at_random(engine: &str) -> Result<()> {
     let engine_flag = format!("--storage-engine={engine}");
     let mut cluster = filled(3, &[&engine_flag, "--scrub-interval=1s"]).await?;
-    let (first, mut outcomes) = (number("KVD_SEED", 1)?, BTreeMap::<&str, u32>::new());
+    let first = number("KVD_SEED", 1)?;
+    let mut outcomes = BTreeMap::<&str, u32>::new();
     for seed in first..first + number("KVD_DAMAGES", 3)? {
         *outcomes
             .entry(round(&mut cluster, seed).await?)

@@ -29,7 +29,8 @@ fn options(engine: EngineKind) -> Options {
 fn write_history(dir: &Path, engine: EngineKind) -> Result<Option<LogicalDigest>> {
     let (store, mut writer) = kvd_mvcc::open(dir, options(engine))?;
     for index in 1..=LAST_INDEX {
-        let (first, mut txn) = (index as usize * 41, writer.txn());
+        let first = index as usize * 41;
+        let mut txn = writer.txn();
         for number in first..first + 50 {
             let value = value(number).repeat(if number % 97 == 0 { 60 } else { 1 });
             txn.put(key(number % KEYS).into(), value.into(), index as i64 % 3)?;
@@ -59,7 +60,8 @@ fn read(store: &Store) -> Vec<kvd_mvcc::Result<u32>> {
         Ok(crc32c::crc32c(&pairs.concat()))
     };
     let snapshot = || {
-        let (mut reader, mut crc) = (store.snapshot()?, 0);
+        let mut reader = store.snapshot()?;
+        let mut crc = 0;
         while let Some(chunk) = reader.next_chunk()? {
             crc = crc32c::crc32c_append(crc, &chunk);
         }
@@ -99,12 +101,14 @@ fn damage_at_random(engine: EngineKind) -> Result<()> {
     ensure!(digest.is_some() && store.logical_digest(LAST_INDEX)? == digest);
     let expected = read(&store).into_iter().collect::<Result<Vec<_>, _>>()?;
     store.close();
-    let (first, mut noticed) = (number("KVD_SEED", 1)?, 0);
+    let first = number("KVD_SEED", 1)?;
+    let mut noticed = 0;
     // sled runs the system's `sync` at each open.
     let usual = if engine == EngineKind::Sled { 4 } else { 40 };
     for seed in first..first + number("KVD_STORE_DAMAGES", usual)? {
         let copy = tempfile::tempdir_in(folder.path())?;
-        let (dir, inspected) = (copy.path().join("store"), copy.path().join("inspected"));
+        let dir = copy.path().join("store");
+        let inspected = copy.path().join("inspected");
         copy_dir(&whole, &dir)?;
         let what = damage::strike(&dir, &mut StdRng::seed_from_u64(seed))?;
         println!("{engine}, KVD_SEED={seed}: {what}");

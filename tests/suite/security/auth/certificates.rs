@@ -99,7 +99,8 @@ async fn add_user(root: &Session, name: &str, role: &str) -> Result<()> {
 }
 
 async fn post(identity: &Identity, member: &Member, headers: &str) -> Result<String> {
-    let (address, body) = (member.client_address(), r#"{"key":"aw=="}"#);
+    let address = member.client_address();
+    let body = r#"{"key":"aw=="}"#;
     identity.post(&address, "/v3/kv/range", headers, body).await
 }
 
@@ -181,10 +182,8 @@ async fn a_certificates_name_is_the_user_except_through_the_gateway() -> Result<
 async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
     let setup = Setup::start(&["--enable-grpc-gateway=false"]).await?;
     let member = &setup.cluster.members[0];
-    let (root, alice) = (
-        setup.named("root", member).await?,
-        setup.named("alice", member).await?,
-    );
+    let root = setup.named("root", member).await?;
+    let alice = setup.named("alice", member).await?;
     add_user(&root, "root", "root").await?;
     root.add_role("staff").await?;
     add_user(&root, "alice", "staff").await?;
@@ -197,7 +196,8 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
             std::fs::write(&path, text).map(|()| format!("--{name}={}", path.display()))
         };
         let authority = file("cacert", &setup.authority.pem())?;
-        let (cert, key) = (file("cert", &leaf.cert)?, file("key", &leaf.key)?);
+        let cert = file("cert", &leaf.cert)?;
+        let key = file("key", &leaf.key)?;
         let status = member.kvctl(&[&authority, &cert, &key, "autopilot", "status"])?;
         let has_members = String::from_utf8_lossy(&status.stdout).contains(&member.peer_url());
         ensure!(
@@ -205,7 +205,8 @@ async fn kvds_own_calls_know_the_user_of_a_certificate() -> Result<()> {
             "{status:?}"
         );
     }
-    let (report, take_over) = (ReportRequest {}, TakeOverRequest::default());
+    let report = ReportRequest {};
+    let take_over = TakeOverRequest::default();
 
     alice.times(report).await?;
     alice.backup(report).await?;

@@ -65,7 +65,8 @@ fn first_line(address: &str, path: &str, token: Option<&str>, body: &str) -> Res
         "POST {path} HTTP/1.1\r\nHost: {address}\r\n{token}Content-Length: {}\r\n\r\n{body}",
         body.len()
     )?;
-    let (mut answer, mut piece) = (Vec::new(), [0; 4096]);
+    let mut answer = Vec::new();
+    let mut piece = [0; 4096];
     loop {
         let read = stream.read(&mut piece)?;
         answer.extend_from_slice(&piece[..read]);
@@ -102,11 +103,9 @@ async fn streams_of_the_gateway_admit_whom_they_should() -> Result<()> {
     // This key makes `exact` the leader of the election `k`.
     exact.put("k/1", "leader").await?;
 
-    let (empty, invalid, denied) = (
-        "user name is empty",
-        "invalid auth token",
-        "permission denied",
-    );
+    let empty = "user name is empty";
+    let invalid = "invalid auth token";
+    let denied = "permission denied";
     let callers = [
         ("no token", None),
         ("a wrong token", Some("abcdefghijklmnop.1".to_owned())),
@@ -238,7 +237,9 @@ async fn v2_is_for_root_alone_while_auth_is_on() -> Result<()> {
     root.permit("staff", Type::Readwrite, "\0", "\0").await?;
     root.add_user("alice", "staff").await?;
     let token = root.token.clone().context("root's token")?;
-    let (root, wrong, alice) = ("cm9vdDpwdw==", "cm9vdDp3cm9uZw==", "YWxpY2U6cHc=");
+    let root = "cm9vdDpwdw==";
+    let wrong = "cm9vdDp3cm9uZw==";
+    let alice = "YWxpY2U6cHc=";
     for (caller, headers) in [
         ("nobody", String::new()),
         (

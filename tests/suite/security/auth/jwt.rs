@@ -22,7 +22,8 @@ fn keys(
 ) -> Result<(String, String)> {
     let key = KeyPair::generate_for(curve)?;
     let path = |kind: &str| folder.join(format!("{name}.{kind}")).display().to_string();
-    let (private, public) = (path("key"), path("pub"));
+    let private = path("key");
+    let public = path("pub");
     std::fs::write(&private, key.serialize_pem())?;
     std::fs::write(&public, key.public_key_pem())?;
     Ok((private, public))

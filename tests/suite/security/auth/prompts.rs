@@ -27,7 +27,8 @@ async fn on_terminal(line: &str, answers: &[(&str, &str)]) -> Result<String> {
         .context("script (util-linux)")?;
     let mut input = running.stdin.take().context("its input")?;
     let mut output = running.stdout.take().context("its output")?;
-    let (mut screen, mut piece) = (Vec::new(), [0; 1024]);
+    let mut screen = Vec::new();
+    let mut piece = [0; 1024];
     let mut answers = answers.iter();
     let mut next = answers.next();
     loop {

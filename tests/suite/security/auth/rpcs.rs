@@ -332,7 +332,8 @@ pub fn rpcs(descriptors: &[u8]) -> Result<BTreeSet<String>> {
     for file in &files.file {
         for service in &file.service {
             for method in &service.method {
-                let (package, service) = (file.package(), service.name());
+                let package = file.package();
+                let service = service.name();
                 rpcs.insert(format!("{package}.{service}/{}", method.name()));
             }
         }
@@ -372,11 +373,9 @@ async fn every_rpc_admits_whom_it_should() -> Result<()> {
     let mut wrong = nobody.clone();
     wrong.token = Some("abcdefghijklmnop.1".into());
 
-    let (empty, invalid, denied) = (
-        Some("etcdserver: user name is empty"),
-        Some("etcdserver: invalid auth token"),
-        Some("etcdserver: permission denied"),
-    );
+    let empty = Some("etcdserver: user name is empty");
+    let invalid = Some("etcdserver: invalid auth token");
+    let denied = Some("etcdserver: permission denied");
     let mut failures = Vec::new();
     // AuthDisable comes last.
     let (last, others): (Vec<_>, Vec<_>) = rpcs(kvd_api::DESCRIPTORS)?

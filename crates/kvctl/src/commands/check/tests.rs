@@ -1,7 +1,8 @@
 use super::*;
 
 fn judge(figures: &Figures, load: Load) -> (Outcome, String) {
-    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut err = Vec::new();
     let outcome = verdict(
         figures,
         load,

@@ -127,7 +127,8 @@ async fn show_wait<T>(
 
 /// Returns the reason for which a request still waits, or `None` if the status does not tell one.
 fn wait_notice(status: &Status, quiet_for: Duration) -> Option<String> {
-    let (wanted, quiet) = (millis(quiet_for), status.quiet_ms.unwrap_or(u64::MAX));
+    let wanted = millis(quiet_for);
+    let quiet = status.quiet_ms.unwrap_or(u64::MAX);
     let wanted_text = kvd_base::go::format_duration(quiet_for);
     let left = wanted.saturating_sub(quiet).div_ceil(1000);
     match &status.last_direct_write {
@@ -250,14 +251,16 @@ impl Described {
             )?;
         }
         if status.direct_writes > 0 {
-            let (direct, writes) = (status.direct_writes, status.writes);
+            let direct = status.direct_writes;
+            let writes = status.writes;
             write!(
                 f,
                 "\n{direct} of {writes} changes in 2 s did not come through this cluster."
             )?;
         }
         if let Some(last) = &status.last_direct_write {
-            let (ago, prefix) = (last.ago_ms / 1000, escape::line(&last.prefix));
+            let ago = last.ago_ms / 1000;
+            let prefix = escape::line(&last.prefix);
             write!(
                 f,
                 "\nThe last direct write was {ago} s ago, to {prefix} (revision {}).",

@@ -62,7 +62,8 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut rows = vec![("place", text(&status["to"]))];
     let newest = &status["newest"];
-    let (revision, age) = (&newest["revision"], &status["age_seconds"]);
+    let revision = &newest["revision"];
+    let age = &status["age_seconds"];
     rows.push((
         "newest",
         match (newest.is_null(), status["is_complete"] == true) {
@@ -83,7 +84,8 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
             _ => format!("revision {revision}, {age} s behind"),
         },
     ));
-    let (copy, since) = (&status["full_copy"], status["restorable_since"].as_i64());
+    let copy = &status["full_copy"];
+    let since = status["restorable_since"].as_i64();
     rows.push((
         "full copy",
         match copy["time"].as_i64() {
@@ -115,7 +117,8 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
     ));
     let failure = &status["failure"];
     if let Some(at) = failure["time"].as_i64() {
-        let (action, error) = (text(&failure["action"]), text(&failure["error"]));
+        let action = text(&failure["action"]);
+        let error = text(&failure["error"]);
         rows.push((
             "failure",
             format!("{} s ago, cannot {action}: {error}", (now - at).max(0)),
@@ -134,7 +137,8 @@ fn ranges(status: &Value) -> Vec<(&'static str, String)> {
     spans.sort_by_key(|(_, span)| span["first_revision"].as_i64());
     let line = |(name, span): (&'static str, &Value)| {
         let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
-        let (first, last) = (&span["first_revision"], &span["last_revision"]);
+        let first = &span["first_revision"];
+        let last = &span["last_revision"];
         (
             name,
             format!("revisions {first} to {last}, {from} to {until}"),

@@ -103,7 +103,9 @@ async fn read(client: &Client, from: &[u8]) -> Result<(Vec<KeyValue>, i64), Fail
 
 /// Divides pairs into transactions.
 fn parts(pairs: &[KeyValue]) -> Vec<&[KeyValue]> {
-    let (mut parts, mut first, mut bytes) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut first = 0;
+    let mut bytes = 0;
     for (place, pair) in pairs.iter().enumerate() {
         bytes += pair.value.len();
         let is_last = place + 1 == pairs.len();

@@ -278,7 +278,8 @@ async fn ask(
 fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
     let mut notes = Vec::new();
     for contact in contacts {
-        let (name, urls) = (contact.name(), contact.member.client_ur_ls.join(", "));
+        let name = contact.name();
+        let urls = contact.member.client_ur_ls.join(", ");
         let unreachable = format!("{name} runs, but {urls} is not reachable from here");
         notes.extend(match (&contact.presence, receiving(contact)) {
             (_, Some(receiving)) => Some(receiving.to_string()),
@@ -307,7 +308,8 @@ fn list_conditions(members: &[MemberReport], json: bool, to: &mut Streams<'_>) -
     for MemberReport { view, .. } in members {
         let name = view.name();
         for condition in view.conditions() {
-            let (state, cause) = (condition.state().name(), &condition.cause);
+            let state = condition.state().name();
+            let cause = &condition.cause;
             if json {
                 let condition = Value::from_iter(condition.fields_with_runbook());
                 writeln!(

@@ -16,14 +16,16 @@ pub(crate) async fn find(globals: &Globals, args: &FindArgs, to: &mut Streams<'_
         return Err(Failure::bad_args("find needs a text, and takes a prefix"));
     };
     let json = wants_json(globals)?;
-    let (text, prefix) = (bytes(text).to_ascii_lowercase(), prefix(below)?);
+    let text = bytes(text).to_ascii_lowercase();
+    let prefix = prefix(below)?;
     let viewer = args.view.viewer()?;
     let session = Session::open(globals, to).await?;
     let mut pages = Pages::new(&session.client, &prefix, 0);
     if args.keys_only {
         pages = pages.keys_only();
     }
-    let (bar, mut count) = (progress::of_keys(), 0);
+    let bar = progress::of_keys();
+    let mut count = 0;
     loop {
         let page = pages.next().await?;
         if page.is_empty() {
@@ -54,7 +56,8 @@ fn write_matches(
         match line_with(&viewer.text(&kv.value), text) {
             None if line_with(&kv.key, text).is_none() => continue,
             _ if json => {
-                let (key, value) = (as_json(&kv.key), as_json(&kv.value));
+                let key = as_json(&kv.key);
+                let value = as_json(&kv.value);
                 writeln!(to.out, "{}", json!({ "key": key, "value": value }))?;
             }
             Some(line) => writeln!(to.out, "{}: {}", key_text(&kv.key), excerpt(line))?,

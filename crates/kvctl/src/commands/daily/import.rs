@@ -135,8 +135,10 @@ fn input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 
 /// Writes the pairs whose keys do not exist.
 async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure> {
-    let (mut leases, mut seen) = (HashSet::new(), HashSet::new());
-    let (mut running, mut tally) = (Running::new(), Tally::default());
+    let mut leases = HashSet::new();
+    let mut seen = HashSet::new();
+    let mut running = Running::new();
+    let mut tally = Tally::default();
     let bar = progress::of_keys();
     loop {
         let batch = input.next_batch()?;

@@ -20,7 +20,8 @@ pub(crate) async fn limit(
     let json = wants_json(globals)?;
     let limits = match command {
         LimitCommand::Set(args) => {
-            let (requests, bytes) = (args.requests, args.bytes);
+            let requests = args.requests;
+            let bytes = args.bytes;
             let limit = RateLimit {
                 requests,
                 bytes,
@@ -42,7 +43,8 @@ pub(crate) async fn limit(
         }
         LimitCommand::Delete(args) => {
             let limit = named(args)?;
-            let (name, client) = (name(&limit), Session::open(globals, to).await?.client);
+            let name = name(&limit);
+            let client = Session::open(globals, to).await?.client;
             return if client.rate_limit_delete(limit).await.map_err(needs_newer)? {
                 notify(to, &format!("deleted the rate limit of {name}"))
             } else {

@@ -44,7 +44,8 @@ pub(crate) async fn quota(
         }
         QuotaCommand::Delete(args) => {
             let prefix = only_prefix(&args.words)?;
-            let (name, client) = (key_text(&prefix), Session::open(globals, to).await?.client);
+            let name = key_text(&prefix);
+            let client = Session::open(globals, to).await?.client;
             return if client.quota_delete(&prefix).await.map_err(needs_newer)? {
                 notify(to, &format!("deleted the quota of {name}"))
             } else {

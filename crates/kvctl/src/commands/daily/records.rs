@@ -103,7 +103,8 @@ impl Records {
 
     /// Returns the next records, or none at the end of the input.
     pub(crate) fn next_batch(&mut self) -> Result<Vec<Record>, Failure> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES {
             let first_byte = self.input.skip_white_space();
             let line = self.input.number;
@@ -115,7 +116,8 @@ impl Records {
                 b'[' => Vec::deserialize(&mut json),
                 _ => Object::deserialize(&mut json).map(|object| vec![object]),
             };
-            let (start, mut is_document) = (batch.len(), first_byte == b'[');
+            let start = batch.len();
+            let mut is_document = first_byte == b'[';
             for object in objects.map_err(|error| invalid(line, error))? {
                 is_document |= object.kvs.is_some();
                 let records = object.records(line, self.encoding);

@@ -79,10 +79,8 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
     let sum = |part: fn(&Folder) -> u64| folders.iter().map(part).sum::<u64>();
     let keys = counted(sum(|folder| folder.keys), "key");
     let bytes = if with_sizes {
-        let (now, all) = (
-            sum(|folder| folder.bytes),
-            sum(|folder| folder.history_bytes),
-        );
+        let now = sum(|folder| folder.bytes);
+        let all = sum(|folder| folder.history_bytes);
         format!(", {}, {} with history", size(now), size(all))
     } else {
         String::new()

@@ -73,7 +73,8 @@ async fn report_holder(client: &Client, name: &[u8]) {
     let holder = client.get(queue, oldest).await.map(|response| response.kvs);
     if let Ok([holder, ..]) = holder.as_deref() {
         let key = crate::commands::daily::excerpt(&holder.key);
-        let (lease, since) = (holder.lease, holder.create_revision);
+        let lease = holder.lease;
+        let since = holder.create_revision;
         let line = format!("Waiting for {key}, with lease {lease:x} since revision {since}.");
         // Without standard error nobody reads it.
         drop(writeln!(io::stderr(), "{line}"));

@@ -126,10 +126,12 @@ fn parse_compare(line: &[u8]) -> Result<Compare, String> {
     let Some(paren) = line.iter().position(|byte| *byte == b'(') else {
         return Err(format!("malformed comparison: {text}"));
     };
-    let (target, rest) = (&line[..paren], &line[paren + 1..]);
+    let target = &line[..paren];
+    let rest = &line[paren + 1..];
     let target = String::from_utf8_lossy(target);
     let (key, operator, value) = scan(rest).map_err(|(key, operator)| {
-        let (key, operator) = (quote(&key), String::from_utf8_lossy(&operator).into_owned());
+        let key = quote(&key);
+        let operator = String::from_utf8_lossy(&operator).into_owned();
         format!("malformed comparison: {text}; got {target}({key}) {operator} \"\"")
     })?;
     let result = match &operator[..] {

@@ -98,7 +98,8 @@ impl Destination {
             }
         };
         opened.map_err(|error| {
-            let (path, why) = (path.display(), os_error(&error));
+            let path = path.display();
+            let why = os_error(&error);
             format!("could not open {path} (open {path}: {why})")
         })
     }
@@ -109,7 +110,8 @@ impl Destination {
             return Ok(());
         };
         directory::rename(part, path, NameSync::IfPossible).map_err(|error| {
-            let (part, path) = (part.display(), path.display());
+            let part = part.display();
+            let path = path.display();
             format!("could not rename {part} to {path} ({error})")
         })
     }

@@ -87,7 +87,8 @@ impl Overview {
             .filter(|it| it.leader != 0)
             .max_by_key(|it| it.raft_term);
         for (contact, answer) in &now.members {
-            let (member, name) = (&contact.member, contact.name());
+            let member = &contact.member;
+            let name = contact.name();
             if newest.is_some_and(|status| status.leader == member.id) {
                 overview.leader = Some(name.clone());
             }

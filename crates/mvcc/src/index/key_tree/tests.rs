@@ -25,7 +25,8 @@ impl KeyTree {
     }
 
     fn shape(&self) -> Shape {
-        let (mut shape, mut last) = (Shape::default(), None);
+        let mut shape = Shape::default();
+        let mut last = None;
         self.root.check(&mut last, &mut shape);
         let exact = self.root.tally();
         assert_eq!(self.tally.live, exact.live);

@@ -21,7 +21,8 @@ fn write_format_1(dir: &Path, engine: EngineKind, change: impl FnOnce(&mut Batch
     fs::create_dir_all(dir.join("db/1")).unwrap();
     fs::write(dir.join("FORMAT"), format!("kvd-mvcc 1\nengine {engine}\n")).unwrap();
     fs::write(dir.join("CURRENT"), "1\n").unwrap();
-    let (mut batch, mut digest) = (Batch::default(), Digest::default());
+    let mut batch = Batch::default();
+    let mut digest = Digest::default();
     for (key, pair) in (2..=RECORDS + 1).map(record) {
         let name = [b"k", key.as_bytes()].concat();
         let sealed = schema::seal(&name, &pair);
@@ -77,7 +78,8 @@ fn an_older_store_is_converted() {
 
 #[test]
 fn a_conversion_begins_again_after_a_crash_before_the_switch() {
-    let (done, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let done = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     write_format_1(done.path(), EngineKind::Redb, |_| ());
     assert_whole(done.path(), EngineKind::Redb);
     write_format_1(dir.path(), EngineKind::Redb, |_| ());

@@ -34,7 +34,8 @@ impl Records {
         to: Revision,
         limit: usize,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        let (mut records, mut next) = (Vec::new(), Some(from));
+        let mut records = Vec::new();
+        let mut next = Some(from);
         while let Some(from) = next {
             let page = self.scan_page(from, to, limit - records.len())?;
             next = page.last().and_then(|(key, _)| key.revision().next());
@@ -199,7 +200,8 @@ fn reads_agree_with_a_plain_map() {
         ..options()
     });
     let mut model = BTreeMap::new();
-    let (mut main, mut index) = (1, 0);
+    let mut main = 1;
+    let mut index = 0;
     for _ in 0..400 {
         match rng.random_range(0..10) {
             0..4 => {
@@ -219,7 +221,8 @@ fn reads_agree_with_a_plain_map() {
             _ => {
                 // As a compaction does: it deletes only existing records that it has read.
                 records.write_back.write_out().expect("write");
-                let (from, to) = (0, rng.random_range(0..=main));
+                let from = 0;
+                let to = rng.random_range(0..=main);
                 let deletes: Vec<_> = records
                     .scan(Revision::new(from, 0), Revision::new(to, 0), 20)
                     .expect("scan")

@@ -34,7 +34,8 @@ pub(super) fn emptiest(sizes: &[SegmentSize], allowed: u64) -> Option<usize> {
 /// Returns the segment `number` with its neighbours that are small or half dead, as far as their live records
 /// fit into one segment of `limit` bytes. So small segments do not pile up.
 pub(super) fn with_neighbours(sizes: &[SegmentSize], number: usize, limit: u64) -> Range<usize> {
-    let (mut bytes, mut records) = (sizes[number].live_bytes, sizes[number].live_records);
+    let mut bytes = sizes[number].live_bytes;
+    let mut records = sizes[number].live_records;
     let mut joins = |size: &&SegmentSize| {
         let is_small = size.live_bytes < limit / 4 && size.live_records < RECORDS_MAX / 4;
         let fits = bytes + size.live_bytes <= limit && records + size.live_records <= RECORDS_MAX;

@@ -106,7 +106,8 @@ fn space_is_given_back_and_nothing_is_lost() {
     for engine in ENGINES {
         let dir = tempfile::tempdir().unwrap();
         let (store, mut writer) = full_of_holes(dir.path(), engine);
-        let (hash, all) = (store.hash_kv(0).unwrap(), store.hash().unwrap());
+        let hash = store.hash_kv(0).unwrap();
+        let all = store.hash().unwrap();
         let done = store.defragment().unwrap();
         assert!(done.after < done.before, "{engine}: {done:?}");
         assert!(

@@ -72,7 +72,9 @@ impl KeyList {
         let mut sorted: Vec<(&[u8], usize)> = keys.zip(0..).collect();
         // A stable sort is fast on keys that were written in order.
         sorted.sort_by_key(|(key, _)| *key);
-        let (mut frames, mut frame, mut previous) = (Vec::new(), Vec::new(), &[][..]);
+        let mut frames = Vec::new();
+        let mut frame = Vec::new();
+        let mut previous = &[][..];
         for (key, place) in sorted {
             if frame.len() >= FRAME_BYTES {
                 frames.push(std::mem::take(&mut frame).into());
@@ -124,7 +126,9 @@ impl Cursor<'_> {
     fn decode(&mut self) -> Option<bool> {
         let mut rest = &self.frame[..];
         let mut size = || usize::try_from(decode_varint(&mut rest).ok()?).ok();
-        let (place, shared, length) = (size()?, size()?, size()?);
+        let place = size()?;
+        let shared = size()?;
+        let length = size()?;
         self.key.truncate(shared);
         self.key.extend_from_slice(rest.split_off(..length)?);
         for number in &mut self.numbers {
@@ -140,7 +144,8 @@ impl Cursor<'_> {
     }
 
     fn change(&self) -> KeyChange<'_> {
-        let (summary, [age, version, lease]) = (self.segment.summary(self.place), self.numbers);
+        let summary = self.segment.summary(self.place);
+        let [age, version, lease] = self.numbers;
         KeyChange {
             key: &self.key,
             summary,
@@ -180,7 +185,8 @@ impl Segments {
     /// Errors: [`Error::Corrupt`] if a footer is damaged.
     pub(crate) fn each_key(&self, mut each: impl FnMut(KeyChange<'_>)) -> Result<()> {
         let (appender, list) = (self.appender.lock(), self.list.read());
-        let (mut cursors, mut missing) = (BinaryHeap::new(), 0_u64);
+        let mut cursors = BinaryHeap::new();
+        let mut missing = 0_u64;
         for segment in &list.segments {
             let mut cursor = Box::new(Cursor {
                 key: Vec::new(),

@@ -39,7 +39,8 @@ struct Extent {
 impl Plan {
     /// Adds a record, which must follow the previous one or be the same.
     pub(super) fn add(&mut self, number: usize, segment: &Segment, place: usize) {
-        let (summary, start) = (segment.summary(place), segment.slots[place].offset());
+        let summary = segment.summary(place);
+        let start = segment.slots[place].offset();
         let end = start + HEADER as u64 + u64::from(summary.length);
         self.records.push((number, start, summary));
         match self.extents.last_mut() {
@@ -67,7 +68,8 @@ impl Plan {
         segments: &Segments,
         mut each: impl FnMut(usize, RevKey, &[u8]),
     ) -> Result<()> {
-        let (mut buffer, mut records) = (Vec::new(), self.records.into_iter());
+        let mut buffer = Vec::new();
+        let mut records = self.records.into_iter();
         let mut outcome = Ok(());
         for Extent {
             file,
@@ -149,7 +151,8 @@ impl Segments {
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
         let (mut plan, list) = (Plan::default(), self.list.read());
-        let (segments, mut next) = (&list.segments, (0, 0));
+        let segments = &list.segments;
+        let mut next = (0, 0);
         for (position, revision) in revisions.iter().enumerate() {
             // Records that are read together were often written together.
             let is_next = segments.get(next.0).is_some_and(|segment| {
@@ -177,7 +180,8 @@ impl Segments {
         to: Revision,
         page: Page,
     ) -> Result<Vec<(RevKey, Bytes)>> {
-        let (mut plan, mut bytes) = (Plan::default(), 0);
+        let mut plan = Plan::default();
+        let mut bytes = 0;
         for (segment, place) in live(&self.list.read().segments, from, to) {
             plan.add(0, segment, place);
             bytes += segment.summary(place).length as usize;

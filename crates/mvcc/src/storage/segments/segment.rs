@@ -104,7 +104,8 @@ pub(crate) struct SegmentSize {
 
 /// Returns the bytes before a record's pair.
 pub(super) fn header(summary: Summary) -> [u8; HEADER] {
-    let (mut header, revision) = ([0; HEADER], summary.key.revision());
+    let mut header = [0; HEADER];
+    let revision = summary.key.revision();
     let mut fields = &mut header[..];
     fields.put_u32(summary.crc);
     fields.put_u32(summary.length);
@@ -126,7 +127,8 @@ fn tombstone_bytes(summary: Summary) -> u64 {
 }
 
 pub(super) fn decode_header(mut fields: &[u8]) -> Summary {
-    let (crc, length) = (fields.get_u32(), fields.get_u32());
+    let crc = fields.get_u32();
+    let length = fields.get_u32();
     let revision = Revision::new(fields.get_i64(), fields.get_u32().into());
     let key = RevKey::new(revision, fields.get_u8() != 0);
     Summary { key, crc, length }
@@ -141,7 +143,8 @@ pub(super) fn check_record<'a>(
     record: &'a [u8],
 ) -> Result<&'a [u8]> {
     let (head, pair) = record.split_at(HEADER);
-    let (key, written) = (summary.key, summary.crc);
+    let key = summary.key;
+    let written = summary.crc;
     let crc = schema::record_crc(&key, pair);
     let problem = match head == header(summary) {
         true if crc == written => return Ok(pair),
@@ -194,7 +197,8 @@ impl Segment {
     ///
     /// Errors: [`Error::Corrupt`] if its numbers are out of range.
     pub(super) fn push(&mut self, summary: Summary) -> Result<()> {
-        let (key, revision) = (summary.key, summary.key.revision());
+        let key = summary.key;
+        let revision = summary.key.revision();
         let main = u32::try_from(revision.main.wrapping_sub(self.first.main));
         let offset = u32::try_from(self.end).ok().filter(|offset| *offset < DEAD);
         let (Ok(main), Ok(sub), Some(offset)) = (main, u32::try_from(revision.sub), offset) else {
@@ -328,9 +332,11 @@ impl Segment {
 
     fn read_frame(&self, offset: &mut u64) -> Result<Bytes> {
         let damaged = || self.file.damaged("the keys in its footer are damaged");
-        let (name, mut length) = (self.frame_name(*offset), [0; 4]);
+        let name = self.frame_name(*offset);
+        let mut length = [0; 4];
         self.file.read(*offset, &mut length)?;
-        let (start, length) = (*offset + 4, u32::from_be_bytes(length));
+        let start = *offset + 4;
+        let length = u32::from_be_bytes(length);
         *offset = start + u64::from(length);
         if *offset > self.file_bytes() {
             return Err(damaged());
@@ -374,7 +380,8 @@ impl Segment {
             return Err(file.damaged("its entry in the manifest is cut short"));
         };
         let mut segment = Segment::new(file, Revision::new(fields.get_i64(), fields.get_i64()));
-        let (count, end) = (fields.get_u32() as usize, fields.get_u64());
+        let count = fields.get_u32() as usize;
+        let end = fields.get_u64();
         segment.footer = Footer {
             bytes: fields.get_u64(),
             slots_crc: fields.get_u32(),
@@ -446,7 +453,8 @@ impl Segment {
 
     /// Reads the records up to the offset `end`.
     fn scan_records(&mut self, end: u64, keys: &mut KeyList) -> Result<()> {
-        let (file, mut unread) = (self.file.clone(), Bytes::new());
+        let file = self.file.clone();
+        let mut unread = Bytes::new();
         while self.end < end {
             let mut fill = |length: u64| {
                 if length > end - self.end {

@@ -40,7 +40,8 @@ fn only_hashes_from_the_same_compacted_revision_are_compared() {
 
 #[test]
 fn a_peer_ahead_of_its_leader_is_suspect() {
-    let (first, then) = (hash(1, 5, 10), hash(2, 5, 12));
+    let first = hash(1, 5, 10);
+    let then = hash(2, 5, 12);
     assert_eq!(suspect(&first, &then, &[peer(2, hash(1, 5, 11))]), None);
     let id = |peers: &[PeerHash]| suspect(&first, &then, peers).map(|(id, _)| id);
     assert_eq!(id(&[peer(2, hash(1, 5, 13))]), Some(2));

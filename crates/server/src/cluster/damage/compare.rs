@@ -77,7 +77,9 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
         monitor.confirm_repairs().await;
         return std::future::pending().await;
     }
-    let (mut pause, mut ties, mut agreed_index) = (FIRST_PAUSE, 0, 0);
+    let mut pause = FIRST_PAUSE;
+    let mut ties = 0;
+    let mut agreed_index = 0;
     loop {
         sleep(pause).await;
         pause = INTERVAL.min(2 * pause);

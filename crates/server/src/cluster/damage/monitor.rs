@@ -186,7 +186,8 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
 
 /// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
 pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
-    let (mut status, mut saved) = (member.subscribe_raft_status(), None);
+    let mut status = member.subscribe_raft_status();
+    let mut saved = None;
     loop {
         let peers = peers(&member);
         if has_joined(&member) {

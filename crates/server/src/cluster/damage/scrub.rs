@@ -60,7 +60,8 @@ pub(super) fn finding(error: &Error) -> Option<Damage> {
 ///
 /// Errors: a [`finding`], and other faults of this member.
 pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
-    let (member, started) = (Arc::clone(&monitor.member), Instant::now());
+    let member = Arc::clone(&monitor.member);
+    let started = Instant::now();
     let findings = monitor.checks.lock().findings;
     let aborted = CancellationToken::new();
     let _abort_on_drop = aborted.clone().drop_guard();

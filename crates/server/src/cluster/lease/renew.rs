@@ -95,7 +95,8 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
 
 /// Waits before the next try, at most until the leader changes.
 async fn pause(member: &MemberContext) {
-    let (leader, mut status) = (member.leader(), member.subscribe_raft_status());
+    let leader = member.leader();
+    let mut status = member.subscribe_raft_status();
     let changed = status.wait_for(|status| status.leader.unwrap_or(0) != leader);
     // The pause ends either way.
     drop(tokio::time::timeout(RETRY, changed).await);

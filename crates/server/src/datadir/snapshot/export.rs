@@ -49,7 +49,8 @@ impl Export {
         let mut tables = content.tables().to_vec();
         // Without a known root the file stays locked, and a restore decides.
         unlock_tables(&mut tables);
-        let (mut planner, mut buckets) = (Planner::default(), Vec::new());
+        let mut planner = Planner::default();
+        let mut buckets = Vec::new();
         for bucket in BUCKETS {
             let pairs = pairs(bucket, &content, &tables)?;
             if bucket.starts_with("kvd") && pairs.is_empty() {

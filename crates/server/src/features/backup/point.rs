@@ -194,7 +194,8 @@ impl Point {
             .filter(|(table, _)| *table == Table::Alarm as u8)
             .filter_map(|(_, key)| AlarmMember::decode(key.clone()).ok())
             .map(|alarm| {
-                let (kind, member) = (alarm.alarm().as_str_name(), alarm.member_id);
+                let kind = alarm.alarm().as_str_name();
+                let member = alarm.member_id;
                 format!(
                     "the backup has the alarm {kind} of member {member:x}, which is not restored"
                 )

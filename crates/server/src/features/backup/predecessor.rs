@@ -83,9 +83,11 @@ impl Backup {
             [only] => (only.as_str(), "the history of another cluster"),
             _ => ("HISTORY", "histories of other clusters to choose from"),
         };
-        let (url, texts) = (&settings.to, texts.join("; "));
+        let url = &settings.to;
+        let texts = texts.join("; ");
         let cause = format!("this cluster has started empty, but {url} has {owner}: {texts}");
-        let (url, history) = (shell_word(url.to_string()), shell_word(history));
+        let url = shell_word(url.to_string());
+        let history = shell_word(history);
         let flags = remedies::restore_flags(&self.member.config, false);
         Condition::bad(
             NAME,

@@ -65,7 +65,8 @@ impl Recovery {
                     .to_owned(),
             ));
         }
-        let (member_dir, staging) = (config.member_dir(), config.data_dir.join(STAGING));
+        let member_dir = config.member_dir();
+        let staging = config.data_dir.join(STAGING);
         let wal_dir = config.wal_path();
         let absolute = |path: &Path| std::path::absolute(path).map_err(io_at(path));
         let staged_wal = match absolute(&wal_dir)?.strip_prefix(absolute(&member_dir)?) {
@@ -301,7 +302,8 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
 
 /// Checks that the member has no data, and removes what an interrupted restore has left.
 fn prepare(config: &Config, staging: &Path, staged_wal: &Path) -> Result<()> {
-    let (member_dir, wal_dir) = (config.member_dir(), config.wal_path());
+    let member_dir = config.member_dir();
+    let wal_dir = config.wal_path();
     if !entries(&member_dir)?.is_empty() {
         return Err(Error::Config(format!(
             "{} has data of no member of kvd: move it away",

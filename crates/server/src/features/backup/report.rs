@@ -140,7 +140,8 @@ impl Backup {
         let Some(settings) = &self.settings else {
             return;
         };
-        let (metrics, state) = (&self.member.metrics, self.state());
+        let metrics = &self.member.metrics;
+        let state = self.state();
         metrics.backup_enabled.set(1);
         self.set_end_gauges();
         metrics.backup_age.set(self.age(&state));

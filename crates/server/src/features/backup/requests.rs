@@ -83,7 +83,8 @@ impl Backup {
             })
         };
         let uploader = self.uploader().ok_or_else(stopped)?;
-        let (runtime, stop) = (uploader.runtime.clone(), uploader.stop.clone());
+        let runtime = uploader.runtime.clone();
+        let stop = uploader.stop.clone();
         let done = runtime
             .spawn(stop.run_until_cancelled_owned(work(uploader)))
             .await;
@@ -105,10 +106,8 @@ impl Uploader {
     }
 
     async fn wait_for_audit(&self) -> Result<()> {
-        let (status, deadline) = (
-            &self.backup.status,
-            tokio::time::Instant::now() + AUDIT_WAIT,
-        );
+        let status = &self.backup.status;
+        let deadline = tokio::time::Instant::now() + AUDIT_WAIT;
         loop {
             let state = self.state()?;
             if status

@@ -112,7 +112,8 @@ impl Uploader {
 
     /// Makes full backups and verifies the backup, when it is this member's turn.
     async fn run_full_backups(&self) {
-        let (started, mut pause) = (Instant::now(), self.settings.interval);
+        let started = Instant::now();
+        let mut pause = self.settings.interval;
         loop {
             tokio::time::sleep(POLL).await;
             let Ok(state) = self.state() else { continue };

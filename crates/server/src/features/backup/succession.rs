@@ -94,7 +94,9 @@ impl Summary {
 
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, revision, written) = (&self.name, self.revision, time(self.last_written));
+        let name = &self.name;
+        let revision = self.revision;
+        let written = time(self.last_written);
         write!(f, "{name}, up to revision {revision} of {written}")?;
         match self.ancestors.keys().max() {
             Some(source) => write!(f, ", restored from {source}"),
@@ -190,10 +192,8 @@ pub(super) fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &st
     let Some((newer, cause)) = unreadable.max_by_key(|(history, _)| history.first_written) else {
         return Ok(());
     };
-    let (at, url) = (
-        format!("at={}", time(newer.first_written)),
-        &newer.destination,
-    );
+    let at = format!("at={}", time(newer.first_written));
+    let url = &newer.destination;
     if choice.contains(&at) {
         return Ok(());
     }

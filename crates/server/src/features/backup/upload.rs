@@ -91,7 +91,8 @@ impl FullBackup {
     /// Writes it. Returns its size in the destination. It waits in `file` for the upload, so that compactions
     /// go on in this time.
     pub(super) fn upload(mut self, sink: &Sink, file: Option<File>) -> Result<u64> {
-        let (runtime, mut writer) = (&sink.runtime, sink.writer(self.segment, file));
+        let runtime = &sink.runtime;
+        let mut writer = sink.writer(self.segment, file);
         records(&mut self.content, &mut writer, sink)?;
         all_tables(&self.content, &mut writer, runtime)?;
         times(&self.times, &mut writer, runtime)?;
@@ -122,7 +123,8 @@ pub(super) fn delta(store: &Store, before: &BackupState, sink: &Sink) -> Result<
         id: 0,
     };
     let segment = segment.with_new_id(sink.repository.keys().current());
-    let (runtime, mut writer) = (&sink.runtime, sink.writer(segment, None));
+    let runtime = &sink.runtime;
+    let mut writer = sink.writer(segment, None);
     records(&mut changes.content, &mut writer, sink)?;
     match changes.edits {
         None => all_tables(&changes.content, &mut writer, runtime)?,
@@ -174,7 +176,8 @@ fn records(content: &mut Content, writer: &mut SegmentWriter, sink: &Sink) -> Re
 }
 
 fn all_tables(content: &Content, writer: &mut SegmentWriter, runtime: &Handle) -> Result<()> {
-    let (index, revision) = (content.position().index, content.revision());
+    let index = content.position().index;
+    let revision = content.revision();
     runtime.block_on(writer.add(&Entry::AllTables { index, revision }))?;
     for (table, key, value) in content.tables() {
         let entry = Entry::Edit {

@@ -83,7 +83,8 @@ impl Uploader {
     /// Makes an uploader whose requests end with `threads`.
     pub(super) fn new(backup: Arc<Backup>, settings: Settings, threads: &Threads) -> Uploader {
         let stop = threads.stop.clone();
-        let (repository, rate) = (&settings.repository, settings.rate);
+        let repository = &settings.repository;
+        let rate = settings.rate;
         Uploader {
             repository: repository
                 .through(|objects| Arc::new(ThrottledStore::new(objects, rate, stop.clone()))),
@@ -217,7 +218,8 @@ impl Uploader {
     }
 
     async fn write_delta(&self, state: &BackupState) -> Result<(Segment, u64)> {
-        let (store, before) = (self.member.store.clone(), state.clone());
+        let store = self.member.store.clone();
+        let before = state.clone();
         let sink = self.sink(&state.history);
         let (segment, bytes) = blocking(move || upload::delta(&store, &before, &sink)).await?;
         self.member.metrics.backup_uploaded.inc_by(bytes);
@@ -282,7 +284,8 @@ impl Uploader {
         };
         self.set_owner(&history).await?;
         let full = self.begin_full(before, parent).await?;
-        let (segment, own_id) = (full.segment, self.member.member_id);
+        let segment = full.segment;
+        let own_id = self.member.member_id;
         let begun = history.clone();
         let begins = self.change(|state| {
             let mut next = continued(state, &segment, own_id);
@@ -328,14 +331,17 @@ impl Uploader {
     async fn begin_full(&self, before: &BackupState, parent: u64) -> Result<FullBackup> {
         // Asks first, because reading the whole store is expensive.
         self.repository.histories().await?;
-        let (store, before) = (self.member.store.clone(), before.clone());
+        let store = self.member.store.clone();
+        let before = before.clone();
         let key = self.repository.keys().current();
         blocking(move || FullBackup::begin(&store, &before, parent, key)).await
     }
 
     async fn finish_full(&self, full: FullBackup, history: &str) -> Result<()> {
-        let (segment, sink) = (full.segment, self.sink(history));
-        let (space, size) = (&self.member.space, self.member.store.size_in_use());
+        let segment = full.segment;
+        let sink = self.sink(history);
+        let space = &self.member.space;
+        let size = self.member.store.size_in_use();
         let folder = self.member.config.member_dir();
         // Without the file, the backup is uploaded while it is read, and compactions wait.
         // A large store goes without it only if its quota has room for much history.
@@ -350,7 +356,8 @@ impl Uploader {
         self.member.metrics.backup_uploaded.inc_by(bytes);
         tracing::info!(revision = segment.revision, bytes, "uploaded a full backup");
         let noted = self.change(|state| {
-            let (ranges, now) = (self.backup.status.ranges(state), unix_seconds());
+            let ranges = self.backup.status.ranges(state);
+            let now = unix_seconds();
             (state.history == history).then(|| BackupState {
                 full_revision: segment.revision,
                 // Two full backups within a second are two epochs.

@@ -255,7 +255,8 @@ async fn rebuild(
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
-    let (sink, checkpoint) = (uploader.sink(&state.history), checkpoint.clone());
+    let sink = uploader.sink(&state.history);
+    let checkpoint = checkpoint.clone();
     blocking(move || {
         let mut point = Point::new(&sink.repository, &sink.history, &plan, sink.runtime);
         point.check_memory = Box::new(move || check_memory(&member));

@@ -57,7 +57,8 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     // A snapshot of another cluster would differ, but prove nothing.
     divergence::check_answer(migration, &header_of(client).await?, 0).await?;
     for _ in 0..TRIES {
-        let (store, notes) = (migration.member.store.clone(), Arc::clone(&migration.notes));
+        let store = migration.member.store.clone();
+        let notes = Arc::clone(&migration.notes);
         let comparing = move |file: &Reader| compare_with(file, &store, &notes);
         let verdict = download::read(migration, client, comparing).await?;
         forget_nested_txn(migration, client).await;
@@ -81,10 +82,8 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
 /// Forgets the largest transaction if the source cluster's limit is not above this member's. It was nested
 /// then, and passes here too.
 async fn forget_nested_txn(migration: &Migration, client: &Client) {
-    let (largest, limit) = (
-        &migration.notes.largest_txn,
-        migration.member.config.txn_ops_max,
-    );
+    let largest = &migration.notes.largest_txn;
+    let limit = migration.member.config.txn_ops_max;
     if largest.lock().0 <= limit {
         return;
     }
@@ -98,7 +97,8 @@ async fn forget_nested_txn(migration: &Migration, client: &Client) {
 /// Compares, and notes the largest record and the largest transaction.
 fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMatch> {
     let mut pairs = snapshot::records(file)?;
-    let (mut revision, mut puts) = (0, 0);
+    let mut revision = 0;
+    let mut puts = 0;
     let original = History {
         compacted: snapshot::compacted(file)?,
         next_record: &mut || match pairs.next_pair()? {
@@ -121,7 +121,8 @@ fn compare_with(file: &Reader, store: &Store, notes: &Notes) -> Result<HistoryMa
             None => Ok(None),
         },
     };
-    let (mut content, mut page) = (store.content()?, Vec::new().into_iter());
+    let mut content = store.content()?;
+    let mut page = Vec::new().into_iter();
     let copy = History {
         // A later compaction removes nothing from the content.
         compacted: store.compacted_revision().min(content.revision()),

@@ -207,7 +207,8 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
 /// Does the work of the current phase. Returns when the phase may have changed.
 async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> {
     migration.member.read_barrier().await?;
-    let (state, floor) = (migration.following.state(), divergence::floor(migration));
+    let state = migration.following.state();
+    let floor = divergence::floor(migration);
     if state.phase() == Phase::Open {
         guard::run(migration, source).await;
         return Ok(());
@@ -369,7 +370,8 @@ fn add(waiting: &mut Batches, response: WatchResponse) -> Result<()> {
     for event in response.events {
         let is_deletion = event.r#type == EventType::Delete as i32;
         let pair = event.kv.unwrap_or_default();
-        let (last, next) = (waiting.last(), pair.mod_revision);
+        let last = waiting.last();
+        let next = pair.mod_revision;
         let revision = match next - last.main {
             // A revision that is copied already has no events here.
             0 => Revision::new(next, last.sub + 1),

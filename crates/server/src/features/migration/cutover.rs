@@ -284,7 +284,8 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
 
 /// Returns the leases with their TTLs. Asks only for those that are not in `ttls`.
 async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
-    let (mut records, mut unknown) = (Vec::new(), Vec::new());
+    let mut records = Vec::new();
+    let mut unknown = Vec::new();
     for lease in client.leases().await?.leases {
         match ttls.get(&lease.id) {
             Some(ttl) => records.push(lease_copy::record(lease.id, *ttl)),

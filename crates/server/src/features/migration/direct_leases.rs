@@ -65,7 +65,8 @@ pub(crate) async fn wait_quiet(
             answered_at,
         } in samples
         {
-            let (ttl, granted) = (answer.ttl as f64, answer.granted_ttl as f64);
+            let ttl = answer.ttl as f64;
+            let granted = answer.granted_ttl as f64;
             let renewed_at = clock(asked_at) - (granted - ttl);
             let forwarded_at = forwarded_age(&standings, answer.id).map(|age| now - age);
             if answer.ttl < 0 || forwarded_at.is_some_and(|at| at >= renewed_at.min(0.0) - ERROR) {
@@ -93,10 +94,8 @@ pub(crate) async fn wait_quiet(
 
 /// Returns the seconds for which a lease with the TTL `granted` must not have been renewed.
 fn quiet_time(quiet_for: Duration, granted: f64) -> f64 {
-    let (usual, period) = (
-        quiet_for.max(QUIET_MIN).as_secs_f64(),
-        granted / RENEWALS_PER_TTL,
-    );
+    let usual = quiet_for.max(QUIET_MIN).as_secs_f64();
+    let period = granted / RENEWALS_PER_TTL;
     if period <= STRETCH_MAX * quiet_for.as_secs_f64() {
         // Clients renew a little late.
         usual.max(period + ERROR)

@@ -110,7 +110,8 @@ pub(crate) async fn run(migration: &Migration) {
 
 /// Classifies revisions until this member has missed one, or the copy has ended.
 async fn classify(migration: &Migration) -> Result<()> {
-    let (member, ledger) = (&migration.member, &migration.notes.ledger);
+    let member = &migration.member;
+    let ledger = &migration.notes.ledger;
     member.read_barrier().await?;
     let mut pending = Pending::after(member.store.current_revision());
     ledger.send_modify(|ledger| {
@@ -190,7 +191,8 @@ impl Pending {
 
     /// Takes the new revisions. Returns false if some are missing, because they came with a snapshot.
     fn collect(&mut self, migration: &Migration) -> bool {
-        let (now, known) = (Instant::now(), self.newest);
+        let now = Instant::now();
+        let known = self.newest;
         let (arrivals, copied) = migration.following.take_arrivals(&migration.member.store);
         for arrival in arrivals.into_iter().filter(|it| it.revision > known) {
             if arrival.revision != self.newest + 1 {
@@ -207,7 +209,8 @@ impl Pending {
 
     /// Takes each deletion for a write if its lease lives on at the source cluster, or else for an expiry.
     async fn sort_deletions(&mut self, migration: &Migration) {
-        let (now, deletions) = (Instant::now(), std::mem::take(&mut self.deletions));
+        let now = Instant::now();
+        let deletions = std::mem::take(&mut self.deletions);
         if deletions.is_empty() {
             return;
         }

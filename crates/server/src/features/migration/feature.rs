@@ -172,7 +172,8 @@ impl Migration {
         ];
         let oversized = sizes.into_iter().find_map(|(largest, unit, limit)| {
             let (size, prefix) = &*largest.lock();
-            let (name, prefix) = (&config.name, escape::line(prefix));
+            let name = &config.name;
+let prefix = escape::line(prefix);
             (*size > limit).then(|| format!(
                 "the source cluster has accepted a write of {size} {unit} to {prefix}, which would be too large \
                  for the limit of {limit} on member {name}"

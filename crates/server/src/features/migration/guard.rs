@@ -109,7 +109,8 @@ async fn keep_fence(migration: &Migration, client: &Client, state: &FollowState)
 pub(crate) fn lost_writes(migration: &Migration) -> Option<String> {
     let state = migration.following.state();
     let noted = migration.notes.slipped_revision.load(Ordering::Relaxed);
-    let (first, last) = (last_copied(&state) + 1, state.slipped_revision.max(noted));
+    let first = last_copied(&state) + 1;
+    let last = state.slipped_revision.max(noted);
     (state.phase() == Phase::Open && !state.is_finished && last >= first).then(|| {
         format!(
             "the source cluster took writes after the cutover, which are not here (its revisions {first} to \

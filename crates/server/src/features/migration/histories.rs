@@ -54,7 +54,8 @@ impl History<'_> {
         revision: i64,
         hasher: &RandomState,
     ) -> Result<Option<(u64, Option<Record>)>> {
-        let (mut living, mut reached) = (HashMap::new(), self.compacted);
+        let mut living = HashMap::new();
+        let mut reached = self.compacted;
         let next = loop {
             let Some(record) = (self.next_record)()? else {
                 break None;
@@ -79,7 +80,8 @@ impl History<'_> {
 
 /// Compares the revisions that both histories have.
 pub(crate) fn compare(mut one: History<'_>, mut other: History<'_>) -> Result<HistoryMatch> {
-    let (compacted, hasher) = (one.compacted.max(other.compacted), RandomState::new());
+    let compacted = one.compacted.max(other.compacted);
+    let hasher = RandomState::new();
     let beginnings = (
         one.read_up_to(compacted, &hasher)?,
         other.read_up_to(compacted, &hasher)?,

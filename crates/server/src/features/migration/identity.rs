@@ -60,7 +60,8 @@ impl Identity {
         builder: Builder,
         witnesses: Option<Arc<[Client]>>,
     ) -> Builder {
-        let (marking, verifying) = (Arc::clone(self), Arc::clone(self));
+        let marking = Arc::clone(self);
+        let verifying = Arc::clone(self);
         builder
             .metadata(move |metadata| marking.mark(metadata))
             .verify_connections(move |endpoint, channel| {

@@ -58,7 +58,9 @@ pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
 
 /// Returns true if both endpoints have the same revisions, or `None` if one does not answer.
 async fn agree(own: &Client, other: &Client) -> Option<bool> {
-    let (before, between, after) = (ask(own).await?, ask(other).await?, ask(own).await?);
+    let before = ask(own).await?;
+    let between = ask(other).await?;
+    let after = ask(own).await?;
     Some((before..=after).contains(&between))
 }
 
@@ -95,7 +97,8 @@ mod tests {
 
     #[test]
     fn most_endpoints_decide_or_else_the_first_of_all() {
-        let (same, other) = (Some(true), Some(false));
+        let same = Some(true);
+        let other = Some(false);
         assert_eq!(decide(&[other, same, same]), Kin::Source);
         assert_eq!(decide(&[same, other, other]), Kin::Twin);
         assert_eq!(decide(&[same, other]), Kin::Source);

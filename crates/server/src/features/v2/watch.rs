@@ -120,7 +120,8 @@ impl Watch {
     async fn find(&mut self) -> Result<Option<V2Event>> {
         if !self.kept.is_empty() {
             let keys = std::mem::take(&mut self.kept);
-            let (wish, at) = (self.wish.clone(), self.at);
+            let wish = self.wish.clone();
+            let at = self.at;
             let next = move |store: &Store| next_kept(store, &wish, at, keys);
             let (event, rest) = match off_thread(&self.member.store, next).await {
                 // The client was so slow that its next events are gone.

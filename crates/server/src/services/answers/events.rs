@@ -113,20 +113,24 @@ impl LongEvents {
         empty: &WatchResponse,
         fragment_limit: usize,
     ) -> Result<Vec<Answer<WatchResponse>>> {
-        let (long, member) = (Arc::new(self), &call.member);
+        let long = Arc::new(self);
+        let member = &call.member;
         let copies = if call.peer.gateway {
             limits::JSON_ANSWER_FACTOR
         } else {
             1
         };
         let respond = |(empty, places): (WatchResponse, Range<usize>)| {
-            let (head, lengths) = (empty.encode_to_vec(), &long.lengths[places.clone()]);
+            let head = empty.encode_to_vec();
+            let lengths = &long.lengths[places.clone()];
             let length = head.len() + lengths.iter().sum::<usize>();
             let cuts = cuts(lengths.iter().copied(), limits::EVENTS_PIECE_BYTES);
-            let (long, budget) = (Arc::clone(&long), Arc::clone(&member.budget));
+            let long = Arc::clone(&long);
+            let budget = Arc::clone(&member.budget);
             let pieces = stream::iter(cuts).then(move |cut| {
                 let cut = places.start + cut.start..places.start + cut.end;
-                let (long, budget) = (Arc::clone(&long), Arc::clone(&budget));
+                let long = Arc::clone(&long);
+                let budget = Arc::clone(&budget);
                 async move {
                     let bytes = long.lengths[cut.clone()].iter().sum::<usize>();
                     let share = budget
@@ -150,7 +154,8 @@ impl LongEvents {
 
     /// Encodes the events at `places`, which have so many `bytes`.
     fn encode(&self, places: Range<usize>, bytes: usize) -> Result<Vec<u8>> {
-        let (mut piece, mut starts) = (Vec::with_capacity(bytes), Vec::with_capacity(places.len()));
+        let mut piece = Vec::with_capacity(bytes);
+        let mut starts = Vec::with_capacity(places.len());
         for place in places.clone() {
             begin_field(EVENTS, self.content(place), &mut piece);
             piece.extend_from_slice(self.events[place].as_bytes());

@@ -203,7 +203,9 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Share>> {
 /// Errors: [`Error::Unknown`] if so much could get the member killed. A refusal would claim that the write
 /// had no effect.
 async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Share> {
-    let (budget, client, kind) = (&call.member.budget, call.client(), Use::of_answer(bytes));
+    let budget = &call.member.budget;
+    let client = call.client();
+    let kind = Use::of_answer(bytes);
     if bytes <= FORCED_MAX {
         let share = timeout(
             limits::REQUEST_TIMEOUT_BASE,
@@ -244,7 +246,8 @@ pub(crate) async fn complete<M>(
     mut share: Option<Share>,
     lay_out: impl FnOnce(Vec<Deferred>) -> Result<Layout> + Send + 'static,
 ) -> Result<Answer<M>> {
-    let (store, client) = (&call.member.store, call.client());
+    let store = &call.member.store;
+    let client = call.client();
     let measure = move |_: &Store| {
         let mut needs = Needs::default();
         for Deferred { request, pin, .. } in &reads {

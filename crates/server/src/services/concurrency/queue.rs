@@ -106,7 +106,8 @@ pub(crate) async fn enter(
     value: Bytes,
     also: Option<RangeRequest>,
 ) -> Result<(PlaceGuard, TxnResponse), Status> {
-    let (caller, key) = (caller.clone(), key(name, lease));
+    let caller = caller.clone();
+    let key = key(name, lease);
     let entering = tokio::spawn(async move {
         let (place, answer) = ask(&caller, key, lease, value, also).await?;
         let waiting = PlaceGuard {
@@ -310,7 +311,8 @@ impl PlaceGuard {
 impl Drop for PlaceGuard {
     fn drop(&mut self) {
         if self.gives_up {
-            let (caller, place) = (self.caller.clone(), self.place.clone());
+            let caller = self.caller.clone();
+            let place = self.place.clone();
             self.runtime
                 .spawn(async move { give_up(&caller, &place).await });
         }

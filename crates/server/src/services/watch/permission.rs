@@ -15,7 +15,8 @@ pub(super) async fn permitted(
     call: Result<Call>,
     request: &WatchCreateRequest,
 ) -> Result<Held, Status> {
-    let (key, range_end) = (&request.key, &request.range_end);
+    let key = &request.key;
+    let range_end = &request.range_end;
     let attempt = |Call { member, caller, .. }| async move {
         let check = |view: &View| view.read(caller.as_ref(), key, range_end);
         member.authorize(check).await?;

@@ -106,7 +106,8 @@ impl Applier {
                 "log entry {index} holds a command that this version does not know: update this member"
             )));
         };
-        let (time, before) = (command.time, self.parts.store.current_revision());
+        let time = command.time;
+        let before = self.parts.store.current_revision();
         let is_awaited = request_id != 0 && self.parts.answers.is_awaited(request_id);
         let started = Stopwatch::start();
         let row = commands::row(&request);

@@ -85,7 +85,8 @@ pub(super) fn put_in(
     request: PutRequest,
     previous: Option<KeyValue>,
 ) -> Outcome<PutResponse> {
-    let (mut value, mut lease) = (request.value, request.lease);
+    let mut value = request.value;
+    let mut lease = request.lease;
     if request.ignore_value || request.ignore_lease {
         let Some(kept) = &previous else {
             return Err(Failure::broken(

@@ -95,13 +95,15 @@ pub(crate) fn deferred_txn(
     store: &Store,
     request: &TxnRequest,
 ) -> Result<(TxnResponse, Vec<Deferred>), Error> {
-    let (current, mut deferred) = (store.pin(0)?, Vec::new());
+    let current = store.pin(0)?;
+    let mut deferred = Vec::new();
     let defer = |request: &RangeRequest| {
         let pin = match request.revision {
             ..=0 => current.clone(),
             revision => store.pin(revision)?,
         };
-        let (op, request) = (deferred.len(), without_v2(request));
+        let op = deferred.len();
+        let request = without_v2(request);
         deferred.push(Deferred { op, request, pin });
         Ok(RangeResponse {
             header: Some(header(current.revision())),

@@ -31,7 +31,8 @@ pub struct Permissions {
 impl Permissions {
     /// Merges the permissions of roles.
     pub fn merge<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Permissions {
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for permission in permissions {
             let span = Span::of(permission);
             // As in etcd, an unknown type permits nothing.

@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn secrets_are_letters_and_differ() {
-        let (one, two) = (new_secret().expect("random"), new_secret().expect("random"));
+        let one = new_secret().expect("random");
+        let two = new_secret().expect("random");
         assert_ne!(one, two);
         assert_eq!(one.len(), SECRET_LETTERS);
         assert!(one.bytes().all(|byte| byte.is_ascii_alphabetic()));

@@ -157,7 +157,8 @@ fn recalled(members: &[&Leases], now: Instant, is_whole: bool) -> Recalled {
 #[test]
 fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted() {
     let start = Instant::now();
-    let (new, other) = (leases(&[(1, 10), (2, 10)]), leases(&[(1, 10), (2, 10)]));
+    let new = leases(&[(1, 10), (2, 10)]);
+    let other = leases(&[(1, 10), (2, 10)]);
     assert!(other.note(3, &[1], after(start, 4)));
     let now = after(start, 6);
     let recalled = recalled(&[&new, &other], now, true);
@@ -183,7 +184,8 @@ fn leases_get_their_whole_ttl_after_a_leader_without_notes() {
 
 #[test]
 fn a_member_without_memory_counts_every_lease_as_renewed_when_it_began() {
-    let (new, other) = (leases(&[(1, 10)]), leases(&[(1, 10)]));
+    let new = leases(&[(1, 10)]);
+    let other = leases(&[(1, 10)]);
     other.members_changed();
     let start = Instant::now();
     let now = after(start, 8);

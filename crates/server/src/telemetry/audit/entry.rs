@@ -88,7 +88,8 @@ impl About {
         self.writes |= !matches!(op, "compare" | "range" | "watch" | "leader");
         if self.ops.len() < OPS_MAX && self.key_bytes < KEYS_BYTES_MAX {
             self.is_truncated |= key.len().max(range_end.len()) > KEY_BYTES_MAX;
-            let (key, range_end) = (start_of_key(key), start_of_key(range_end));
+            let key = start_of_key(key);
+            let range_end = start_of_key(range_end);
             self.key_bytes += key.len() + range_end.len();
             self.ops.push(Op { op, key, range_end });
         } else {

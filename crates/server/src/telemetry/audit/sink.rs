@@ -231,7 +231,8 @@ mod tests {
     #[test]
     fn lines_arrive_also_after_a_rotation() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (path, old) = (folder.path().join("audit.log"), folder.path().join("old"));
+        let path = folder.path().join("audit.log");
+        let old = folder.path().join("old");
         let sink = Sink::open(&path, Box::new(|_, _| true)).expect("opens");
         sink.write("one\n");
         wait_for(&path, "one\n");

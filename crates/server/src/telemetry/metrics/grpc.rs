@@ -235,7 +235,8 @@ impl Families {
 pub(super) fn methods(registry: &Registry, extensive: bool, slow: Arc<Slow>) -> Methods {
     let families = Families::register(registry, extensive, slow);
     let counters = public_methods().into_iter().map(|(service, method)| {
-        let (client, server) = (method.client_streaming, method.server_streaming);
+        let client = method.client_streaming;
+        let server = method.server_streaming;
         let counters = families.method(&service, &method.name, client, server);
         (counters.path.clone(), Arc::new(counters))
     });

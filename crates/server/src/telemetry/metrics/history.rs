@@ -136,7 +136,8 @@ impl History {
 fn percentile(old: &[(f64, f64)], new: &[(f64, f64)]) -> f64 {
     let added = |index: usize| new[index].1 - old.get(index).map_or(0.0, |(_, count)| *count);
     let rank = 0.99 * new.len().checked_sub(1).map_or(0.0, added);
-    let (mut lower, mut below) = (0.0, 0.0);
+    let mut lower = 0.0;
+    let mut below = 0.0;
     for (index, (bound, _)) in new.iter().enumerate().filter(|_| rank > 0.0) {
         let count = added(index);
         match count >= rank {

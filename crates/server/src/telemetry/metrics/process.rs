@@ -39,7 +39,8 @@ pub struct ProcessStats {
 impl ProcessStats {
     /// Reads the current numbers. A number that cannot be read is 0.
     pub fn read() -> ProcessStats {
-        let (status, stat) = (read("/proc/self/status"), read("/proc/self/stat"));
+        let status = read("/proc/self/status");
+        let stat = read("/proc/self/stat");
         let uptime = read("/proc/stat");
         // The listing itself takes one descriptor.
         let open_fds = fs::read_dir("/proc/self/fd").map_or(0, |dir| dir.count().saturating_sub(1));

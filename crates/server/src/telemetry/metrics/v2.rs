@@ -166,10 +166,8 @@ impl Counters {
     pub(crate) fn store_json(&self) -> String {
         let mut text = String::from("{");
         for (name, (succeeded, failed)) in NAMES.iter().zip(&self.operations) {
-            let (succeeded, failed) = (
-                succeeded.load(Ordering::Relaxed),
-                failed.load(Ordering::Relaxed),
-            );
+            let succeeded = succeeded.load(Ordering::Relaxed);
+            let failed = failed.load(Ordering::Relaxed);
             // Writing to a String cannot fail.
             let _ = write!(
                 text,

@@ -140,7 +140,8 @@ pub(super) async fn run(settings: Settings, mut queue: Receiver<Span>) {
             Ok(()) => is_failing = false,
             Err(error) if !is_failing => {
                 is_failing = true;
-                let (address, error) = (&settings.address, error.message());
+                let address = &settings.address;
+                let error = error.message();
                 tracing::warn!(
                     address,
                     error,

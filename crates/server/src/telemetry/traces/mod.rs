@@ -99,8 +99,10 @@ impl Tracer {
 /// Reads a `traceparent` header. Returns the caller's span, and true if its trace is sampled.
 fn parse(value: &[u8]) -> Option<(SpanIds, bool)> {
     let mut parts = value.split(|byte| *byte == b'-');
-    let (version, trace, span, flags) =
-        (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
     let mut place = SpanIds {
         trace: [0; 16],
         span: [0; 8],
@@ -159,7 +161,8 @@ impl Span {
 
     /// Records the status of the call.
     pub(crate) fn answered(&mut self, code: Code) {
-        let (key, code_number) = ("rpc.grpc.status_code", i64::from(code as i32));
+        let key = "rpc.grpc.status_code";
+        let code_number = i64::from(code as i32);
         self.record.attributes = vec![export::number(key, code_number)];
         if code != Code::Ok {
             self.record.status = Some(Status {

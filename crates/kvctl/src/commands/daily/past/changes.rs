@@ -99,7 +99,8 @@ pub(crate) async fn since_backup(
 ) -> Result<Differences, Failure> {
     let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
     let older = backup.state(point, bounds, to).await?;
-    let (mut pages, mut pairs) = (Pages::new(client, prefix, 0), BTreeMap::new());
+    let mut pages = Pages::new(client, prefix, 0);
+    let mut pairs = BTreeMap::new();
     loop {
         let page = pages.next().await?;
         if page.is_empty() {
@@ -138,11 +139,10 @@ async fn between(
     from: i64,
     to: i64,
 ) -> Result<Differences, Failure> {
-    let (mut old, mut new) = (
-        Keys::new(client, prefix, from),
-        Keys::new(client, prefix, to),
-    );
-    let (mut before, mut after) = (old.next().await?, new.next().await?);
+    let mut old = Keys::new(client, prefix, from);
+    let mut new = Keys::new(client, prefix, to);
+    let mut before = old.next().await?;
+    let mut after = new.next().await?;
     let mut changes = Vec::new();
     loop {
         let (is_old, is_new) = match (&before, &after) {
@@ -256,7 +256,8 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     }
     let json = wants_json(globals)?;
     let prefix = prefix(&args.words)?;
-    let (viewer, with_values) = (args.view.viewer()?, !args.keys_only);
+    let viewer = args.view.viewer()?;
+    let with_values = !args.keys_only;
     let client = &Session::open(globals, to).await?.client;
     let backup = Backup::open(&args.backup, Cluster::Open(client), to).await?;
     if let Some(backup) = &backup {
@@ -315,7 +316,9 @@ fn name(change: &Change) -> &'static str {
 /// Returns the number of keys for each kind of change.
 fn summary(changes: &[Change]) -> String {
     let count = |kind| changes.iter().filter(|change| name(change) == kind).count() as u64;
-    let (added, removed, changed) = (count("added"), count("removed"), count("changed"));
+    let added = count("added");
+    let removed = count("removed");
+    let changed = count("changed");
     format!(
         "{} added, {removed} removed, {changed} changed",
         counted(added, "key")
@@ -376,7 +379,8 @@ pub(crate) fn write_events(
 ) -> Outcome {
     for event in events {
         let kv = event.kv.clone().unwrap_or_default();
-        let (time, key) = (times.of(kv.mod_revision), key_text(&kv.key));
+        let time = times.of(kv.mod_revision);
+        let key = key_text(&kv.key);
         let before = event.prev_kv.as_ref().map(|kv| &kv.value[..]);
         let whole = |sign, value| {
             coloured(

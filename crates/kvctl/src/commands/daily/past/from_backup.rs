@@ -223,7 +223,8 @@ impl Backup {
                 Target::Time(time.timestamp())
             }
         };
-        let (history, runtime) = (self.history.clone(), Handle::current());
+        let history = self.history.clone();
+        let runtime = Handle::current();
         let reading = tokio::task::spawn_blocking(move || {
             let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
@@ -253,7 +254,8 @@ async fn pairs(
         [0] => key >= first,
         _ => key >= first && key < end,
     };
-    let (mut replay, mut pairs) = (Replay::new(&plan), BTreeMap::new());
+    let mut replay = Replay::new(&plan);
+    let mut pairs = BTreeMap::new();
     let mut pages = Pages::new(&history.repository, &history.name, plan.segments);
     while let Some(entries) = pages.next().await? {
         for (revision, record) in entries.into_iter().filter_map(|entry| replay.apply(entry)) {
@@ -341,7 +343,8 @@ pub(crate) async fn changes(
 ) -> Result<Changes, Failure> {
     let ranges = history.planner.record_ranges();
     for pair in ranges.windows(2) {
-        let (from, until) = (pair[0].1 + 1, pair[1].0 - 1);
+        let from = pair[0].1 + 1;
+        let until = pair[1].0 - 1;
         notify(
             to,
             &format!("The backup lacks revisions {from} to {until}."),
@@ -349,7 +352,9 @@ pub(crate) async fn changes(
     }
     let segments = history.planner.all_records();
     let mut pages = Pages::new(&history.repository, &history.name, segments);
-    let (mut events, mut times, mut last) = (Vec::new(), Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut times = Vec::new();
+    let mut last = Vec::new();
     let _sign = progress::busy("reading the backup".to_owned());
     while let Some(entries) = pages.next().await.map_err(failed)? {
         for entry in entries {

@@ -35,7 +35,8 @@ pub(crate) async fn history(
         return Err(Failure::bad_args("history needs one argument as key"));
     };
     let json = wants_json(globals)?;
-    let (key, viewer) = (bytes(key), args.view.viewer()?);
+    let key = bytes(key);
+    let viewer = args.view.viewer()?;
     let is_folder = key.ends_with(b"/");
     let Changes {
         events,

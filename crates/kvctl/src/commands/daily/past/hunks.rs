@@ -38,10 +38,13 @@ pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
 
 /// Returns the ranges of bytes that differ. Those that are near each other are joined while they fit a hunk.
 fn differing(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
-    let (old, new) = (words(before), words(after));
+    let old = words(before);
+    let new = words(after);
     let deadline = Some(Instant::now() + PATIENCE);
     let length = |words: &[&[u8]]| words.iter().map(|word| word.len()).sum::<usize>();
-    let (mut ranges, mut old_at, mut new_at) = (Vec::<(Range<usize>, Range<usize>)>::new(), 0, 0);
+    let mut ranges = Vec::<(Range<usize>, Range<usize>)>::new();
+    let mut old_at = 0;
+    let mut new_at = 0;
     for operation in capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline) {
         let (tag, old_words, new_words) = operation.as_tag_tuple();
         let old_range = old_at..old_at + length(&old[old_words]);

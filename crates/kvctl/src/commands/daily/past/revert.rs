@@ -143,9 +143,11 @@ impl Plan {
         changes: Vec<Change>,
         with_leases: bool,
     ) -> Result<Plan, Failure> {
-        let (mut plan, mut is_alive) = (Plan::default(), HashMap::from([(0, true)]));
+        let mut plan = Plan::default();
+        let mut is_alive = HashMap::from([(0, true)]);
         for change in changes {
-            let (then, now) = (lease_of(&change.before), lease_of(&change.after));
+            let then = lease_of(&change.before);
+            let now = lease_of(&change.after);
             if let Entry::Vacant(unknown) = is_alive.entry(then) {
                 unknown.insert(client.lease_time_to_live(then, false).await?.ttl >= 0);
             }

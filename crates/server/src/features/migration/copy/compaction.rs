@@ -9,10 +9,8 @@ use crate::features::migration::steps::compact;
 /// Compacts the copy if the source cluster was compacted. Only a read at a revision tells if that is
 /// compacted, so this looks for the first one that is not.
 pub(crate) async fn follow_compaction(migration: &Migration, client: &Client) -> Result<()> {
-    let (mut gone, mut kept) = (
-        migration.member.store.compacted_revision().max(1),
-        migration.member.store.current_revision(),
-    );
+    let mut gone = migration.member.store.compacted_revision().max(1);
+    let mut kept = migration.member.store.current_revision();
     // If the copy's revision itself is gone, the watch ends and a snapshot is copied.
     if gone >= kept || !is_compacted(client, gone).await? || is_compacted(client, kept).await? {
         return Ok(());

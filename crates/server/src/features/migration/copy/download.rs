@@ -33,7 +33,8 @@ pub(crate) async fn read<T: Send + 'static>(
     let mut snapshot = client.snapshot().await?;
     let bytes = snapshot.size();
     if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
-        let (disk, free) = (room.path.display(), room.free);
+        let disk = room.path.display();
+        let free = room.free;
         return Err(failed(format!(
             "the snapshot of the source cluster has {bytes} bytes, and {disk} has only {free} free"
         )));

@@ -161,7 +161,8 @@ pub(crate) fn compacted(file: &Reader) -> Result<i64> {
 
 /// Returns the keys of the copy that have no record in `file` up to its `compacted` revision.
 fn deleted_keys(file: &Reader, store: &Store, compacted: i64) -> Result<HashSet<Bytes>> {
-    let (mut keys, mut records) = (keys(store)?, records(file)?);
+    let mut keys = keys(store)?;
+    let mut records = records(file)?;
     while let Some((place, pair)) = records.next_pair()? {
         let place = RevKey::decode(&place)?;
         if keys.is_empty() || place.revision().main > compacted {

@@ -141,10 +141,8 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
 /// see a changed password.
 async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool> {
     let view = Arc::clone(&migration.member.auth.view());
-    let (users, roles) = (
-        client.user_list().await?.users,
-        client.role_list().await?.roles,
-    );
+    let users = client.user_list().await?.users;
+    let roles = client.role_list().await?.roles;
     if users != view.user_names() || roles != view.role_names() {
         return Ok(false);
     }
@@ -241,7 +239,8 @@ pub(crate) async fn wait_until_current(
     client: &Client,
     patience: Duration,
 ) -> Result<Option<bool>> {
-    let (mut changes, deadline) = (migration.member.auth.changes(), Instant::now() + patience);
+    let mut changes = migration.member.auth.changes();
+    let deadline = Instant::now() + patience;
     loop {
         let verdict = are_current(migration, client).await?;
         if verdict != Some(false)

@@ -22,7 +22,8 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
             && migration.following.owner() == Owner::HereUnchanged
         {
             // The source cluster must not have lost the lease if it continues. It may be stopped already.
-            let (client, notes) = (source.client.clone(), Arc::clone(&migration.notes));
+            let client = source.client.clone();
+            let notes = Arc::clone(&migration.notes);
             notes.add_renewal(id);
             tokio::spawn(async move {
                 if client.lease_renew(id).await.is_ok() {

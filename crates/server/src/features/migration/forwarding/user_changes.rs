@@ -117,12 +117,14 @@ async fn send(client: Client, request: &Request) -> kvd_client::Result<Option<Re
             let Ok(kind) = Type::try_from(permission.perm_type) else {
                 return Ok(None);
             };
-            let (key, end) = (permission.key, permission.range_end);
+            let key = permission.key;
+            let end = permission.range_end;
             let granting = client.role_grant_permission(&grant.name, kind, key, end);
             granting.await?.header
         }
         Request::AuthRoleRevokePermission(revoke) => {
-            let (key, end) = (revoke.key.clone(), revoke.range_end.clone());
+            let key = revoke.key.clone();
+            let end = revoke.range_end.clone();
             let revoking = client.role_revoke_permission(&revoke.role, key, end);
             revoking.await?.header
         }

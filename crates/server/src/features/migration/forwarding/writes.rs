@@ -153,7 +153,8 @@ async fn send_and_note(
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
     let in_flight = notes.begin_write();
     let sending = tokio::spawn(async move {
-        let (bytes, key) = (request.encoded_len(), first_put_key(&request));
+        let bytes = request.encoded_len();
+        let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;
         if has_changed(&applied) {
             notes.add_forwarded(header.revision);

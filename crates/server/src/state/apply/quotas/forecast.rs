@@ -86,10 +86,8 @@ pub(super) fn forecast<'a>(
         }
         let prefix_end = prefix_end(prefix);
         for (start, end) in &deleted {
-            let (start, end) = (
-                start.as_slice().max(prefix),
-                end.as_slice().min(&prefix_end),
-            );
+            let start = start.as_slice().max(prefix);
+            let end = end.as_slice().min(&prefix_end);
             if start < end {
                 writer.visit_sizes(start, end, |key, size| {
                     if !puts.contains_key(key) {
@@ -105,7 +103,8 @@ pub(super) fn forecast<'a>(
 
 /// Returns the keys that are put and not deleted afterwards, and the deleted ranges without overlaps.
 fn net_writes<'a>(writes: &[Write<'a>]) -> (BTreeSet<&'a [u8]>, Vec<Span>) {
-    let (mut surviving, mut deleted) = (BTreeSet::<&[u8]>::new(), Vec::new());
+    let mut surviving = BTreeSet::<&[u8]>::new();
+    let mut deleted = Vec::new();
     for write in writes {
         match write {
             Write::Put(put) => _ = surviving.insert(&put.key),

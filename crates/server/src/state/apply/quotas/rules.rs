@@ -39,7 +39,8 @@ pub(in crate::state::apply) fn admit(
     metrics: &Metrics,
     writes: &[Write<'_>],
 ) -> Outcome<()> {
-    let (mut overdrawn, mut warnings) = (Vec::new(), Vec::new());
+    let mut overdrawn = Vec::new();
+    let mut warnings = Vec::new();
     for (prefix, forecast) in forecast(writer, store, writes).into_iter().rev() {
         let record = records::read(store, &prefix).map_err(Failure::fault)?;
         let Some(QuotaRecord {

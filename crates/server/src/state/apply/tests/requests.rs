@@ -92,7 +92,8 @@ fn parse_op(text: &str) -> Result<RequestOp, String> {
         Request::RequestTxn(txn(inner)?)
     } else {
         let mut words = text.split_whitespace();
-        let (name, key) = (words.next().unwrap_or(""), words.next().ok_or("no key")?);
+        let name = words.next().unwrap_or("");
+        let key = words.next().ok_or("no key")?;
         let rest: Vec<&str> = words.collect();
         let has = |flag: &str| rest.contains(&flag);
         let number = |name: &str| -> i64 {
@@ -160,7 +161,8 @@ fn parse_compare(text: &str) -> Result<Compare, String> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease),
         "value" => {
             let target_union = is_set.then(|| TargetUnion::Value(bytes(value[0])));
-            let (result, target) = (result as i32, CompareTarget::Value as i32);
+            let result = result as i32;
+            let target = CompareTarget::Value as i32;
             return Ok(Compare {
                 result,
                 target,
@@ -172,7 +174,8 @@ fn parse_compare(text: &str) -> Result<Compare, String> {
         other => return Err(format!("bad target {other:?}")),
     };
     let target_union = if is_set { Some(union(number()?)) } else { None };
-    let (result, target) = (result as i32, target as i32);
+    let result = result as i32;
+    let target = target as i32;
     Ok(Compare {
         result,
         target,

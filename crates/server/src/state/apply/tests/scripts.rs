@@ -239,7 +239,8 @@ impl Runner {
 
     fn print_cluster(&self, out: &mut String) -> Result<(), Box<dyn Error>> {
         for member in members(&self.harness.store)? {
-            let (peers, clients) = (member.peer_ur_ls.join(","), member.client_ur_ls.join(","));
+            let peers = member.peer_ur_ls.join(",");
+            let clients = member.client_ur_ls.join(",");
             let role = if member.is_learner {
                 "learner"
             } else {
@@ -343,15 +344,15 @@ fn revision(header: Option<&ResponseHeader>) -> String {
 
 /// `key=value create..mod version`
 fn show(kv: &KeyValue) -> String {
-    let (key, value) = (
-        String::from_utf8_lossy(&kv.key),
-        String::from_utf8_lossy(&kv.value),
-    );
+    let key = String::from_utf8_lossy(&kv.key);
+    let value = String::from_utf8_lossy(&kv.value);
     let lease = if kv.lease == 0 {
         String::new()
     } else {
         format!(" lease={}", kv.lease)
     };
-    let (create, modified, version) = (kv.create_revision, kv.mod_revision, kv.version);
+    let create = kv.create_revision;
+    let modified = kv.mod_revision;
+    let version = kv.version;
     format!("{key}={value} (create={create} mod={modified} version={version}{lease})")
 }

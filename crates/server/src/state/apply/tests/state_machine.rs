@@ -90,16 +90,14 @@ fn undecodable_commands_are_faults() {
 #[test]
 fn a_snapshot_carries_keys_users_leases_alarms_and_position() {
     let mut source = Harness::new();
-    let (grant, add_user) = (
-        |id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 }),
-        |name: &str| {
-            Request::AuthUserAdd(AuthUserAddRequest {
-                name: name.into(),
-                hashed_password: "aGFzaA==".into(),
-                ..AuthUserAddRequest::default()
-            })
-        },
-    );
+    let grant = |id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 60 });
+    let add_user = |name: &str| {
+        Request::AuthUserAdd(AuthUserAddRequest {
+            name: name.into(),
+            hashed_password: "aGFzaA==".into(),
+            ..AuthUserAddRequest::default()
+        })
+    };
     let mut leased = put("a", "1");
     leased.lease = 5;
     for request in [grant(5), Request::Put(leased), add_user("there")] {

@@ -43,7 +43,8 @@ fn apply(writer: &mut Writer, leases: &Leases, request: V2Request) -> Outcome<Ap
     if request.ttl.is_some() && leases.contains(request.lease) {
         return Err(WireError::LeaseAlreadyExists.into());
     }
-    let (lease, ttl) = (request.lease, request.ttl.unwrap_or_default());
+    let lease = request.lease;
+    let ttl = request.ttl.unwrap_or_default();
     let mut txn = writer.txn();
     let action = Action {
         txn: &mut txn,
