@@ -30,7 +30,9 @@ mod silence;
 mod snapshot;
 mod top;
 
+use cluster::{alarm, autopilot, endpoint, maintenance, member, migration};
 pub(crate) use completion::suggest_if_asked;
+use keys::{elect, kv, lease, lock, mirror, txn, watch};
 use session::Session;
 
 /// Carries out a command. If the endpoints are the reason of a failure, it says why.
@@ -72,18 +74,18 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
         _ => 1,
     };
     let outcome: Pin<Box<dyn Future<Output = Outcome> + '_>> = match command {
-        Command::Get(args) => Box::pin(keys::kv::get(globals, args, to)),
-        Command::Put(args) => Box::pin(keys::kv::put(globals, args, to)),
-        Command::Del(args) => Box::pin(keys::kv::del(globals, args, to)),
-        Command::Compaction(args) => Box::pin(keys::kv::compaction(globals, args, to)),
-        Command::Txn(args) => Box::pin(keys::txn::txn(globals, args, to)),
-        Command::Member(command) => Box::pin(cluster::member::run(globals, command, to)),
-        Command::Endpoint(args) => Box::pin(cluster::endpoint::run(globals, args, to)),
+        Command::Get(args) => Box::pin(kv::get(globals, args, to)),
+        Command::Put(args) => Box::pin(kv::put(globals, args, to)),
+        Command::Del(args) => Box::pin(kv::del(globals, args, to)),
+        Command::Compaction(args) => Box::pin(kv::compaction(globals, args, to)),
+        Command::Txn(args) => Box::pin(txn::txn(globals, args, to)),
+        Command::Member(command) => Box::pin(member::run(globals, command, to)),
+        Command::Endpoint(args) => Box::pin(endpoint::run(globals, args, to)),
         Command::Alarm(AlarmCommand::List(words)) => {
-            Box::pin(cluster::alarm::list(globals, &words.words, to))
+            Box::pin(alarm::list(globals, &words.words, to))
         }
         Command::Alarm(AlarmCommand::Disarm(words)) => {
-            Box::pin(cluster::alarm::disarm(globals, &words.words, to))
+            Box::pin(alarm::disarm(globals, &words.words, to))
         }
         Command::Check(CheckCommand::Perf(args)) => Box::pin(check::perf(globals, args, to)),
         Command::Check(CheckCommand::Datascale(args)) => {
@@ -95,25 +97,19 @@ fn dispatch(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outco
             to.out.write_all(help::options().as_bytes())?;
             return Ok(());
         }
-        Command::Defrag(args) => Box::pin(cluster::maintenance::defrag(globals, args, to)),
-        Command::MoveLeader(words) => {
-            Box::pin(cluster::maintenance::move_leader(globals, &words.words, to))
-        }
-        Command::Downgrade(command) => {
-            Box::pin(cluster::maintenance::downgrade(globals, command, to))
-        }
-        Command::Watch(args) => Box::pin(keys::watch::run(globals, args, to)),
-        Command::Lease(command) => Box::pin(keys::lease::run(globals, command, to)),
+        Command::Defrag(args) => Box::pin(maintenance::defrag(globals, args, to)),
+        Command::MoveLeader(words) => Box::pin(maintenance::move_leader(globals, &words.words, to)),
+        Command::Downgrade(command) => Box::pin(maintenance::downgrade(globals, command, to)),
+        Command::Watch(args) => Box::pin(watch::run(globals, args, to)),
+        Command::Lease(command) => Box::pin(lease::run(globals, command, to)),
         Command::Snapshot(command) => Box::pin(snapshot::run(globals, command, to)),
-        Command::MakeMirror(args) => Box::pin(keys::mirror::run(globals, args, to)),
-        Command::Lock(args) => Box::pin(keys::lock::run(globals, args, to)),
-        Command::Elect(args) => Box::pin(keys::elect::run(globals, args, to)),
+        Command::MakeMirror(args) => Box::pin(mirror::run(globals, args, to)),
+        Command::Lock(args) => Box::pin(lock::run(globals, args, to)),
+        Command::Elect(args) => Box::pin(elect::run(globals, args, to)),
         Command::Auth(command) => Box::pin(auth::auth(globals, command, to)),
-        Command::Autopilot(AutopilotCommand::Status(_)) => {
-            Box::pin(cluster::autopilot::status(globals, to))
-        }
+        Command::Autopilot(AutopilotCommand::Status(_)) => Box::pin(autopilot::status(globals, to)),
         Command::Backup(command) => Box::pin(daily::backup(globals, command, to)),
-        Command::Follow(command) => Box::pin(cluster::migration::run(globals, command, to)),
+        Command::Follow(command) => Box::pin(migration::run(globals, command, to)),
         Command::Upgrade(command) => Box::pin(daily::upgrade(globals, command, to)),
         Command::Quota(command) => Box::pin(daily::quota(globals, command, to)),
         Command::Limit(command) => Box::pin(daily::limit(globals, command, to)),
