@@ -91,6 +91,10 @@ async fn the_last_root_saves_and_opens_a_locked_copy_only_while_the_source_is_si
         "echo rotated | kvctl user passwd root --interactive=false --user=root:secret",
     )?;
     wait_refused(&copy).await?;
+    run(
+        &copy,
+        "{ kvctl doctor || true; } | grep 'may be the last copy'",
+    )?;
     let save = "kvctl snapshot save saved.db";
     source.members[0].kill()?;
     for user in ["", "--user=alice:first", "--user=root:rotated"] {

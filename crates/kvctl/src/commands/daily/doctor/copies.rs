@@ -166,8 +166,10 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     )
 }
 
-/// Names the script for Kubernetes if `survivor` has the name of a pod of the manifests.
+/// Names the script for Kubernetes if `survivor` is the name or the URL of a pod of the manifests.
 fn script(survivor: &str) -> String {
+    let host = survivor.rsplit('/').next().unwrap_or_default();
+    let survivor = host.split(['.', ':']).next().unwrap_or_default();
     match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
         Some(Ok(_)) => {
             format!(" On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` does these steps.")

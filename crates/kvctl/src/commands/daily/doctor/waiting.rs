@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use http::StatusCode;
 use kvd_api::health::{REPAIRING, START_MISSING};
 use kvd_base::escape;
-use kvd_client::Client;
+use kvd_client::{Client, Subject};
 use kvd_health::{Finding, repair_remedy};
 
 use super::super::metrics::Metrics;
@@ -36,7 +36,25 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
     if findings.is_empty() || !is_unreached {
         findings.extend(of_quorum_loss(client).await);
     }
+    if findings.is_empty() && !is_unreached {
+        findings.extend(of_locked_copy(client).await);
+    }
     findings
+}
+
+/// Finds a copy that does not know the users of its source cluster. It answers only `follow status`.
+async fn of_locked_copy(client: &Client) -> Option<Finding> {
+    let report = client.with_token(None).report(Subject::Follow).await.ok()?;
+    let status: kvd_api::follow::Status = serde_json::from_str(&report).ok()?;
+    (!status.trouble.is_empty()).then(|| Finding {
+        problem: format!(
+            "this copy serves no clients: {}",
+            escape::line(&status.trouble)
+        ),
+        remedy: "Keep it, because it may be the last copy. `kvctl follow status` shows its state."
+            .into(),
+        runbook: Some("docs/migration.md#the-source-is-lost".into()),
+    })
 }
 
 /// Finds a quorum loss by the metrics of the endpoints. They need no login, which would need a quorum.
