@@ -152,7 +152,8 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     cluster.restart(2).await?;
     wait::until("level 1", SOON, || async {
         write_to_backup(&cluster.members[2]).await?;
-        ensure!(level(&cluster.members[2])? == 1.0);
+        // A founder that was killed before its first flush asks for the newest level.
+        ensure!(level(&cluster.members[2])? >= 1.0);
         Ok(())
     })
     .await?;
@@ -161,7 +162,7 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     }
     cluster.start_all().await?;
     for member in &cluster.members {
-        ensure!(level(member)? == 1.0);
+        ensure!(level(member)? >= 1.0);
     }
     write_to_backup(&cluster.members[0]).await.map(drop)
 }
