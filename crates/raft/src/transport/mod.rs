@@ -11,7 +11,7 @@
 //! has a stream of its own ([`questions`]), and so have frequent forwarded requests ([`forwards`]).
 //!
 //! `Peer` in `proto/peer.proto` is the whole protocol. [`codec`] translates it, [`client`] and
-//! [`network`](crate::adapter::network) send requests, and [`peer_service`](crate::transport::peer_service)
+//! [`network`](crate::adapter::network) send requests, and [`peer_service`]
 //! answers them. Every request names the cluster, the sender and the receiver ([`identity`]), so that a
 //! member with a wrong configuration is refused.
 
