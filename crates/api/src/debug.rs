@@ -57,6 +57,15 @@ hide! {
     kvdpeerpb::ProposeRequest { term; commands, commands_in_term }
 }
 
+impl fmt::Debug for kvdpeerpb::FetchRecordsReply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = self.pairs.values().map(|pair| pair.len()).sum();
+        f.debug_struct("FetchRecordsReply")
+            .field("pairs", &Hidden(bytes))
+            .finish()
+    }
+}
+
 impl fmt::Debug for etcdserverpb::Compare {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Compare")
@@ -170,11 +179,12 @@ mod tests {
     const ALL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptor.bin"));
 
     /// Fields with bytes that a log may show.
-    const SHOWN: [&str; 9] = [
+    const SHOWN: [&str; 10] = [
         "key",
         "prefix",
         "keys",
         "range_end",
+        "revision_key",
         "name",
         "path",
         "trace_id",
@@ -184,7 +194,7 @@ mod tests {
     /// Text fields with secrets.
     const SECRET_TEXTS: [&str; 3] = ["password", "hashedPassword", "token"];
     /// Fields whose messages have their `Debug` in this module.
-    const HIDDEN: [&str; 24] = [
+    const HIDDEN: [&str; 25] = [
         "authpb.User.password",
         "etcdserverpb.AuthUserAddRequest.hashedPassword",
         "etcdserverpb.AuthUserAddRequest.password",
@@ -202,6 +212,7 @@ mod tests {
         "kvdcommandpb.V2Request.prev_value",
         "kvdcommandpb.V2Request.value",
         "kvdpeerpb.Entry.commands",
+        "kvdpeerpb.FetchRecordsReply.PairsEntry.value",
         "kvdpeerpb.FetchStoreReply.chunk",
         "kvdpeerpb.ProposeRequest.commands",
         "kvdpeerpb.ProposeRequest.commands_in_term",
