@@ -4,11 +4,12 @@
 //! A preloaded library (`clock.c`) shifts the wall clock while the process runs. A time namespace
 //! shifts the monotonic clock between two starts of a process. This needs root.
 
+use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kvd_tests::shim;
 use rustix::process::Signal;
 
@@ -108,30 +109,20 @@ impl Ahead {
         let seconds = seconds.to_string();
         let holder = Command::new("unshare")
             .args(["--time", "--monotonic", &seconds, "--boottime", &seconds])
-            .args(["--fork", "--kill-child", "sleep", "infinity"])
+            .args(["--fork", "--kill-child", "sh", "-c"])
+            .arg("cat /proc/uptime; exec sleep infinity")
             .stdin(Stdio::null())
-            .stderr(Stdio::null())
+            .stdout(Stdio::piped())
             .spawn()?;
-        let ahead = Ahead { holder };
-        let lead = Duration::from_secs(seconds.parse()?);
-        for _ in 0..1_000 {
-            let output = Command::new("nsenter")
-                .args(ahead.words())
-                .args(["cat", "/proc/uptime"])
-                .output();
-            if let Ok(output) = output {
-                let text = String::from_utf8_lossy(&output.stdout).into_owned();
-                let uptime = text.split_whitespace().next().unwrap_or_default();
-                if uptime
-                    .parse()
-                    .is_ok_and(|uptime: f64| uptime >= lead.as_secs_f64())
-                {
-                    return Ok(ahead);
-                }
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        anyhow::bail!("this machine gives no time namespaces")
+        let mut ahead = Ahead { holder };
+        // Entering the namespace before this line would freeze its offsets, and end the holder.
+        let mut line = String::new();
+        BufReader::new(ahead.holder.stdout.take().context("a pipe")?).read_line(&mut line)?;
+        let (uptime, _) = line
+            .split_once('.')
+            .context("this machine gives no time namespaces")?;
+        ensure!(uptime.parse::<u64>()? >= seconds.parse::<u64>()?, "{line}");
+        Ok(ahead)
     }
 
     /// Returns the `nsenter` command that enters the namespace.
