@@ -30,7 +30,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: .ci/release check-tag build-image try-image
       - name: Scan
-        uses: aquasecurity/trivy-action@v0.33.1
+        # Older versions install releases of Trivy that upstream has deleted.
+        uses: aquasecurity/trivy-action@v0.36.0
         with:
           image-ref: kvd:scan
           severity: HIGH,CRITICAL
