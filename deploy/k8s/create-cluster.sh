@@ -30,7 +30,7 @@ size=$((10#$size))
 [ "$size" -le 7 ] || refuse "$size members are too many: each write waits for a majority, 7 at most"
 [ $((size % 2)) -eq 1 ] ||
   refuse "$size is even: it survives no more losses than $((size - 1)) members do, and costs more"
-STATEFULSET=etcd
+[ "${STATEFULSET:-etcd}" = etcd ] || refuse "the manifests have only the name etcd: unset STATEFULSET, or use helm"
 . "$here/pods.sh"
 for component in "$@"; do
   [[ $component =~ ^[a-z0-9-]+$ ]] && [ -f "$here/components/$component/kustomization.yaml" ] ||
@@ -98,9 +98,9 @@ elif [ "$disks" -gt 0 ]; then
   echo "using the $disks disks that exist, with their data"
 fi
 
-# A member that was removed exits once and joins again. Pods that fail already may be what this run repairs.
-fatal='CrashLoopBackOff|InvalidImageName'
+# Pods that have failed already may be what this run repairs. A member that was removed exits once and joins again.
 excused=$(failed_pods)
+fatal='CrashLoopBackOff|InvalidImageName'
 
 # SIZE counts, also after a kubectl scale.
 kubectl apply --server-side --force-conflicts --kustomize "$folder"

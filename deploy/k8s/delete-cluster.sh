@@ -13,6 +13,13 @@ namespace=${NAMESPACE:-kvd}
   { echo "delete-cluster.sh: '$namespace' is no name of a namespace" >&2; exit 2; }
 command -v kubectl >/dev/null || { echo "delete-cluster.sh: kubectl is missing" >&2; exit 1; }
 
+# The label below is on the objects of every cluster in the namespace.
+sets=$(kubectl get statefulsets --namespace "$namespace" --selector app.kubernetes.io/part-of=kvd --output name)
+if other=$(grep / <<<"$sets" | grep -vxF "statefulset.apps/${STATEFULSET:-etcd}"); then
+  echo "delete-cluster.sh: it would also delete ${other//$'\n'/, }. Nothing was deleted: use helm uninstall for one release" >&2
+  exit 1
+fi
+
 # kubectl also fails if one extension of the API is down, and then lists the others.
 kinds=$(kubectl api-resources --no-headers --output name) || [ -n "$kinds" ]
 

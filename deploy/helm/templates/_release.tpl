@@ -26,10 +26,12 @@ had them in a ConfigMap. Sets `oldMaps` to the ConfigMaps of those charts. `helm
 {{- define "kvd.recall" }}
   {{- $release := .root.Release }}
   {{- $peerTls := ne .peerTls "off" | toString }}
-  {{- $isNew := toString $release.IsInstall }}
-  {{- $kept := dict "kvd/chart" .root.Chart.Name "kvd/peer-tls" $peerTls "kvd/auto-quota" $isNew "kvd/auto-restore" $isNew }}
   {{- $maps := lookup "v1" "ConfigMap" .namespace "" }}
   {{- $_ := set . "isOffline" (not $maps) }}
+  {{- /* A subchart is also installed by an upgrade of its parent. */}}
+  {{- $mayExist := or .isOffline (lookup "v1" "Service" .namespace .name) (lookup "apps/v1" "StatefulSet" .namespace .name) }}
+  {{- $isNew := or $release.IsInstall (not $mayExist) | toString }}
+  {{- $kept := dict "kvd/chart" .root.Chart.Name "kvd/peer-tls" $peerTls "kvd/auto-quota" $isNew "kvd/auto-restore" $isNew }}
   {{- $_ := set . "oldMaps" list }}
   {{- range $map := $maps.items }}
     {{- $isOwn := and (eq $.name "etcd") (eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $release.Name) }}
@@ -54,7 +56,7 @@ had them in a ConfigMap. Sets `oldMaps` to the ConfigMaps of those charts. `helm
   {{- if ne (get $kept "kvd/peer-tls") $peerTls }}
     {{- fail (cat "peer TLS cannot be turned on or off in a running release: the members have stored their peer URLs,"
       "so they would lose their quorum. Leave tls and peerTls as they were, and set clientTls for clients."
-      "For peer TLS, restore a backup into a new release") }}
+      "For peer TLS, restore a backup into a new release with another namespace or fullnameOverride") }}
   {{- end }}
   {{- $_ := set . "kept" $kept }}
 {{- end }}
@@ -96,7 +98,14 @@ had them in a ConfigMap. Sets `oldMaps` to the ConfigMaps of those charts. `helm
         {{- $_ := set $config $key (replace "@SCHEME@" (ternary "http" "https" (eq $way "off")) $url) }}
       {{- end }}
     {{- end }}
-    {{- if ne $way "off" }}{{ $_ := merge $config (pick $tls (printf "%s-transport-security" $side)) }}{{ end }}
+    {{- $map := printf "%s-transport-security" $side }}
+    {{- /* In the file, a key of this map would win over the flag's name in `config`. */}}
+    {{- range keys (get $tls $map) }}
+      {{- if hasKey ($values.config | default dict) (ternary (print "peer-" .) . (eq $side "peer")) }}
+        {{- $_ := unset (get $tls $map) . }}
+      {{- end }}
+    {{- end }}
+    {{- if ne $way "off" }}{{ $_ := merge $config (pick $tls $map) }}{{ end }}
   {{- end }}
   {{- $_ := set $config "quota-backend-bytes" .quota }}
   {{- with $values.backupTo }}
