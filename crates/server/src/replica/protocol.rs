@@ -68,7 +68,16 @@ impl MemberContext {
                 "kvd: {name} needs a finalized upgrade: see kvctl upgrade status"
             )));
         }
-        let reached = self.wait_until(|| apply::protocol_level(&self.store) >= level);
+        // Asks again and again, because a member may just be coming back.
+        let reached = async {
+            loop {
+                let applied = self.wait_until(|| apply::protocol_level(&self.store) >= level);
+                if let Ok(result) = timeout(limits::STANDING_FRESH, applied).await {
+                    return result;
+                }
+                self.request_level(level);
+            }
+        };
         timeout(limits::LEVEL_WAIT, reached)
             .await
             .unwrap_or_else(|_| {
