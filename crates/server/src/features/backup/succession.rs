@@ -167,8 +167,10 @@ pub(super) fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
         return Ok(own.iter().rfind(|it| it.has_full).map(|it| &*it.name));
     }
     newest(own).map(Some).ok_or_else(|| {
+        let unreadable = own.iter().rev().find_map(|it| it.unreadable.as_ref());
+        let cause = unreadable.map_or_else(String::new, |it| format!("a history cannot be read ({it}), and "));
         Error::Config(format!(
-            "this --backup-owner has several histories. Choose one with --restore-from and --restore-history, \
+            "{cause}this --backup-owner has several histories. Choose one with --restore-from and --restore-history, \
              or with deploy/k8s/restore-cluster.sh: {}",
             Vec::from_iter(own.iter().map(Summary::to_string)).join("; ")
         ))
