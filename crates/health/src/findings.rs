@@ -84,15 +84,15 @@ fn is_out_of_space(view: &ClusterView) -> bool {
         && !errors.any(|it| it.contains("alarm:CORRUPT"))
 }
 
-/// Makes one finding of the conditions that have the same name and remedy.
+/// Makes one finding of the conditions that have the same name, and the same remedy or cause.
 fn merge(conditions: &[&Condition]) -> Vec<Finding> {
     let mut findings: Vec<Finding> = Vec::new();
     for condition in conditions {
         let runbook = Some(condition.runbook());
-        match findings
-            .iter_mut()
-            .find(|it| it.runbook == runbook && it.remedy == condition.remedy)
-        {
+        match findings.iter_mut().find(|it| {
+            it.runbook == runbook
+                && (it.remedy == condition.remedy || it.problem == condition.cause)
+        }) {
             Some(finding) => finding.add_symptom(&condition.cause),
             None => findings.push(Finding {
                 runbook,
@@ -121,7 +121,7 @@ mod tests {
             let conditions = vec![
                 Condition::bad("backup_age", format!("{name} is stuck"), "Mount it."),
                 Condition::bad("quota", format!("{name} is full"), "Compact."),
-                Condition::bad("alarms", "no writes", "Compact, and wait."),
+                Condition::bad("alarms", "no writes", format!("Compact at {name}.")),
             ];
             MemberView::answering(
                 name,
