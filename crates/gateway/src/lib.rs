@@ -27,6 +27,7 @@ mod access;
 mod audit;
 mod autopilot;
 mod call;
+mod early_refusal;
 mod error;
 mod form;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -18,7 +18,7 @@ use crate::paths::{cleaned, with_not_found};
 use crate::v2::{self, V2};
 use crate::v3::{self, Gateway};
 use crate::v3::{hangup, websocket};
-use crate::{audit, autopilot, error, openapi, peer, rest, v1};
+use crate::{audit, autopilot, early_refusal, error, openapi, peer, rest, v1};
 
 /// Settings of the client port.
 #[derive(Clone, Debug)]
@@ -116,7 +116,8 @@ pub fn client_router(
         .layer(axum::middleware::from_fn_with_state(
             Arc::new(access),
             access::control,
-        ));
+        ))
+        .layer(axum::middleware::from_fn(early_refusal::wait_for_body));
     if member.is_audited() {
         router.layer(axum::middleware::from_fn_with_state(member, audit::record))
     } else {

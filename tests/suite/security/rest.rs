@@ -382,7 +382,7 @@ async fn another_site_cannot_use_the_certificate_of_a_browser_on_any_path() -> R
          KVCTL_ENDPOINTS={url} kvctl auth disable
          call='/v3/maintenance/status -d{{}}'
          expect 403 $call $page -HSec-Fetch-Mode:navigate
-         expect 403 $call $other -AMozilla/5.0
+         for _ in $(seq 20); do expect 403 $call $other -AMozilla/5.0; done
          expect 200 $call $other
          expect 200 $call $page -HOrigin:https://friend.example"
     )).map(drop)

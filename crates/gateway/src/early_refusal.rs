@@ -1,0 +1,80 @@
+//! Holds back a refusal until the short body of its request has arrived.
+//!
+//! HTTP/2 resets a stream whose answer ends before its request. curl 7 then reports an error of the framing
+//! layer in place of the answer.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::Response;
+use bytes::Bytes;
+use http::{Version, header};
+use http_body::{Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::sync::oneshot;
+
+/// Length of the longest body that is waited for.
+const LENGTH_MAX: u64 = 64 << 10;
+/// Longest wait for it.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+pub(crate) async fn wait_for_body(request: Request, next: Next) -> Response {
+    let length = request.headers().get(header::CONTENT_LENGTH);
+    let length = length.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+    if request.version() != Version::HTTP_2 || length.is_none_or(|it| it > LENGTH_MAX) {
+        return next.run(request).await;
+    }
+    let (sender, mut unread) = oneshot::channel();
+    let unread_to = Some(sender);
+    let response = next
+        .run(request.map(|body| Body::new(LentBody { body, unread_to })))
+        .await;
+    if !response.status().is_success()
+        && let Ok(mut body) = unread.try_recv()
+    {
+        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        // The refusal holds, whether the body comes or not.
+        let _ = tokio::time::timeout(PATIENCE, discard).await;
+    }
+    response
+}
+
+/// A body that is given back if it is dropped unread.
+struct LentBody {
+    body: Body,
+    unread_to: Option<oneshot::Sender<Body>>,
+}
+
+impl HttpBody for LentBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        self.unread_to = None;
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for LentBody {
+    fn drop(&mut self) {
+        if let Some(sender) = self.unread_to.take() {
+            // This fails if the answer has begun.
+            let _ = sender.send(std::mem::take(&mut self.body));
+        }
+    }
+}
