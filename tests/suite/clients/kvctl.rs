@@ -311,6 +311,16 @@ async fn a_snapshot_is_saved_whole_and_a_damaged_one_is_refused() -> Result<()> 
         output(member, &["put", key, "1"])?;
     }
     output(member, &["del", "a"])?;
+    // A new cluster raises its protocol level by itself, which would change the later snapshots.
+    kvd_tests::wait::until(
+        "the protocol level",
+        std::time::Duration::from_secs(30),
+        || async {
+            ensure!(member.metric("kvd_protocol_level")? > 0.0);
+            Ok(())
+        },
+    )
+    .await?;
     let file = folder.path().join("saved");
     let path = file.to_str().context("a path in UTF-8")?;
     let saved = output(member, &["snapshot", "save", path])?;
