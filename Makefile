@@ -87,11 +87,12 @@ compare: programs
 		--kvd $(abspath $(or $(CARGO_TARGET_DIR),target))/dist/kvd \
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
 
-# Whole members on simulated time, network and disk: make sim SEEDS=100 runs so many seeds, and
-# make sim SEED=42 replays one.
+# Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
+# make sim SEED=42 replays one. TEST names another test than the general one.
+sim: SEEDS ?= $(if $(SEED),1,100)
 sim:
-	$(if $(SEED),KVD_SEED=$(SEED)) $(if $(SEEDS),KVD_SIM_SEEDS=$(SEEDS)) \
-		$(CARGO) test -p kvd-tests --test sim -- --nocapture
+	$(if $(SEED),KVD_SEED=$(SEED)) KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) \
+		$(CARGO) test -p kvd-tests --test sim -- --nocapture $(or $(TEST),clusters_survive_their_faults)
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
 sim-disk:

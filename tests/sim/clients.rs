@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 
 use crate::checks::{AGREEMENT, connect, same_hashes};
+use crate::dialer::CLIENT_PORTS;
 use crate::leases::{self, Calm, Holder};
-use crate::member::CLIENT_PORTS;
 use crate::net::{Card, Net, Place};
 use crate::readers;
 use crate::watchers::{self, Goal, Scribe, Watcher};
@@ -61,22 +61,28 @@ pub struct Clients {
 
 impl Clients {
     pub fn start(ways: &[Way], random: &mut StdRng, calm: &Arc<Calm>) -> Clients {
+        Clients::with_load(ways, random, calm, 3)
+    }
+
+    /// Starts `load` watchers and holders of leases. The other clients grow with it, too.
+    pub fn with_load(ways: &[Way], random: &mut StdRng, calm: &Arc<Calm>, load: usize) -> Clients {
+        let read_pause = Duration::from_millis(360) / (load * load) as u32;
         let goal = Arc::new(Goal::default());
         let options = workload::Options {
-            clients: 4,
+            clients: load + 1,
             keys: 4,
             seed: random.random(),
-            operations: 200,
+            operations: 50,
             pause: Duration::from_millis(150),
             patience: workload::SHORT_PATIENCE,
         };
-        let watchers = (0..3)
+        let watchers = (0..load)
             .map(|number| {
                 let watcher = Watcher::new(number, ways, random.random());
                 tokio::spawn(watcher.run(Arc::clone(&goal)))
             })
             .collect();
-        let holders = (0..3)
+        let holders = (0..load)
             .map(|number| {
                 let holder = Holder::new(number, ways, random.random(), calm);
                 tokio::spawn(holder.run(Arc::clone(&goal)))
@@ -91,7 +97,7 @@ impl Clients {
                 let way = Arc::clone(way);
                 let highest = Arc::clone(&highest);
                 let goal = Arc::clone(&goal);
-                tokio::spawn(readers::read(member, way, highest, goal))
+                tokio::spawn(readers::read(member, way, read_pause, highest, goal))
             })
             .collect();
         Clients {

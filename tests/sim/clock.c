@@ -9,9 +9,12 @@
  * stopped for a while, as SIGSTOP does, or for ever, as SIGKILL does. Their memory stays.
  *
  * The test gives commands by removing files that do not exist (it must not call C):
- *   /kvd-sim/enter/M      the caller's new threads belong to member M
+ *   /kvd-sim/enter/M/N    the caller's new threads belong to member M, on machine N
  *   /kvd-sim/pause/M/MS   no thread of member M runs for MS milliseconds
  *   /kvd-sim/kill/M       no thread of member M runs any more
+ *   /kvd-sim/disk/M/F/N   the files of member M have fault F, after N calls that it would hit
+ *
+ * Each line on standard error gets the time and the machine. That costs no simulated time.
  *
  * What is not controlled: system calls that truly block, and locks of C libraries that are held
  * by a thread that waits. */
@@ -27,7 +30,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/epoll.h>
+#include <sys/file.h>
 #include <sys/personality.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
 #include <time.h>
@@ -44,9 +50,12 @@
 /* The clock goes on by this much when it is read, so that waiting for it in a loop has an end. */
 #define READ_COST 2000
 #define YIELD_COST 5000
+/* A turn ends after this time, because a thread may spin until another one has run. */
+#define TIME_SLICE (SECOND / 200)
 /* Of 256 wake-ups, so many let another thread run at once. */
 #define PREEMPTED 64
 #define MEMBERS 4096
+#define BEGINNING (1000000 * SECOND)
 
 struct thread {
     struct thread *next;
@@ -67,8 +76,9 @@ static struct thread first, *all = &first, **last = &first.next;
 static __thread struct thread *self;
 static pthread_key_t ending;
 static int active;
-static uint64_t now = 1000000 * SECOND, chance;
-static uint64_t resumes[MEMBERS]; /* NEVER: killed */
+static uint64_t now = BEGINNING, chosen_at = BEGINNING, chance;
+static uint64_t resumes[MEMBERS];
+static int machines[MEMBERS];
 
 static long kernel(long number, long a, long b, long c, long d, long e, long f) {
     return REAL(syscall)(number, a, b, c, d, e, f);
@@ -108,6 +118,7 @@ static struct thread *choose(void) {
                 if (ready(each) > now || chosen--) continue;
                 if (each->waits) each->timed_out = 1;
                 each->waits = 0;
+                chosen_at = now;
                 return each;
             }
         }
@@ -149,7 +160,6 @@ static int wake(const void *address, uint32_t bits, int most) {
     int woken = 0;
     for (struct thread *each = all; each && woken < most; each = each->next) {
         if (!each->waits || each->address != address || !(each->bits & bits)) continue;
-        if (resumes[each->member] == NEVER) continue;
         each->waits = 0;
         woken++;
     }
@@ -206,6 +216,12 @@ int pthread_join(pthread_t handle, void **result) {
     while (thread && thread->handle != handle) thread = thread->next;
     if (thread) wait_until(thread, ~0u, NEVER);
     return REAL(pthread_join)(handle, result);
+}
+
+/* The server has one pool of these threads for the process, which must not die with a member. */
+int pthread_setname_np(pthread_t handle, const char *name) {
+    if (self && !strcmp(name, "long-reads")) self->member = 0;
+    return REAL(pthread_setname_np)(handle, name);
 }
 
 int sched_yield(void) {
@@ -274,6 +290,7 @@ long syscall(long number, ...) {
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     if (!active) return REAL(clock_gettime)(clock, time);
+    if (self && now - chosen_at > TIME_SLICE) turn();
     uint64_t at = now += READ_COST;
     if (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE) at += 1800000000 * SECOND;
     time->tv_sec = at / SECOND;
@@ -293,19 +310,131 @@ int clock_nanosleep(clockid_t clock, int flags, const struct timespec *time, str
     return 0;
 }
 
+/* ---- files ---- */
+
+/* As `StoreFault` in control.rs. */
+enum { HEALTHY, READ_FAILS_ONCE, READS_FAIL, SLOW, HUNG, FULL };
+static struct { int fault, skip; } disks[MEMBERS];
+
+static int has(int fault) {
+    if (!self || disks[self->member].fault != fault) return 0;
+    if (!disks[self->member].skip) return 1;
+    disks[self->member].skip--;
+    return 0;
+}
+
+static void hang(void) {
+    while (has(HUNG)) wait_until(disks, ~0u, NEVER);
+}
+
+/* Returns -1 for all but regular files. */
+static off64_t size_of(int file) {
+    struct stat status;
+    return !fstat(file, &status) && S_ISREG(status.st_mode) ? status.st_size : -1;
+}
+
+static int read_fails(int file) {
+    if (!self || !disks[self->member].fault || size_of(file) <= 0) return 0;
+    if (!has(READ_FAILS_ONCE)) return has(READS_FAIL);
+    disks[self->member].fault = HEALTHY;
+    return 1;
+}
+
+static int lacks_room(int file, off64_t end) {
+    hang();
+    return has(FULL) && end > size_of(file);
+}
+
+/* No socket is real, so only a write to an eventfd makes an event. */
+static int polled;
+
+int epoll_wait(int poll, struct epoll_event *events, int most, int milliseconds) {
+    if (!self) return REAL(epoll_wait)(poll, events, most, milliseconds);
+    uint64_t until = milliseconds < 0 ? NEVER : now + milliseconds * (SECOND / 1000);
+    int count;
+    while (!(count = REAL(epoll_wait)(poll, events, most, 0)) && now < until)
+        wait_until(&polled, ~0u, until);
+    return count;
+}
+
+ssize_t read(int file, void *bytes, size_t length) {
+    return read_fails(file) ? (errno = EIO, -1) : REAL(read)(file, bytes, length);
+}
+
+ssize_t pread64(int file, void *bytes, size_t length, off64_t at) {
+    return read_fails(file) ? (errno = EIO, -1) : REAL(pread64)(file, bytes, length, at);
+}
+
+static void stamp(const char *text, size_t length) {
+    static int is_in_line;
+    if (!is_in_line) {
+        dprintf(2, "%8.3f ", (double)(now - BEGINNING) / SECOND);
+        if (self->member) dprintf(2, "  m%d: ", machines[self->member]);
+    }
+    is_in_line = text[length - 1] != '\n';
+}
+
+ssize_t write(int file, const void *bytes, size_t length) {
+    if (self && file == 2 && length) stamp(bytes, length);
+    if (self && file > 2) {
+        if (size_of(file) < 0)
+            wake(&polled, ~0u, INT_MAX);
+        else if (lacks_room(file, INT64_MAX))
+            return errno = ENOSPC, -1;
+    }
+    return REAL(write)(file, bytes, length);
+}
+
+ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t at) {
+    if (lacks_room(file, at + length)) return errno = ENOSPC, -1;
+    return REAL(pwrite64)(file, bytes, length, at);
+}
+
+/* No real file meets a power cut, so a sync only takes time. */
+int fsync(int file) {
+    hang();
+    if (has(SLOW)) wait_until(NULL, 0, now + draw() % (SECOND / 2));
+    return 0;
+}
+
+int fdatasync(int file) { return fsync(file); }
+
+/* The holder of the lock needs a turn to release it. */
+int flock(int file, int operation) {
+    if (!self || operation & LOCK_NB) return REAL(flock)(file, operation);
+    int result;
+    while ((result = REAL(flock)(file, operation | LOCK_NB)) && errno == EWOULDBLOCK)
+        wait_until(NULL, 0, now + SECOND / 100);
+    return result;
+}
+
 /* ---- commands ---- */
 
+/* Spares the caller, which ends by itself. */
+static void kill_member(int member) {
+    for (last = &all; *last;) {
+        if ((*last)->member == member && *last != self)
+            *last = (*last)->next;
+        else
+            last = &(*last)->next;
+    }
+}
+
 int unlink(const char *path) {
-    int member;
+    int member, machine, fault, skip;
     unsigned long long milliseconds;
     if (!active || strncmp(path, "/kvd-sim/", 9)) return REAL(unlink)(path);
-    if (sscanf(path, "/kvd-sim/enter/%d", &member) == 1)
-        self->member = member;
+    if (sscanf(path, "/kvd-sim/enter/%d/%d", &member, &machine) == 2)
+        machines[self->member = member] = machine;
     else if (sscanf(path, "/kvd-sim/pause/%d/%llu", &member, &milliseconds) == 2)
         resumes[member] = now + milliseconds * 1000000;
     else if (sscanf(path, "/kvd-sim/kill/%d", &member) == 1)
-        resumes[member] = NEVER;
-    else
+        kill_member(member);
+    else if (sscanf(path, "/kvd-sim/disk/%d/%d/%d", &member, &fault, &skip) == 3) {
+        disks[member].fault = fault;
+        disks[member].skip = skip;
+        wake(disks, ~0u, INT_MAX);
+    } else
         fail("an unknown command");
     return 0;
 }

@@ -3,18 +3,37 @@
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvd_raft::disk::{Fault, FaultPoint};
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use crate::faults::{Effect, Lasting};
+use crate::logs::Tear;
 use crate::member::{Machine, Settings, World};
-use crate::net::{Net, Place, lock};
+use crate::net::{Link, Net, Place, lock};
+
+/// The error number of a failed read, write or sync.
+const EIO: i32 = 5;
+/// Longest time of one sync on a hung disk. Nothing can end it early.
+const HANG_MAX: Duration = Duration::from_secs(30);
 
 pub struct Cluster {
     pub world: World,
     pub machines: Vec<Machine>,
+    /// The effects of the faults that have not ended.
+    pub effects: Vec<Lasting>,
+}
+
+/// Returns the folder of this run. The parent process makes it, because that would differ from run to run.
+///
+/// Errors: there is none.
+pub fn folder() -> Result<PathBuf> {
+    std::env::var_os("KVD_SIM_FOLDER")
+        .map(PathBuf::from)
+        .context("KVD_SIM_FOLDER is empty")
 }
 
 impl Cluster {
@@ -26,31 +45,36 @@ impl Cluster {
         places: RangeInclusive<Place>,
         followed: Vec<Place>,
     ) -> Result<Cluster> {
-        // The parent process makes the folder. Making one here would differ from run to run.
-        let folder = std::env::var_os("KVD_SIM_FOLDER")
-            .map(PathBuf::from)
-            .context("KVD_SIM_FOLDER is empty")?;
         let settings = Settings {
-            heartbeat: Duration::from_millis(100),
-            election: Duration::from_secs(1),
-            snapshot_count: 100,
-            catchup_entries: 20,
-            progress_interval: Duration::from_secs(2),
             followed,
+            ..Settings::default()
         };
-        let mut cluster = Cluster {
+        let mut cluster = Cluster::new(net, places, settings)?;
+        let founders = cluster.places();
+        for machine in &mut cluster.machines {
+            machine.start(&cluster.world, &founders)?;
+        }
+        Ok(cluster)
+    }
+
+    /// Returns machines that are off.
+    ///
+    /// Errors: the run has no folder.
+    pub fn new(
+        net: &Arc<Net>,
+        places: RangeInclusive<Place>,
+        settings: Settings,
+    ) -> Result<Cluster> {
+        let folder = folder()?;
+        Ok(Cluster {
+            effects: Vec::new(),
             world: World {
                 net: Arc::clone(net),
                 ledger: Arc::default(),
                 settings,
             },
             machines: places.map(|place| Machine::new(place, &folder)).collect(),
-        };
-        let founders = cluster.places();
-        for machine in &mut cluster.machines {
-            machine.start(&cluster.world, &founders)?;
-        }
-        Ok(cluster)
+        })
     }
 
     pub fn places(&self) -> Vec<Place> {
@@ -63,15 +87,82 @@ impl Cluster {
         self.machines.iter().position(|it| it.id() == Some(leader))
     }
 
+    /// Ends the effects that `is_over` selects. Starts no member.
+    ///
+    /// Errors: the simulated clock is not loaded. The same holds for the next two functions.
+    pub fn end_effects(&mut self, is_over: impl Fn(&Lasting) -> bool) -> Result<()> {
+        let ended = Vec::from_iter(self.effects.extract_if(.., |it| is_over(it)));
+        ended
+            .iter()
+            .try_for_each(|it| self.refresh(it.machine, it.effect))
+    }
+
+    /// Makes the part of a machine that `effect` concerns match the effects that last.
+    pub fn refresh(&mut self, one: usize, effect: Effect) -> Result<()> {
+        let Effect::Link(to, _) = effect else {
+            return self.refresh_machine(one);
+        };
+        let mut sum = Link::default();
+        for lasting in self.effects.iter().filter(|it| it.machine == one) {
+            if let Effect::Link(other, link) = lasting.effect
+                && other == to
+            {
+                sum = Link {
+                    latency: sum.latency.max(link.latency),
+                    jitter: sum.jitter.max(link.jitter),
+                    loss: sum.loss.max(link.loss),
+                    cut: sum.cut.or(link.cut),
+                    drops_dials: sum.drops_dials || link.drops_dials,
+                };
+            }
+        }
+        let pair = (self.machines[one].number, self.machines[to].number);
+        self.world.net.set(pair, sum);
+        Ok(())
+    }
+
+    /// Makes the disks and the process of a machine match the effects that last.
+    pub fn refresh_machine(&mut self, one: usize) -> Result<()> {
+        let machine = &mut self.machines[one];
+        let disk = machine.disk.clone();
+        disk.heal();
+        disk.set_space_left(None);
+        let mut pause = Duration::ZERO;
+        let mut of_store = None;
+        for lasting in self.effects.iter().filter(|it| it.machine == one) {
+            let left = lasting.end.saturating_duration_since(Instant::now());
+            machine.may_end |= lasting.effect.fails_calls();
+            if matches!(lasting.effect, Effect::FullLog(_) | Effect::SyncFails(_)) {
+                machine.tear = Tear::Unknown;
+            }
+            match lasting.effect {
+                Effect::Link(..) | Effect::Off => {}
+                Effect::Paused => pause = pause.max(left),
+                Effect::SlowLog(time) => disk.inject(FaultPoint::Sync, 0, Fault::Stall(time)),
+                Effect::HungLog => {
+                    disk.inject(FaultPoint::Sync, 0, Fault::Stall(left.min(HANG_MAX)))
+                }
+                Effect::FullLog(bytes) => disk.set_space_left(Some(bytes)),
+                Effect::SyncFails(skip) => disk.inject(FaultPoint::Sync, skip, Fault::Errno(EIO)),
+                Effect::InRepair(..) if !machine.needs_repair() => {}
+                Effect::Store(fault, skip) | Effect::InRepair(fault, skip) => {
+                    of_store = Some((fault, skip))
+                }
+            }
+        }
+        machine.set_store_fault(of_store)?;
+        machine.pause(pause)
+    }
+
     /// Ends all faults, and starts the members that are off.
     ///
     /// Errors: a member has ended without a reason.
     pub fn heal(&mut self, random: &mut StdRng) -> Result<()> {
         let places = self.places();
+        self.end_effects(|_| true)?;
         self.world.net.heal(&places);
         for machine in &mut self.machines {
             machine.disk.heal();
-            machine.disk.set_space_left(None);
             if let Some(reason) = machine.ended() {
                 if !machine.may_end {
                     bail!("m{} ended by itself: {reason}", machine.number);
@@ -96,7 +187,7 @@ impl Cluster {
     ///
     /// Errors: a violation of Raft.
     pub fn check_logs(mut self) -> Result<String> {
-        for machine in &mut self.machines {
+        for machine in self.machines.iter_mut().filter(|it| it.is_on()) {
             machine.kill(&self.world)?;
         }
         let ledger = &self.world.ledger;

@@ -18,17 +18,36 @@ fn command(parts: &[String]) -> Result<()> {
     std::fs::remove_file(path).context("the simulated clock is not loaded")
 }
 
-/// Makes the threads that the caller creates from now on belong to `member`.
+/// Makes the threads that the caller creates from now on belong to `member`, which runs on `machine`.
 ///
 /// Errors: the library is not loaded. The same holds for the other commands.
-pub fn enter(member: u32) -> Result<()> {
-    command(&["enter".into(), member.to_string()])
+pub fn enter(member: u32, machine: u64) -> Result<()> {
+    command(&["enter".into(), member.to_string(), machine.to_string()])
 }
 
 /// Stops all threads of `member` for `time`.
 pub fn pause(member: u32, time: Duration) -> Result<()> {
     let milliseconds = time.as_millis().to_string();
     command(&["pause".into(), member.to_string(), milliseconds])
+}
+
+/// A fault of the real files, which are all but the log.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum StoreFault {
+    ReadFailsOnce = 1,
+    ReadsFail,
+    /// Each sync takes up to half a second.
+    Slow,
+    /// Writes and syncs wait for the end of the fault.
+    Hung,
+    /// Writes that extend a file fail. `statvfs` does not show it, as with a user's disk quota.
+    Full,
+}
+
+/// Gives the files of `member` a fault, which spares so many calls first. `None` ends it.
+pub fn set_disk(member: u32, fault: Option<(StoreFault, u32)>) -> Result<()> {
+    let (fault, skip) = fault.map_or((0, 0), |(fault, skip)| (fault as u8, skip));
+    command(&[format!("disk/{member}/{fault}/{skip}")])
 }
 
 /// Stops all threads of `member` forever.

@@ -33,7 +33,7 @@ const TEMPTATION: Duration = Duration::from_secs(5);
 
 /// A kind of damage.
 #[derive(Clone, Copy, Debug)]
-enum Damage {
+pub enum Damage {
     Flip,
     ZeroedPage,
     MisplacedPage,
@@ -45,7 +45,7 @@ enum Damage {
 }
 
 impl Damage {
-    const ALL: [Damage; 7] = [
+    pub const ALL: [Damage; 7] = [
         Damage::Flip,
         Damage::ZeroedPage,
         Damage::MisplacedPage,
@@ -56,7 +56,12 @@ impl Damage {
     ];
 
     /// Damages the place of `target` on the disk, or a random one if there is none.
-    fn strike(self, disk: &SimDisk, target: Option<&[u8]>, random: &mut StdRng) -> Result<PathBuf> {
+    pub fn strike(
+        self,
+        disk: &SimDisk,
+        target: Option<&[u8]>,
+        random: &mut StdRng,
+    ) -> Result<PathBuf> {
         let files = Vec::from_iter(disk.files().into_iter().filter(|(path, bytes)| {
             !bytes.is_empty() && path.extension().is_none_or(|it| it == "wal")
         }));

@@ -22,8 +22,9 @@ use tokio::time::{sleep, timeout};
 use crate::checks::{AGREEMENT, connect, writes_succeed};
 use crate::clients::{self, CLIENTS};
 use crate::cluster::Cluster;
+use crate::dialer::CLIENT_PORTS;
 use crate::faults::Fault;
-use crate::member::{CLIENT_PORTS, OPERATOR_PORTS};
+use crate::member::OPERATOR_PORTS;
 use crate::net::{Card, Net, Place};
 use crate::operator::{self, Command, QUIET_FOR, Standing};
 

@@ -7,10 +7,74 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use kvd_raft::Payload;
 use kvd_raft::disk::SimDisk;
-use kvd_raft::wal::{self, Entry, Record};
+use kvd_raft::wal::{self, Entry, LogId, Record};
 
 /// The IDs of the cluster and the member that a log belongs to.
 pub type Ids = (u64, u64);
+
+/// The byte of the values that are made to be torn.
+pub const TORN_BYTE: u8 = b't';
+
+/// The entries that a torn write may have taken from a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Tear {
+    None,
+    /// The beginning of the write is intact, and this was its last entry.
+    UpTo(Option<LogId>),
+    Unknown,
+}
+
+impl Tear {
+    /// Compares a log before and after a power cut. `last` returns its last entry before.
+    pub fn between(
+        before: &SimDisk,
+        after: &SimDisk,
+        last: impl Fn() -> Result<Option<LogId>>,
+    ) -> Tear {
+        let left = after.files();
+        let segments = before
+            .files()
+            .into_iter()
+            .filter(|(path, _)| path.extension().is_some_and(|it| it == "wal"));
+        let tears = segments.map(|(path, written)| match left.get(&path) {
+            Some(kept) if *kept == written => Tear::None,
+            Some(kept) if kept.len() == written.len() => {
+                let intact = kept
+                    .iter()
+                    .zip(&written)
+                    .take_while(|(a, b)| a == b)
+                    .count();
+                if written[..=intact].ends_with(&[TORN_BYTE; 16]) {
+                    last().map_or(Tear::Unknown, Tear::UpTo)
+                } else {
+                    Tear::Unknown
+                }
+            }
+            _ => Tear::Unknown,
+        });
+        tears.max().unwrap_or(Tear::None)
+    }
+}
+
+/// Visits the records of the log on `disk`. Copies it to files in `folder` for that.
+///
+/// Errors: it cannot be read.
+pub fn inspect(
+    disk: &SimDisk,
+    (cluster, member): Ids,
+    folder: &Path,
+    mut visit: impl FnMut(&Record),
+) -> Result<wal::Inspection> {
+    std::fs::create_dir(folder)?;
+    for (path, content) in disk.files() {
+        let name = path.file_name().context("a file has a name")?;
+        std::fs::write(folder.join(name), content)?;
+    }
+    std::fs::write(folder.join("LOCK"), "")?;
+    let inspection = wal::inspect(folder, cluster, member, &mut |_, _, record| visit(record));
+    std::fs::remove_dir_all(folder)?;
+    Ok(inspection?)
+}
 
 /// Committed entries of all logs that were read.
 #[derive(Default)]
@@ -26,14 +90,8 @@ impl Committed {
     /// Errors: a log that cannot be read, a committed entry that differs from the one in another
     /// log, or a command that was committed twice.
     pub fn read(&mut self, disk: &SimDisk, (cluster, member): Ids, folder: &Path) -> Result<()> {
-        std::fs::create_dir(folder)?;
-        for (path, content) in disk.files() {
-            let name = path.file_name().context("a file has a name")?;
-            std::fs::write(folder.join(name), content)?;
-        }
-        std::fs::write(folder.join("LOCK"), "")?;
         let mut entries: BTreeMap<u64, Entry> = BTreeMap::new();
-        let read = wal::inspect(folder, cluster, member, &mut |_, _, record| match record {
+        let read = inspect(disk, (cluster, member), folder, |record| match record {
             Record::Entry(entry) => {
                 entries.insert(entry.id.index, entry.clone());
             }
@@ -44,7 +102,6 @@ impl Committed {
             Record::Purge(upto) => entries = entries.split_off(&(upto.index + 1)),
             _ => {}
         });
-        std::fs::remove_dir_all(folder)?;
         let committed = read?.committed.map_or(0, |last| last.index);
         for (index, entry) in entries.range(..=committed) {
             let agreed = self.entries.entry(*index).or_insert_with(|| entry.clone());

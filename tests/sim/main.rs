@@ -6,18 +6,19 @@
 //!
 //! ```text
 //!  seeds    starts a process for each seed
-//!   └ run, take_over, guards   one cluster, or one that follows another; clients and faults
+//!   └ swarm, take_over, guards   one cluster with everything, or one that follows another
 //!      ├ cluster    the machines; `checks` that they serve and agree; the `operator` of a take-over
 //!      ├ member     log on a SimDisk, store, apply, leases, watches; threads that can be killed
 //!      ├ net        streams with latency, loss and cuts
 //!      ├ faults     what goes wrong
+//!      ├ paths      the rare paths that a run has reached
 //!      ├ damage     a run of its own, in which the files of logs are damaged
-//!      ├ stores     the same for the files of stores
+//!      ├ stores     a run of its own, in which all stores have the same damage
 //!      ├ once       a run of its own, in which leaders die with puts in flight
 //!      ├ failover   a run of its own, which checks the moment of an election
 //!      ├ logs       committed entries never change
 //!      ├ readers    no stale read from any member
-//!      ├ paused     no stale read from a leader that was paused
+//!      ├ paused     a run of its own: no stale read from a leader that was paused
 //!      ├ watchers   events: complete, in order, never after their progress
 //!      └ leases     neither early nor late
 //! ```
@@ -29,6 +30,8 @@
 //!   cuts.
 //! - Connections keep their order, as TCP does. There are no acknowledgements, so during a one-way
 //!   cut the other direction can send up to a window.
+//! - The threads for long reads, and those of sled, serve all members and have no faults.
+//! - No run has authentication, TLS or autopilot.
 //! - Computing takes almost no simulated time.
 //!
 //! # Replays
@@ -37,7 +40,8 @@
 //! system: two runs of one seed made the same first 300,000 choices. Runs can differ if
 //!
 //! - the system does not let a process fix its addresses (`personality`, in some containers);
-//! - the build differs: one more log line moves all later events by microseconds.
+//! - the build differs: one more look at the clock moves all later events by microseconds;
+//! - `KVD_SIM_LOG` selects lines of openraft. `kvd=debug` does not.
 #![allow(missing_docs)]
 #![cfg(target_os = "linux")]
 
@@ -46,30 +50,43 @@ mod clients;
 mod cluster;
 mod control;
 mod damage;
+mod dialer;
 mod failover;
 mod faults;
 mod guards;
 mod leases;
+mod ledger;
 mod logs;
 mod member;
 mod net;
 mod once;
 mod operator;
+mod paths;
 mod paused;
 mod readers;
-mod run;
 mod seeds;
 mod stores;
+mod swarm;
 mod take_over;
 mod watchers;
 
 use anyhow::Result;
 use kvd_raft::Bug;
 
-/// Runs the seeds of CI, or those that `KVD_SIM_SEEDS` and `KVD_SEED` give.
 #[test]
 fn clusters_survive_their_faults() -> Result<()> {
-    seeds::all("one_cluster", 4)
+    seeds::fixed_or_fresh("one_cluster", swarm::SEEDS)
+}
+
+#[test]
+fn a_paused_leader_serves_no_stale_read() -> Result<()> {
+    seeds::all("paused_leader", 1)
+}
+
+#[test]
+#[ignore = "runs under the simulated clock: see a_paused_leader_serves_no_stale_read"]
+fn paused_leader() -> Result<()> {
+    seeds::play(paused::play)
 }
 
 #[test]
@@ -88,12 +105,12 @@ fn damaged_logs_lose_no_write() -> Result<()> {
 }
 
 #[test]
-fn damaged_stores_are_repaired_or_refused() -> Result<()> {
+fn a_record_that_is_damaged_everywhere_is_refused() -> Result<()> {
     seeds::all("damaged_stores", 1)
 }
 
 #[test]
-#[ignore = "runs under the simulated clock: see damaged_stores_are_repaired_or_refused"]
+#[ignore = "runs under the simulated clock: see a_record_that_is_damaged_everywhere_is_refused"]
 fn damaged_stores() -> Result<()> {
     seeds::play(stores::play)
 }
@@ -129,7 +146,7 @@ fn forgotten_doubt() -> Result<()> {
 #[test]
 #[ignore = "runs under the simulated clock: see clusters_survive_their_faults"]
 fn one_cluster() -> Result<()> {
-    seeds::play(run::play)
+    seeds::play(swarm::play)
 }
 
 #[test]

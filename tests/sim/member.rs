@@ -1,80 +1,81 @@
 //! Whole members. Each has its own threads, disk and place in the network.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use kvd_client::Client;
+use kvd_api::health::Condition;
 use kvd_raft::disk::SimDisk;
-use kvd_raft::{Connection, Dialer, Dialing, Role, wal};
+use kvd_raft::{Status, wal};
 use kvd_server::cluster::damage::repair;
-use kvd_server::config::{AutoCompaction, Config};
+use kvd_server::config::{AutoCompaction, Config, Join};
 use kvd_server::datadir::log_location::VOTE_COPY;
-use kvd_server::features::migration::SourceCluster;
+use kvd_server::datadir::{damage, forced};
+use kvd_server::features::backup::{self, Recovery};
+use kvd_server::replica::context::MemberContext;
 use kvd_server::serve::ClientPort;
 use kvd_server::serve::peer_routes;
 use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::{Server, features, limits};
 use kvd_tests::member::copy_dir;
 
-use crate::logs::{Committed, Ids};
-use crate::net::{Card, Listener, Net, Place, Socket, lock};
+use crate::control::StoreFault;
+use crate::dialer::{CLIENT_PORTS, SimDialer, peer_url};
+use crate::ledger::Ledger;
+use crate::logs::{self, Ids, Tear};
+use crate::net::{Card, Listener, Net, Place, lock};
 use crate::{control, operator};
 
-/// Offset of the client ports: the place of each is this plus the member's number.
-pub const CLIENT_PORTS: Place = 1_000;
 /// Offset of the ports for the [`operator`].
 pub const OPERATOR_PORTS: Place = 3_000;
 /// Time between two scrubs. A scrub or a comparison that finds something in any run ends its member.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
-/// Size of a log's files.
+/// The election timeout.
+pub const ELECTION: Duration = Duration::from_secs(1);
+/// Usual size of a log's files.
 const SEGMENT_BYTES: u64 = 1 << 18;
+/// Size of the file `member/reserve`.
+const RESERVE_BYTES: u64 = 64 << 20;
 /// Interval of pings to peers, and the longest time for an answer, as in `kvd`.
 const PEER_KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(15));
 
 /// Settings that are the same for all members but may differ between runs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    pub heartbeat: Duration,
-    pub election: Duration,
     pub snapshot_count: u64,
     pub catchup_entries: u64,
-    pub progress_interval: Duration,
+    pub wal_segment_bytes: u64,
+    pub strict_reconfig_check: bool,
+    pub quota_bytes: i64,
+    pub corrupt_check_interval: Option<Duration>,
+    pub store: kvd_mvcc::Options,
+    pub backup: Option<backup::Settings>,
     /// The members of the cluster that this one follows. Empty if there is none.
     pub followed: Vec<Place>,
 }
 
-/// Leaders and committed entries of all members, and the violations of Raft among them.
-#[derive(Default)]
-pub struct Ledger {
-    leaders: Mutex<HashMap<u64, u64>>,
-    pub faults: Mutex<Vec<String>>,
-    pub committed: Mutex<Committed>,
-}
-
-impl Ledger {
-    fn leads(&self, term: u64, member: u64) {
-        let first = *lock(&self.leaders).entry(term).or_insert(member);
-        if first != member {
-            let fault = format!("term {term} has two leaders: {first:x} and {member:x}");
-            lock(&self.faults).push(fault);
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            snapshot_count: 100,
+            catchup_entries: 20,
+            wal_segment_bytes: SEGMENT_BYTES,
+            strict_reconfig_check: true,
+            quota_bytes: 0,
+            corrupt_check_interval: None,
+            store: kvd_mvcc::Options {
+                engine_cache_bytes: 1 << 20,
+                ..kvd_mvcc::Options::default()
+            },
+            backup: None,
+            followed: Vec::new(),
         }
-    }
-
-    /// Returns the ID of the newest leader.
-    pub fn leader(&self) -> Option<u64> {
-        let leaders = lock(&self.leaders);
-        leaders.iter().max().map(|(_, member)| *member)
-    }
-
-    /// Returns the number of terms that had a leader.
-    pub fn terms(&self) -> usize {
-        lock(&self.leaders).len()
     }
 }
 
@@ -86,6 +87,12 @@ pub struct Machine {
     pub may_end: bool,
     /// True from damage to its log until the member has repaired it.
     pub is_damaged: bool,
+    /// Allows the member to find damage, because its files were damaged or unreadable.
+    pub may_find_damage: bool,
+    pub tear: Tear,
+    /// The cluster that it joins. `None` for a founder.
+    pub join: Option<Join>,
+    pub forces_new_cluster: bool,
     folder: PathBuf,
     ids: Option<Ids>,
     lives: u32,
@@ -103,10 +110,13 @@ struct Process {
     report: Arc<Report>,
 }
 
-/// The IDs that a process reports, and the reason for which it ended.
+/// The state that a process reports, and the reason for which it ended.
 #[derive(Default)]
 struct Report {
     ids: Mutex<Option<Ids>>,
+    status: Mutex<Option<Status>>,
+    /// Set once it serves clients.
+    member: OnceLock<Arc<MemberContext>>,
     ended: Mutex<Option<String>>,
 }
 
@@ -129,6 +139,10 @@ impl Machine {
             disk: SimDisk::new(),
             may_end: false,
             is_damaged: false,
+            may_find_damage: false,
+            tear: Tear::None,
+            join: None,
+            forces_new_cluster: false,
             folder: folder.to_owned(),
             ids: None,
             lives: 0,
@@ -167,9 +181,9 @@ impl Machine {
     /// Errors: no thread can be created.
     pub fn start(&mut self, world: &World, first: &[Place]) -> Result<()> {
         let member = control::next_member();
-        control::enter(member)?;
-        let started = self.spawn(world, first);
-        control::enter(0)?;
+        control::enter(member, self.number)?;
+        let started = self.spawn(world, first, member);
+        control::enter(0, 0)?;
         self.process = Some(Process {
             member,
             report: started?,
@@ -177,17 +191,14 @@ impl Machine {
         Ok(())
     }
 
-    fn spawn(&self, world: &World, first: &[Place]) -> Result<Arc<Report>> {
-        let card = Card::start()?;
+    fn spawn(&self, world: &World, first: &[Place], member: u32) -> Result<Arc<Report>> {
         let report = Arc::new(Report::default());
-        let dialer = SimDialer {
-            from: self.number,
-            net: Arc::clone(&world.net),
-            card: Arc::clone(&card),
-        };
+        let dialer = SimDialer::start(self.number, &world.net)?;
+        let card = Arc::clone(&dialer.card);
         let start = Start {
             features: features::Settings {
                 source: dialer.source_cluster(&world.settings.followed)?,
+                backup: world.settings.backup.clone(),
                 ..features::Settings::default()
             },
             number: self.number,
@@ -201,15 +212,19 @@ impl Machine {
             .name(format!("m{}.{}", self.number, self.lives))
             .spawn(move || {
                 let report = Arc::clone(&start.report);
+                let net = Arc::clone(&start.net);
+                let number = start.number;
                 let reason = run(start).unwrap_or_else(|error| format!("{error:#}"));
+                close_ports(&net, number, false);
                 *lock(&report.ended) = Some(reason);
+                control::kill(member)
             })?;
         Ok(report)
     }
 
     fn config(&self, world: &World, first: &[Place], dialer: SimDialer) -> Config {
         let name = |place: &Place| format!("m{place}");
-        let urls = |place: &Place| vec![format!("http://m{place}:2380")];
+        let urls = |place: &Place| vec![peer_url(*place)];
         let settings = &world.settings;
         Config {
             name: name(&self.number),
@@ -220,18 +235,18 @@ impl Machine {
             initial_cluster: BTreeMap::from_iter(first.iter().map(|it| (name(it), urls(it)))),
             initial_cluster_token: "simulation".into(),
             token_is_explicit: true,
-            strict_reconfig_check: true,
+            strict_reconfig_check: settings.strict_reconfig_check,
             learners_max: limits::LEARNERS_MAX,
-            join: None,
+            join: self.join.clone(),
             rejoins_by_itself: false,
-            force_new_cluster: false,
+            force_new_cluster: self.forces_new_cluster,
             force_bump_revision: 0,
-            heartbeat_interval: settings.heartbeat,
-            election_timeout: settings.election,
+            heartbeat_interval: ELECTION / 10,
+            election_timeout: ELECTION,
             pre_vote: true,
             snapshot_count: settings.snapshot_count,
             catchup_entries: settings.catchup_entries,
-            quota_backend_bytes: 0,
+            quota_backend_bytes: settings.quota_bytes,
             disarms_no_space: true,
             request_bytes_max: limits::REQUEST_BYTES_MAX,
             txn_ops_max: 128,
@@ -242,30 +257,40 @@ impl Machine {
             auth: Default::default(),
             audit: Default::default(),
             v2_keys_visible: false,
-            watch_progress_interval: settings.progress_interval,
+            watch_progress_interval: Duration::from_secs(2),
             watchers_per_stream_max: limits::WATCHERS_PER_STREAM_MAX,
             initial_corrupt_check: false,
-            corrupt_check_interval: None,
-            compact_hash_check_interval: None,
+            corrupt_check_interval: settings.corrupt_check_interval,
+            compact_hash_check_interval: settings.corrupt_check_interval,
             scrub_interval: Some(SCRUB_INTERVAL),
             bootstrap_defrag_bytes: 0,
             wal_stall: Default::default(),
             wal_disk: Arc::new(self.disk.clone()),
-            wal_segment_bytes: SEGMENT_BYTES,
+            wal_segment_bytes: settings.wal_segment_bytes,
             dialer: Arc::new(dialer),
-            store: kvd_mvcc::Options {
-                engine_cache_bytes: 1 << 20,
-                ..kvd_mvcc::Options::default()
-            },
+            store: settings.store.clone(),
             version: "simulated",
         }
     }
 
     /// Returns the member's ID, once it has one.
     pub fn id(&self) -> Option<u64> {
-        let report = |process: &Process| *lock(&process.report.ids);
-        let ids = self.process.as_ref().and_then(report).or(self.ids);
-        ids.map(|(_, member)| member)
+        self.ids().map(|(_, member)| member)
+    }
+
+    fn ids(&self) -> Option<Ids> {
+        self.process
+            .as_ref()
+            .and_then(|it| *lock(&it.report.ids))
+            .or(self.ids)
+    }
+
+    /// Returns the last entry that was written to the log.
+    ///
+    /// Errors: the log cannot be read.
+    pub fn last_entry(&self) -> Result<Option<wal::LogId>> {
+        let ids = self.ids().context("the member has no IDs")?;
+        Ok(logs::inspect(&self.disk, ids, &self.folder.join("log"), |_| {})?.last)
     }
 
     /// Reports whether a process was started and not killed since. It may have ended by itself.
@@ -276,6 +301,30 @@ impl Machine {
     /// Returns the reason for which the process ended by itself.
     pub fn ended(&self) -> Option<String> {
         lock(&self.process.as_ref()?.report.ended).clone()
+    }
+
+    /// Returns the last status of consensus in this process.
+    pub fn status(&self) -> Option<Status> {
+        lock(&self.process.as_ref()?.report.status).clone()
+    }
+
+    /// Returns the health conditions, or `None` if the member does not serve. It must not be paused.
+    pub fn conditions(&self) -> Option<Vec<Condition>> {
+        Some(self.process.as_ref()?.report.member.get()?.conditions())
+    }
+
+    /// Reports whether the member has found damage that keeps it from starting.
+    pub fn needs_repair(&self) -> bool {
+        damage::unrepaired(&self.data_dir().join("member")).is_some()
+    }
+
+    /// Sets the fault of the real files for this process.
+    ///
+    /// Errors: the simulated clock is not loaded.
+    pub fn set_store_fault(&self, fault: Option<(StoreFault, u32)>) -> Result<()> {
+        self.process
+            .as_ref()
+            .map_or(Ok(()), |process| control::set_disk(process.member, fault))
     }
 
     /// Stops all threads of the process for a while.
@@ -302,7 +351,11 @@ impl Machine {
     /// Errors: as [`Machine::kill`].
     pub fn cut_power(&mut self, world: &World, seed: u64) -> Result<()> {
         self.end(&world.net, true)?;
-        self.disk = self.disk.crash_image(self.disk.event_count(), seed);
+        let image = self.disk.crash_image(self.disk.event_count(), seed);
+        self.tear = self
+            .tear
+            .max(Tear::between(&self.disk, &image, || self.last_entry()));
+        self.disk = image;
         self.read_log(world)
     }
 
@@ -328,20 +381,46 @@ impl Machine {
         Ok(())
     }
 
+    /// Makes the data of a single member from a continuous backup.
+    ///
+    /// Errors: the restore fails.
+    pub async fn recover(&mut self, world: &World, recovery: Recovery) -> Result<()> {
+        let config = self.config(
+            world,
+            &[self.number],
+            SimDialer::start(self.number, &world.net)?,
+        );
+        tokio::task::spawn_blocking(move || recovery.run(&config)).await??;
+        let mut log = BTreeMap::new();
+        for path in kvd_tests::damage::files(&self.wal_dir())? {
+            log.insert(path.clone(), std::fs::read(path)?);
+        }
+        self.disk = SimDisk::with_files(log);
+        Ok(())
+    }
+
     fn end(&mut self, net: &Net, is_off: bool) -> Result<()> {
         let process = self.process.take().context("it does not run")?;
         control::kill(process.member)?;
         self.ids = self.ids.or(*lock(&process.report.ids));
-        for ports in [0, CLIENT_PORTS, OPERATOR_PORTS] {
-            net.gone(ports + self.number, is_off);
-        }
+        close_ports(net, self.number, is_off);
         let old = self.folder.join("old");
+        // A process may end before it has made its directory.
+        std::fs::create_dir_all(self.data_dir())?;
+        let reserve = self.data_dir().join("member").join("reserve");
+        let had_reserve = std::fs::remove_file(&reserve).is_ok();
         std::fs::rename(self.data_dir(), &old)?;
         self.lives += 1;
         // The killed process never runs again but still holds locks on its files, so they are
         // copied.
         copy_dir(&old, &self.data_dir())?;
         std::fs::remove_dir_all(&old)?;
+        if had_reserve {
+            // A hole takes no time to write.
+            std::fs::File::create(reserve)?.set_len(RESERVE_BYTES)?;
+        }
+        // The state of a killed process must not be dropped.
+        std::mem::forget(process);
         Ok(())
     }
 
@@ -364,13 +443,22 @@ pub struct World {
     pub settings: Settings,
 }
 
+fn close_ports(net: &Net, number: Place, is_off: bool) {
+    for ports in [0, CLIENT_PORTS, OPERATOR_PORTS] {
+        net.gone(ports + number, is_off);
+    }
+}
+
 /// Runs a process until it ends, and returns the reason.
 fn run(mut start: Start) -> Result<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_time()
         .build()?;
-    runtime.block_on(async move {
+    // A process exits without waiting for its threads.
+    ManuallyDrop::new(runtime).block_on(async move {
+        damage::restore_files(&start.config)?;
+        forced::resolve(&mut start.config)?;
         let metrics = Arc::new(Metrics::new(Level::Basic, "simulated"));
         if repair::is_needed(&start.config) {
             let port = start.net.listen(start.number, Arc::clone(&start.card));
@@ -382,6 +470,7 @@ fn run(mut start: Start) -> Result<String> {
         let server = Server::start(start.config, start.features, metrics).await?;
         let member = server.member();
         *lock(&start.report.ids) = Some((member.cluster_id, member.member_id));
+        forced::record(&member.config)?;
         let peers = peer_routes(member);
         let peer_port = start.net.listen(start.number, Arc::clone(&start.card));
         tokio::spawn(serve(peer_port, peers, Some(PEER_KEEPALIVE)));
@@ -394,13 +483,14 @@ fn run(mut start: Start) -> Result<String> {
         ));
         let mut status = server.node().status();
         let ledger = start.ledger;
-        let id = member.member_id;
+        let observed = Arc::clone(member);
+        let report = Arc::clone(&start.report);
+        status.mark_changed();
         tokio::spawn(async move {
             while status.changed().await.is_ok() {
                 let now = status.borrow_and_update().clone();
-                if now.role == Role::Leader {
-                    ledger.leads(now.term, id);
-                }
+                ledger.observe(&observed, &now);
+                *lock(&report.status) = Some(now);
             }
         });
         let net = start.net;
@@ -410,6 +500,7 @@ fn run(mut start: Start) -> Result<String> {
         tokio::select! {
             () = async {
                 server.ready().await;
+                start.report.member.get_or_init(|| Arc::clone(member));
                 serve(net.listen(place, card), clients, None).await;
             } => Ok("the client port closed".to_owned()),
             ending = server.ended() => Ok(format!("{ending:?}")),
@@ -448,40 +539,5 @@ where
                     .await,
             );
         });
-    }
-}
-
-#[derive(Clone)]
-struct SimDialer {
-    from: Place,
-    net: Arc<Net>,
-    card: Arc<Card>,
-}
-
-impl SimDialer {
-    /// Connects to one of the `ports` of the member that `url` names.
-    async fn connect(self, url: String, ports: Place) -> std::io::Result<Socket> {
-        let host = url.strip_prefix("http://m");
-        let place: Option<Place> = host.and_then(|host| host.split(':').next()?.parse().ok());
-        let port = ports + place.ok_or(std::io::ErrorKind::InvalidInput)?;
-        self.net.connect((self.from, port), self.card).await
-    }
-
-    /// Returns the cluster of the members at `places`, or `None` if there are none.
-    fn source_cluster(&self, places: &[Place]) -> Result<Option<SourceCluster>> {
-        if places.is_empty() {
-            return Ok(None);
-        }
-        let dialer = self.clone();
-        let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
-            .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
-        Ok(Some(SourceCluster::new(builder, None, false)?))
-    }
-}
-
-impl Dialer for SimDialer {
-    fn dial(&self, _: u64, mut urls: Vec<String>) -> Dialing {
-        let connecting = self.clone().connect(urls.pop().unwrap_or_default(), 0);
-        Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Connection>) })
     }
 }

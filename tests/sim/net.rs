@@ -53,6 +53,8 @@ pub struct Link {
     pub loss: f64,
     /// Start of a cut, during which no packet arrives.
     pub cut: Option<Instant>,
+    /// True if only connections that are open, or that the other side opens, work.
+    pub drops_dials: bool,
 }
 
 /// Wakes the tasks of one member when a packet arrives.
@@ -446,8 +448,10 @@ impl Net {
         let begun = Instant::now();
         let there = self.arrival((from, to));
         let back = self.arrival((to, from));
+        let link = lock(&self.state).links.get(&(from, to)).copied();
+        let is_dropped = link.is_some_and(|link| link.drops_dials);
         let taken = match (there, back) {
-            (Some(there), Some(back)) => (there - begun) + (back - begun),
+            (Some(there), Some(back)) if !is_dropped => (there - begun) + (back - begun),
             _ => CONNECT_TIMEOUT,
         };
         tokio::time::sleep(taken.min(CONNECT_TIMEOUT)).await;

@@ -19,7 +19,6 @@ use crate::watchers::Goal;
 /// Longest time for an answer. It is longer than most pauses, so that answers from before a pause
 /// are seen.
 const ANSWER: Duration = Duration::from_secs(8);
-const PAUSE: Duration = Duration::from_millis(40);
 
 /// The highest revision in any answer to a client.
 #[derive(Default)]
@@ -42,13 +41,14 @@ impl Highest {
 pub async fn read(
     member: usize,
     way: Way,
+    pause: Duration,
     highest: Arc<Highest>,
     goal: Arc<Goal>,
 ) -> Result<usize> {
     let mut reads = 0;
     while !goal.is_over() {
         let Ok(Ok(channel)) = timeout(ANSWER, way()).await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(pause).await;
             continue;
         };
         let mut kv = KvClient::new(channel);
@@ -69,7 +69,7 @@ pub async fn read(
             );
             highest.raise(revision);
             reads += 1;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(pause).await;
         }
     }
     Ok(reads)

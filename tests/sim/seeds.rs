@@ -10,6 +10,9 @@ use anyhow::{Context, Result, ensure};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use crate::net::lock;
+use crate::{paths, swarm};
+
 const CLOCK: &str = include_str!("clock.c");
 /// Longest real time for a run. It takes seconds on an idle machine, so a longer one hangs.
 const DEADLINE: Duration = Duration::from_secs(600);
@@ -28,14 +31,7 @@ fn variable(name: &str) -> Result<Option<u64>> {
 /// Errors: there is no seed.
 pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
     let seed = variable("KVD_SEED")?.context("KVD_SEED names the run")?;
-    if let Ok(filter) = std::env::var("KVD_SIM_LOG") {
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_thread_names(true)
-            .with_ansi(false)
-            .with_writer(std::io::stderr)
-            .init();
-    }
+    paths::listen();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build()?;
@@ -48,46 +44,73 @@ pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
     std::process::exit(i32::from(result.is_err()))
 }
 
-/// Runs the ignored `test` with `usual_count` seeds, or those of the environment, two at a time.
+/// Runs the ignored `test` with `usual_count` seeds, or those of the environment.
 ///
-/// Errors: every seed that failed, with the end of its output.
+/// Errors: a seed has failed.
 pub fn all(test: &str, usual_count: u64) -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let clock = compile(folder.path())?;
     let seeds: Vec<u64> = match (variable("KVD_SEED")?, variable("KVD_SIM_SEEDS")?) {
         (Some(seed), None) => vec![seed],
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
     };
+    run_seeds(test, &seeds).map(drop)
+}
+
+/// Runs the ignored `test` with the `fixed` seeds, or those of the environment, and reports what they have
+/// reached.
+///
+/// Errors: a seed has failed.
+pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
+    let seeds = match (variable("KVD_SEED")?, variable("KVD_SIM_FRESH")?) {
+        (Some(seed), None) => vec![seed],
+        (first, Some(count)) => {
+            let first = first.unwrap_or_else(|| rand::random::<u32>().into());
+            Vec::from_iter(first..first + count)
+        }
+        (None, None) => fixed.to_vec(),
+    };
+    paths::report(swarm::event_names(), &run_seeds(test, &seeds)?);
+    Ok(())
+}
+
+/// Runs two seeds at a time, and returns their summaries. Prints the timeline of each seed that fails.
+fn run_seeds(test: &str, seeds: &[u64]) -> Result<Vec<String>> {
+    let folder = tempfile::tempdir()?;
+    let clock = compile(folder.path())?;
+    let summaries = Mutex::new(Vec::new());
     let left = Mutex::new(seeds.iter());
     let failed = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                while let Some(seed) = { crate::net::lock(&left).next() } {
+                while let Some(seed) = { lock(&left).next() } {
                     let begun = Instant::now();
                     let result = one(test, &clock, *seed, &folder.path().join(seed.to_string()));
                     let took = begun.elapsed().as_secs_f64();
                     match result {
-                        Ok(summary) => println!("{test}, seed {seed}: {took:.1} s, {summary}"),
+                        Ok(summary) => {
+                            println!("{test}, seed {seed}: {took:.1} s, {summary}");
+                            lock(&summaries).push(summary);
+                        }
                         Err(error) => {
                             println!("{test}, seed {seed}: {took:.1} s, FAILED\n{error:#}");
-                            crate::net::lock(&failed).push(*seed);
+                            lock(&failed).push(*seed);
                         }
                     }
                 }
             });
         }
     });
-    let failed = crate::net::lock(&failed);
+    let failed = lock(&failed);
     ensure!(
         failed.is_empty(),
-        "{} of {} seeds failed; replay one: make sim SEED={}",
+        "{} of {} seeds failed; replay one: make sim TEST={} SEED={}",
         failed.len(),
         seeds.len(),
+        std::thread::current().name().unwrap_or_default(),
         failed[0]
     );
-    Ok(())
+    Ok(summaries.into_inner()?)
 }
 
 /// Runs one seed in a process of its own and returns the summary of the run.
@@ -103,6 +126,8 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
             "--nocapture",
             "--test-threads=1",
         ])
+        // Without a path, sled cannot run the system's `sync`.
+        .env("PATH", folder)
         .env("LD_PRELOAD", clock)
         .env("KVD_SEED", seed.to_string())
         .env("KVD_SIM_FOLDER", folder)
@@ -141,7 +166,7 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
         anyhow::Ok((output_of(output), output_of(errors), status))
     })?;
     std::fs::remove_dir_all(folder)?;
-    let status = status.context("it hangs")?;
+    let status = status.with_context(|| format!("it hangs\n{errors}"))?;
     ensure!(status.success(), "{status}\n{output}{errors}");
     // The name of the test may stand before the summary.
     let summary = output

@@ -25,9 +25,10 @@ use tokio::time::{sleep, timeout};
 use crate::checks::{AGREEMENT, same_hashes, serves, writes_succeed};
 use crate::clients::{self, CLIENTS, Clients};
 use crate::cluster::Cluster;
-use crate::faults::Fault;
+use crate::dialer::CLIENT_PORTS;
+use crate::faults::{Fault, Kind};
 use crate::leases::Calm;
-use crate::member::{CLIENT_PORTS, OPERATOR_PORTS};
+use crate::member::OPERATOR_PORTS;
 use crate::net::{Card, Link, Net};
 use crate::operator::{self, Command, Standing};
 
@@ -185,7 +186,7 @@ impl Run {
                 sleep(DISTANCE).await;
             }
             sleep(5 * DISTANCE).await;
-            Fault::Isolated((leader + 1) % MEMBERS).begin(
+            Fault::of(Kind::Isolated, (leader + 1) % MEMBERS).begin(
                 &mut self.new,
                 &mut self.random,
                 FAULT,
@@ -224,7 +225,7 @@ impl Run {
                 let fault = Fault::draw(&mut self.random, MEMBERS, self.old.leader());
                 (&mut self.old, fault)
             }
-            2 | 3 => (&mut self.new, Fault::Isolated(member)),
+            2 | 3 => (&mut self.new, Fault::of(Kind::Isolated, member)),
             _ => (
                 &mut self.new,
                 Fault::draw(&mut self.random, MEMBERS, Some(member)),

@@ -1,0 +1,69 @@
+//! The facts that all members of a cluster have shown together.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_raft::{Role, Status};
+use kvd_server::replica::context::MemberContext;
+use kvd_server::state::apply;
+
+use crate::dialer::peer_url;
+use crate::logs::Committed;
+use crate::net::{Place, lock};
+
+/// Leaders and committed entries of all members, and the violations of Raft among them.
+#[derive(Default)]
+pub struct Ledger {
+    leaders: Mutex<HashMap<u64, u64>>,
+    /// The highest applied index, and the list of members at it.
+    members: Mutex<(u64, Vec<Member>)>,
+    pub faults: Mutex<Vec<String>>,
+    pub committed: Mutex<Committed>,
+}
+
+impl Ledger {
+    fn leads(&self, term: u64, member: u64) {
+        let first = *lock(&self.leaders).entry(term).or_insert(member);
+        if first != member {
+            let fault = format!("term {term} has two leaders: {first:x} and {member:x}");
+            lock(&self.faults).push(fault);
+        }
+    }
+
+    /// Notes the status of a member.
+    pub fn observe(&self, member: &MemberContext, status: &Status) {
+        if status.role == Role::Leader {
+            self.leads(status.term, member.member_id);
+        }
+        if status.applied_index > lock(&self.members).0
+            && let Ok(members) = apply::members(&member.store)
+        {
+            let mut newest = lock(&self.members);
+            if status.applied_index > newest.0 {
+                *newest = (status.applied_index, members);
+            }
+        }
+    }
+
+    /// Returns the member at `place`, if the newest list of members has one.
+    pub fn listed(&self, place: Place) -> Option<Member> {
+        let urls = [peer_url(place)];
+        lock(&self.members)
+            .1
+            .iter()
+            .find(|it| it.peer_ur_ls == urls)
+            .cloned()
+    }
+
+    /// Returns the ID of the newest leader.
+    pub fn leader(&self) -> Option<u64> {
+        let leaders = lock(&self.leaders);
+        leaders.iter().max().map(|(_, member)| *member)
+    }
+
+    /// Returns the number of terms that had a leader.
+    pub fn terms(&self) -> usize {
+        lock(&self.leaders).len()
+    }
+}

@@ -1,0 +1,101 @@
+//! The rare paths that a run has reached. Most are known by a line in a member's log.
+//!
+//! A path that a long run never reaches is a hole in the simulation, or its line has changed.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::Mutex;
+
+use tracing::field::Field;
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::filter::filter_fn;
+use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer};
+
+use crate::net::lock;
+
+/// The name of each path, and a part of its line.
+const LOGGED: [(&str, &str); 19] = [
+    ("installed snapshot", "installed a snapshot"),
+    ("interrupted snapshot", "receiving a snapshot: interrupted"),
+    ("resumed snapshot", "resuming the transfer of a snapshot"),
+    ("cut log", "log was torn or damaged"),
+    ("log behind store", "the log is behind the store"),
+    ("ended doubt", "this member votes again"),
+    ("late vote", "a new member got its vote"),
+    ("leader without quorum", "hears nothing from a quorum"),
+    ("handover for disk", "handed over because the disk stalls"),
+    ("handover for record", "an entry waits for a damaged record"),
+    ("handover for removal", "this member is to be removed"),
+    ("damaged segment", "goes on, and rewrites the segment"),
+    ("fetched record", "fetched copies of damaged records"),
+    ("missing record", "no member has supplied"),
+    ("passed recheck", "own files pass their check"),
+    ("failed repair", "the store is not repaired"),
+    ("resumed repair", "resuming the transfer of the store"),
+    ("replaced store", "replaced the damaged store"),
+    ("full store", "raising NOSPACE"),
+];
+pub const DOUBT_IN_CHANGE: &str = "doubt during a membership change";
+pub const LIVE_MAJORITY: &str = "writes beside a broken minority";
+pub const EXCUSED_MAJORITY: &str = "majority that may wait";
+
+static REACHED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Notes that this run has reached a path.
+pub fn reach(name: &str) {
+    lock(&REACHED).insert(format!("[{name}]"));
+}
+
+/// Returns the paths of this run, for its summary.
+pub fn reached() -> String {
+    lock(&REACHED).iter().map(String::as_str).collect()
+}
+
+/// Prints the number of `summaries` that have each of the `events` and each path.
+pub fn report(events: Vec<String>, summaries: &[String]) {
+    println!("of {} seeds, so many have reached:", summaries.len());
+    let names = events
+        .iter()
+        .map(String::as_str)
+        .chain(LOGGED.map(|(name, _)| name));
+    for name in names.chain([DOUBT_IN_CHANGE, LIVE_MAJORITY, EXCUSED_MAJORITY]) {
+        let mark = format!("[{name}]");
+        let count = summaries.iter().filter(|it| it.contains(&mark)).count();
+        println!("{count:6} {name}");
+    }
+}
+
+/// Reads the logs of the members, and prints the lines that `KVD_SIM_LOG` selects.
+pub fn listen() {
+    // Reading the clock would change the run.
+    let printer = tracing_subscriber::fmt::layer()
+        .without_time()
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .with_filter(EnvFilter::new(
+            std::env::var("KVD_SIM_LOG").unwrap_or_else(|_| "off".into()),
+        ));
+    let of_members = filter_fn(|it| it.target().starts_with("kvd") && *it.level() <= Level::INFO);
+    tracing_subscriber::registry()
+        .with(printer)
+        .with(PathFinder.with_filter(of_members.with_max_level_hint(Level::INFO)))
+        .init();
+}
+
+struct PathFinder;
+
+impl<S: Subscriber> Layer<S> for PathFinder {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        event.record(&mut |field: &Field, value: &dyn Debug| {
+            if field.name() == "message" {
+                let line = format!("{value:?}");
+                for (name, _) in LOGGED.iter().filter(|(_, part)| line.contains(part)) {
+                    eprintln!("{name}");
+                    reach(name);
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,179 @@
+//! Heals only a majority of the listed voters, which must then take writes.
+//!
+//! The exceptions are those of "When a majority waits" in `docs/cluster.md`, and no others.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use futures_util::future::select_all;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_tests::workload::Way;
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use tokio::time::{sleep, timeout};
+
+use super::actions::{FILLER, delete, put};
+use super::harm::Harm;
+use super::plan::Event;
+use super::run::{FOR_GOOD, Run, TICK, place};
+use crate::checks::PROGRESS;
+use crate::faults::{Effect, Kind, Lasting};
+use crate::logs::Tear;
+use crate::member::ELECTION;
+use crate::net::lock;
+use crate::paths;
+
+/// Longest time until a write succeeds. TCP alone may take 10 s to notice the end of a cut.
+const BOUND: Duration = Duration::from_secs(30);
+
+/// Reports whether an effect is a part of the configuration.
+fn is_configured(lasting: &Lasting) -> bool {
+    lasting.end > Instant::now() + FOR_GOOD
+}
+
+impl Run {
+    /// Ends all faults afterwards.
+    ///
+    /// Errors: no write succeeds in time.
+    pub async fn check_liveness(&mut self) -> Result<()> {
+        self.actions.abort_all();
+        let broken = self.draw_minority();
+        eprintln!(
+            "all but {:?} are healed",
+            Vec::from_iter(broken.iter().copied().map(place))
+        );
+        self.heal_all_but(&broken)?;
+        let mut bound = BOUND;
+        if self.plan.events.contains(&Event::Fault(Kind::SlowLogs)) && self.random.random() {
+            // Slow disks delay a majority, and must not stop it.
+            self.fault(Kind::SlowLogs, 0, FOR_GOOD)?;
+            bound *= 3;
+        }
+        if self.expect_writes(&broken, bound).await? && self.interrupt_majority(&broken).await? {
+            self.expect_writes(&broken, bound).await?;
+        }
+        eprintln!("all are healed");
+        self.cluster.end_effects(|it| !is_configured(it))
+    }
+
+    /// Gives a member of the majority a short fault. Returns false if the plan has none.
+    async fn interrupt_majority(&mut self, broken: &[usize]) -> Result<bool> {
+        let mut events = self.plan.events.clone();
+        events.retain(|it| {
+            matches!(
+                it,
+                Event::Fault(Kind::Kill | Kind::PowerCut | Kind::Blackout | Kind::Pause)
+                    | Event::Harm(Harm::TornWrite)
+            )
+        });
+        let leader = self.cluster.leader().filter(|it| !broken.contains(it));
+        match events.choose(&mut self.random).zip(leader) {
+            Some((event, leader)) => self.begin(*event, leader, 2 * ELECTION).await,
+            None => Ok(false),
+        }
+    }
+
+    /// Returns false if the majority takes no write, and an exception applies.
+    async fn expect_writes(&mut self, broken: &[usize], bound: Duration) -> Result<bool> {
+        let mut healed = self.voters();
+        healed.retain(|one| !broken.contains(one));
+        let writes = select_all(
+            self.ways_to(&healed)
+                .into_iter()
+                .map(|way| Box::pin(keep_writing(way))),
+        );
+        if self.during(timeout(bound, writes)).await?.is_ok() {
+            if !broken.is_empty() {
+                paths::reach(paths::LIVE_MAJORITY);
+            }
+            return Ok(true);
+        }
+        let lacks_data = healed.iter().any(|one| self.lacks_data(*one, &healed));
+        ensure!(
+            lacks_data,
+            "a healed majority takes no write within {bound:?}"
+        );
+        paths::reach(paths::EXCUSED_MAJORITY);
+        Ok(false)
+    }
+
+    /// Reports whether a member waits for data that a fault has taken from it.
+    fn lacks_data(&self, one: usize, healed: &[usize]) -> bool {
+        let machines = &self.cluster.machines;
+        if machines[one].needs_repair() {
+            return self.has_lost_data && one == self.plan.bad_machine
+                || self.has_flipped_value(one);
+        }
+        let whole = healed.iter().filter(|it| !self.is_in_doubt(**it));
+        let newest = whole
+            .flat_map(|it| machines[*it].last_entry())
+            .max()
+            .flatten();
+        self.is_in_doubt(one)
+            && (machines[one].is_damaged || machines[one].tear > Tear::UpTo(newest))
+    }
+
+    /// Draws as many members as can be missed, whichever of the open changes take effect.
+    fn draw_minority(&mut self) -> Vec<usize> {
+        let mut sure = self.sure_voters();
+        sure.shuffle(&mut self.random);
+        if self.random.random() {
+            sure.sort_by_key(|one| Some(*one) != self.cluster.leader());
+        }
+        sure.truncate(sure.len().saturating_sub(1) / 2);
+        let voters = self.voters();
+        let learners = self
+            .members()
+            .into_iter()
+            .filter(|one| !voters.contains(one));
+        sure.extend(learners.filter(|one| !lock(&self.unsure).contains_key(one)));
+        sure
+    }
+
+    /// Ends the faults of the other members. Those of the `broken` ones stay, and each gets one more.
+    fn heal_all_but(&mut self, broken: &[usize]) -> Result<()> {
+        self.cluster.end_effects(|it| {
+            let leads_to_broken = matches!(it.effect, Effect::Link(to, _) if broken.contains(&to));
+            !(is_configured(it) || broken.contains(&it.machine) || leads_to_broken)
+        })?;
+        let end = Instant::now() + FOR_GOOD;
+        for lasting in &mut self.cluster.effects {
+            lasting.end = lasting.end.max(end);
+        }
+        let kinds = Vec::from_iter(self.plan.events.iter().filter_map(|event| match event {
+            Event::Fault(kind) if !kind.hits_all() => Some(*kind),
+            _ => None,
+        }));
+        for one in broken {
+            let drawn = kinds
+                .choose(&mut self.random)
+                .filter(|_| self.random.random_ratio(2, 3));
+            self.fault(drawn.copied().unwrap_or(Kind::PowerCut), *one, FOR_GOOD)?;
+            self.cluster.refresh_machine(*one)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns after several writes, because a fault may spare the first.
+async fn keep_writing(way: Way) {
+    for _ in 0..4 {
+        sleep(10 * TICK).await;
+        while !matches!(timeout(PROGRESS, write(&way)).await, Ok(Ok(()))) {
+            sleep(5 * TICK).await;
+        }
+    }
+}
+
+/// Puts a key, or deletes one if the store is full.
+async fn write(way: &Way) -> Result<()> {
+    let mut kv = KvClient::new(way().await?);
+    match kv.put(put("progress", "")).await {
+        Err(status) if status.message() == WireError::NoSpace.to_string() => {
+            drop(kv.delete_range(delete(FILLER)).await?)
+        }
+        answer => drop(answer?),
+    }
+    Ok(())
+}

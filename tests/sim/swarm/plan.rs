@@ -1,0 +1,165 @@
+//! The configuration and the events of a seed. They do not depend on the code of the members.
+
+use std::time::Duration;
+
+use kvd_mvcc::EngineKind;
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+
+use super::actions::Action;
+use super::harm::Harm;
+use crate::faults::Kind;
+use crate::member::{ELECTION, Settings};
+
+/// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
+/// these keep their events.
+pub const SEEDS: &[u64] = &[43, 73, 107, 154, 229, 231, 1001, 1003, 1004, 1012];
+/// Number of events in a run.
+const EVENTS: usize = 24;
+/// The quota of a run that fills its store.
+pub const SMALL_QUOTA: usize = 4 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Event {
+    Fault(Kind),
+    Harm(Harm),
+    Action(Action),
+}
+
+impl Event {
+    fn all() -> impl Iterator<Item = Event> {
+        let faults = Kind::PLAIN.into_iter().chain(Kind::FURTHER);
+        faults
+            .map(Event::Fault)
+            .chain(Harm::ALL.map(Event::Harm))
+            .chain(Action::ALL.map(Event::Action))
+    }
+
+    pub fn name(self) -> String {
+        match self {
+            Event::Fault(kind) => format!("{kind:?}"),
+            Event::Harm(harm) => format!("{harm:?}"),
+            Event::Action(action) => format!("{action:?}"),
+        }
+    }
+}
+
+/// Returns the names of all kinds of events.
+pub fn event_names() -> Vec<String> {
+    Event::all().map(Event::name).collect()
+}
+
+#[derive(Debug)]
+pub struct Plan {
+    pub founders: usize,
+    pub has_learner: bool,
+    pub settings: Settings,
+    /// The latency of healthy links.
+    pub latency: Duration,
+    /// The time of a sync of a healthy log.
+    pub sync_time: Duration,
+    /// Bytes of further values, which make transfers long.
+    pub ballast: usize,
+    /// Longest time between two events.
+    pub gap: Duration,
+    /// The one machine that may lose data. The loss of several copies needs an operator.
+    pub bad_machine: usize,
+    /// True if the last restart makes a new cluster of one member.
+    pub forces_new_cluster: bool,
+    pub events: Vec<Event>,
+}
+
+fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
+    choices[random.random_range(0..choices.len())]
+}
+
+impl Plan {
+    pub fn draw(random: &mut StdRng) -> Plan {
+        let founders = pick(random, &[1, 2, 3, 3, 3, 3, 4, 5]);
+        let share = pick(random, &[0.1, 0.2, 0.3]);
+        let kinds = Vec::from_iter(Event::all().filter(|event| match event {
+            Event::Harm(harm) if founders < harm.voters_min() => false,
+            Event::Action(Action::Fill) => random.random_bool(share / 2.0),
+            Event::Action(_) => random.random_bool(share + 0.15),
+            _ => random.random_bool(share),
+        }));
+        let mut events = kinds.clone();
+        events.extend((kinds.len()..EVENTS).filter_map(|_| kinds.choose(random)));
+        events.shuffle(random);
+        let fills = kinds.contains(&Event::Action(Action::Fill));
+        let mut plan = Plan {
+            founders,
+            has_learner: random.random_ratio(1, 5),
+            settings: Settings {
+                quota_bytes: if fills { SMALL_QUOTA as i64 } else { 0 },
+                ..draw_settings(random)
+            },
+            // The last is slightly more than the flags allow.
+            latency: ELECTION / pick(random, &[5_000, 1_000, 200, 50, 9]),
+            sync_time: Duration::from_millis(pick(random, &[0, 1, 5, 30])),
+            ballast: if fills {
+                0
+            } else {
+                pick(random, &[0, 0, 0, 1 << 18, 3 << 20])
+            },
+            gap: Duration::from_secs(pick(random, &[1, 3, 4])),
+            bad_machine: random.random_range(0..founders),
+            forces_new_cluster: random.random_ratio(1, 5),
+            events,
+        };
+        // The check refuses most changes during faults.
+        plan.settings.strict_reconfig_check = random.random_ratio(1, 3);
+        plan
+    }
+}
+
+fn draw_settings(random: &mut StdRng) -> Settings {
+    let usual = Settings::default();
+    Settings {
+        snapshot_count: pick(random, &[5, 30, 10_000]),
+        catchup_entries: pick(random, &[1, 20]),
+        wal_segment_bytes: pick(random, &[1 << 16, 1 << 18]),
+        corrupt_check_interval: pick(random, &[None, Some(Duration::from_secs(3))]),
+        store: kvd_mvcc::Options {
+            engine: pick(
+                random,
+                &[EngineKind::Redb, EngineKind::Redb, EngineKind::Sled],
+            ),
+            cache_bytes: pick(random, &[0, 1 << 12, 1 << 24]),
+            segment_bytes_min: pick(random, &[1 << 10, 1 << 14, 1 << 22]),
+            flush_bytes: pick(random, &[1 << 10, 1 << 22]),
+            compaction_batch_limit: pick(random, &[3, 1_000]),
+            is_backed_up: random.random_ratio(1, 3),
+            ..usual.store
+        },
+        ..usual
+    }
+}
+
+#[test]
+fn the_fixed_seeds_have_every_event_size_and_engine() {
+    let plans = Vec::from_iter(
+        SEEDS
+            .iter()
+            .map(|seed| Plan::draw(&mut StdRng::seed_from_u64(*seed))),
+    );
+    for event in Event::all() {
+        assert!(
+            plans.iter().any(|it| it.events.contains(&event)),
+            "{event:?}"
+        );
+    }
+    for founders in 1..=5 {
+        assert!(plans.iter().any(|it| it.founders == founders), "{founders}");
+    }
+    for engine in [EngineKind::Redb, EngineKind::Sled] {
+        assert!(
+            plans.iter().any(|it| it.settings.store.engine == engine),
+            "{engine}"
+        );
+    }
+    assert!(plans.iter().any(|it| it.settings.store.is_backed_up));
+    assert!(plans.iter().any(|it| it.has_learner));
+    assert!(plans.iter().any(|it| it.forces_new_cluster));
+}

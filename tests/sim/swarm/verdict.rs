@@ -1,0 +1,207 @@
+//! The checks after all faults have ended.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kvd_api::health::State;
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_tests::workload::Way;
+use rand::Rng;
+use tokio::time::{sleep, timeout};
+
+use super::actions::{FILLER, LAST_KEY, compact, delete};
+use super::harm::kept;
+use super::run::{FOR_GOOD, MACHINES, Run, TICK, place};
+use crate::checks::{PROGRESS, serves};
+use crate::faults::Kind;
+use crate::member::SCRUB_INTERVAL;
+
+/// Longest time until all is well. Repairs that have failed back off.
+const RECOVERY: Duration = Duration::from_secs(90);
+
+impl Run {
+    /// Repeats `check` until it passes.
+    pub async fn until<T>(
+        &mut self,
+        what: &str,
+        mut check: impl AsyncFnMut(&mut Run) -> Result<Result<T>>,
+    ) -> Result<T> {
+        let end = Instant::now() + RECOVERY;
+        loop {
+            let outcome = check(self).await?;
+            if outcome.is_ok() || Instant::now() > end {
+                return outcome.with_context(|| format!("waited {RECOVERY:?} for {what}"));
+            }
+            self.during(sleep(10 * TICK)).await?;
+        }
+    }
+
+    /// Errors: a voter does not serve again.
+    pub async fn check_recovery(&mut self) -> Result<()> {
+        if self.plan.settings.quota_bytes > 0 {
+            self.until("a compaction", async |run| {
+                run.during(free_space(run.way_to_voter(0))).await
+            })
+            .await?;
+        }
+        self.await_service().await?;
+        if self.has_lost_data {
+            // A scrub finds the rest of the damage.
+            self.during(sleep(SCRUB_INTERVAL * 3 / 2)).await?;
+            self.await_service().await?;
+        }
+        // Distant members are hardly ever at the same revision, which the comparison of hashes needs.
+        self.cluster.end_effects(|_| true)
+    }
+
+    async fn await_service(&mut self) -> Result<()> {
+        self.until("all voters to serve", async |run| {
+            for one in run.voters() {
+                let way = run.ways[one].clone();
+                if let Err(error) = run.during(serves(&way)).await? {
+                    return Ok(Err(error.context(format!("m{}", place(one)))));
+                }
+            }
+            Ok(Ok(()))
+        })
+        .await
+    }
+
+    /// Errors: damage stays, or a condition stays bad without a cause.
+    pub async fn check_health(&mut self) -> Result<()> {
+        self.until("good health", async |run| {
+            Ok(run
+                .members()
+                .into_iter()
+                .try_for_each(|one| run.expect_health(one)))
+        })
+        .await
+    }
+
+    fn expect_health(&self, one: usize) -> Result<()> {
+        let machine = &self.cluster.machines[one];
+        ensure!(
+            !self.has_flipped_value(one),
+            "m{} keeps a damaged value",
+            place(one)
+        );
+        let conditions = machine
+            .conditions()
+            .with_context(|| format!("m{} does not serve", place(one)))?;
+        for condition in conditions.iter().filter(|it| it.state() == State::Bad) {
+            let has_cause = match condition.name.as_str() {
+                "damage" => machine.may_find_damage,
+                // These judge all measurements since the start of the process.
+                "disk_latency" | "network_latency" => true,
+                _ => false,
+            };
+            ensure!(
+                has_cause,
+                "m{} reports {}: {}",
+                place(one),
+                condition.name,
+                condition.cause
+            );
+        }
+        Ok(())
+    }
+
+    /// Restarts all members, so that they read their files.
+    ///
+    /// Errors: a member has other data than before.
+    pub async fn check_restart(&mut self) -> Result<()> {
+        let first = self.voters()[0];
+        let (revision, before) = self.read_all(first, 0).await?;
+        for (key, value) in (0..MACHINES).map(kept) {
+            ensure!(
+                before.iter().any(|it| it.key == key && it.value == value),
+                "{key} is lost"
+            );
+        }
+        ensure!(
+            before.last().is_some_and(|it| it.key == LAST_KEY),
+            "the last key is lost"
+        );
+        for one in self.members() {
+            let kind = if self.random.random() {
+                Kind::Kill
+            } else {
+                Kind::PowerCut
+            };
+            self.fault(kind, one, Duration::ZERO)?;
+        }
+        for one in self.members() {
+            self.expect_data(one, revision, &before).await?;
+        }
+        self.check_health().await?;
+        self.check_restore(revision, &before).await?;
+        if self.plan.forces_new_cluster {
+            eprintln!("m{} forces a new cluster", place(first));
+            self.fault(Kind::Blackout, first, FOR_GOOD)?;
+            self.cluster.end_effects(|it| it.machine == first)?;
+            self.cluster.machines[first].forces_new_cluster = true;
+            // Its log may contradict those of the others from here on.
+            self.cluster.machines[first].is_damaged = true;
+            self.expect_data(first, revision, &before).await?;
+            serves(&self.ways[first]).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn expect_data(
+        &mut self,
+        one: usize,
+        revision: i64,
+        before: &[KeyValue],
+    ) -> Result<()> {
+        let (_, after) = self.read_all(one, revision).await?;
+        let changed = before
+            .iter()
+            .chain(&after)
+            .find(|it| !before.contains(it) || !after.contains(it));
+        ensure!(
+            before == after,
+            "m{} has started with another {:?}",
+            place(one),
+            changed.map(|it| &it.key)
+        );
+        Ok(())
+    }
+
+    /// Returns the revision of a member, and all its pairs at `revision`.
+    async fn read_all(&mut self, one: usize, revision: i64) -> Result<(i64, Vec<KeyValue>)> {
+        let way = self.ways[one].clone();
+        let read = async || {
+            let request = RangeRequest {
+                key: "\0".into(),
+                range_end: "\0".into(),
+                revision,
+                // Learners serve no other reads.
+                serializable: revision > 0,
+                ..RangeRequest::default()
+            };
+            let answer = timeout(PROGRESS, KvClient::new(way().await?).range(request))
+                .await??
+                .into_inner();
+            Ok((
+                answer.header.as_ref().context("a header")?.revision,
+                answer.decode_kvs()?,
+            ))
+        };
+        self.until(&format!("the keys of m{}", place(one)), async |run| {
+            run.during(read()).await
+        })
+        .await
+    }
+}
+
+async fn free_space(way: Way) -> Result<()> {
+    let mut kv = KvClient::new(way().await?);
+    let header = kv.delete_range(delete(FILLER)).await?.into_inner().header;
+    match compact(&mut kv, header.context("a header")?.revision).await {
+        Err(error) if error.to_string().contains("has been compacted") => Ok(()),
+        outcome => outcome,
+    }
+}
