@@ -97,15 +97,18 @@ impl Disk for RealDisk {
     }
 }
 
-/// Fills `buffer` from `offset` on, as far as the file reaches. Returns the number of bytes.
+/// Fills `buffer` from `offset` on, as far as the file reaches. Returns the number of bytes. Repeats a
+/// failed read once.
 pub(crate) fn read_up_to(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut filled = 0;
+    let mut has_failed = false;
     while filled < buffer.len() {
         match file.read_at(&mut buffer[filled..], offset + filled as u64) {
             Ok(0) => break,
             Ok(read) => filled += read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+            Err(error) if has_failed => return Err(error),
+            Err(_) => has_failed = true,
         }
     }
     Ok(filled)

@@ -424,16 +424,20 @@ pub(crate) fn load(places: Vec<EntryPlace>) -> Result<Vec<Entry>> {
             EntryPlace::In(id, at, segment) => (id, at, segment),
         };
         let entry = match piece.as_ref().and_then(|piece| piece.get(at)) {
-            Some(record) => decode(record, id, at, &segment)?,
+            Some(record) => decode(record, id, at, &segment),
             None => {
                 let fresh = Piece::read(at, &segment)?;
                 let record = fresh.get(at).unwrap_or_default();
-                let entry = decode(record, id, at, &segment)?;
+                let entry = decode(record, id, at, &segment);
                 piece = matches!(left.peek(), Some(EntryPlace::In(..))).then_some(fresh);
                 entry
             }
         };
-        entries.push(entry);
+        entries.push(entry.or_else(|_| {
+            segment.file.drop_cache();
+            let record = piece.insert(Piece::read(at, &segment)?).get(at);
+            decode(record.unwrap_or_default(), id, at, &segment)
+        })?);
     }
     Ok(entries)
 }

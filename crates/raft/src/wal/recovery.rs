@@ -31,7 +31,7 @@ use super::options::Options;
 use super::rebuild::{Salvage, rebuild};
 use super::record::{FRAME_HEADER_BYTES, LogId, Vote, seal_frame};
 use super::scan::Scan;
-use super::segment::{Segment, is_spare};
+use super::segment::{Segment, is_spare, segment_name};
 use super::votes::{Doubt, SavedVotes, VoteFiles, VoteRecord};
 
 /// A log after recovery, and the place where writing continues.
@@ -50,11 +50,27 @@ pub(crate) struct Recovered {
     pub(crate) lacks_vote: bool,
 }
 
+/// Reads the votes and the segments. A repair drops entries, so a read past the cache must confirm a finding.
+fn read_files(options: &Options) -> Result<(SavedVotes, Scan)> {
+    let mut saved = SavedVotes::read(options)?;
+    let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
+    if !list_findings(&scan, &saved).is_empty() {
+        for number in &scan.numbers {
+            let path = options.dir.join(segment_name(*number));
+            let file = options.disk.open(&path);
+            file.map_err(|error| Error::io("open", &path, error))?
+                .drop_cache();
+        }
+        saved = SavedVotes::read(options)?;
+        scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
+    }
+    Ok((saved, scan))
+}
+
 /// Reads and repairs the log, makes it durable, and removes left-over spares. Returns all that was wrong,
 /// too.
 pub(crate) fn recover(options: &Options) -> Result<(Recovered, Vec<Finding>)> {
-    let mut saved = SavedVotes::read(options)?;
-    let mut scan = Scan::read(options, saved.record, &mut |_, _, _| {})?;
+    let (mut saved, mut scan) = read_files(options)?;
     if scan.has_outrun_votes {
         saved.memberships.clear();
     }

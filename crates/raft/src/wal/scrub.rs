@@ -26,7 +26,9 @@ pub(crate) fn scrub(context: &LogContext, go_on: &mut dyn FnMut(u64) -> bool) ->
             (log.segments.get(&number).cloned(), next)
         };
         let Some(segment) = segment else { continue };
-        match check_segment(context, &segment, next.unwrap_or(durable), go_on) {
+        let end = next.unwrap_or(durable);
+        let checked = check_segment(context, &segment, end, go_on);
+        match checked.or_else(|_| check_segment(context, &segment, end, go_on)) {
             Ok(true) => {}
             Err(_) if !context.log.lock().segments.contains_key(&number) => {}
             other => return other,
