@@ -192,14 +192,14 @@ fn record_path(config: &Config) -> PathBuf {
     config.member_dir().join(RECORD)
 }
 
-/// Returns the directory that the last start used.
+/// Returns the directory that the last start used, or `None` if the file names none.
 fn recorded(config: &Config) -> Result<Option<PathBuf>> {
     let path = record_path(config);
-    match fs::read(&path) {
+    match fs::read(&path).or_else(|_| fs::read(&path)) {
         Ok(line) => {
             let line = line.strip_suffix(b"\n").unwrap_or(&line);
             let dir = Some(config.member_dir().join(OsStr::from_bytes(line)));
-            Ok(dir.filter(|_| !line.is_empty()))
+            Ok(dir.filter(|_| !line.is_empty() && !line.contains(&0)))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { path, source }),

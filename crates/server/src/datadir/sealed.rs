@@ -1,6 +1,6 @@
 //! Small files of JSON whose first line is a hash of the rest, so that damage is noticed.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use serde::Serialize;
@@ -10,21 +10,25 @@ use sha1::{Digest, Sha1};
 use super::identity::write_durably;
 use crate::error::{Error, Result};
 
-/// Reads a file. Returns `None` if it is missing, and with a warning if it is damaged.
+/// Reads a file. Returns `None` if it is missing, and with a warning if two reads show damage.
 pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let value = match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return None,
-        read => read.ok().and_then(|text| {
-            let (_, json) = text
-                .split_once('\n')
-                .filter(|(seal, json)| *seal == hash(json))?;
-            serde_json::from_str(json).ok()
-        }),
-    };
-    if value.is_none() {
-        tracing::warn!(path = %path.display(), "ignoring a damaged file");
+    match read(path).or_else(|_| read(path)) {
+        Ok(value) => Some(value),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "ignoring a damaged file");
+            None
+        }
     }
-    value
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
+    let text = std::fs::read_to_string(path)?;
+    let sealed = text
+        .split_once('\n')
+        .filter(|(seal, json)| *seal == hash(json));
+    let (_, json) = sealed.ok_or(ErrorKind::InvalidData)?;
+    Ok(serde_json::from_str(json)?)
 }
 
 /// Replaces a file. It is durable on return.

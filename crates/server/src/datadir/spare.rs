@@ -70,7 +70,12 @@ pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
         // An operator may remove the origin, or the identity together with the data.
         Err(_) => name == IDENTITY && member_dir.join("store").exists(),
     };
-    let damaged = spare.files.into_iter().filter(is_damaged);
+    // Twice, because a read may fail once.
+    let damaged = spare
+        .files
+        .into_iter()
+        .filter(is_damaged)
+        .filter(is_damaged);
     damaged
         .map(|(name, text)| (member_dir.join(name), text))
         .collect()

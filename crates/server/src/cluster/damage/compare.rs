@@ -133,7 +133,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
     }
 }
 
-async fn handle_tie(monitor: &Monitor, ties: u32) -> Result<()> {
+async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
     let member = &monitor.member;
     if !member.is_checked_in_tie.load(Ordering::Relaxed) {
         tracing::warn!(

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::Monitor;
 use super::download::connect;
 use crate::config::Config;
-use crate::datadir::damage::{Checks, DamageKind};
+use crate::datadir::damage::DamageKind;
 use crate::datadir::spare::{self, Peer};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
@@ -53,10 +53,13 @@ pub(crate) async fn run(monitor: Arc<Monitor>) {
             () = fetcher.mend(&member.store) => {}
             () = hand_over_while_stuck(member) => {}
         }
-        let config = member.config.clone();
-        match off_thread(&member.store, move |store| Ok(record(&config, store))).await {
-            Ok(checks) => monitor.update(checks),
-            Err(error) => tracing::warn!(%error, "cannot record the damage"),
+        let monitor = Arc::clone(&monitor);
+        let recording = off_thread(&member.store, move |store| {
+            record(&monitor, store);
+            Ok(())
+        });
+        if let Err(error) = recording.await {
+            tracing::warn!(%error, "cannot record the damage");
         }
     }
 }
@@ -72,14 +75,14 @@ pub(crate) async fn run_at_start(fetcher: Fetcher, store: Store) {
 }
 
 /// Logs and counts the findings of the store. Blocks.
-fn record(config: &Config, store: &Store) -> Checks {
+fn record(monitor: &Monitor, store: &Store) {
     let findings = store.take_findings();
     if findings.problems.is_empty() && findings.repairs == 0 {
-        return Checks::load(config);
+        return;
     }
     // A scrub may have found more since the last call.
     store.mend(&[]);
-    Checks::update(config, |checks, now| {
+    monitor.update(|checks, now| {
         for damage in &findings.problems {
             tracing::error!(
                 damage,
@@ -96,7 +99,7 @@ fn record(config: &Config, store: &Store) -> Checks {
             checks.repairs += findings.repairs;
             checks.last_repair = Some(now);
         }
-    })
+    });
 }
 
 async fn hand_over_while_stuck(member: &MemberContext) {

@@ -45,31 +45,29 @@ impl Monitor {
         })
     }
 
-    /// Takes the new content of the file, unless another task has brought later counts.
-    pub(super) fn update(&self, checks: Checks) {
-        let mut known = self.checks.lock();
-        let last_scrub = checks.last_scrub.or(known.last_scrub);
-        if checks.findings + checks.repairs >= known.findings + known.repairs {
-            *known = checks;
-        }
-        known.last_scrub = last_scrub;
+    /// Changes the checks in memory and in their file, and returns them. `change` gets the time. Blocks.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Checks, i64)) -> Checks {
+        Checks::update(&self.member.config, |checks, now| {
+            let mut in_memory = self.checks.lock();
+            if checks.findings + checks.repairs <= in_memory.findings + in_memory.repairs {
+                // The file has no news, and may have been lost.
+                checks.clone_from(&in_memory);
+            }
+            change(checks, now);
+            in_memory.clone_from(checks);
+        })
     }
 
     /// Notes that the last repair has helped, so that the next one begins without a pause.
-    pub(super) async fn confirm_repairs(&self) {
+    pub(super) async fn confirm_repairs(self: &Arc<Self>) {
         if self.checks.lock().unconfirmed_repairs == 0 {
             return;
         }
-        let config = self.member.config.clone();
-        match blocking(move || {
-            Ok(Checks::update(&config, |checks, _| {
-                checks.unconfirmed_repairs = 0
-            }))
-        })
-        .await
-        {
-            Ok(_) => self.checks.lock().unconfirmed_repairs = 0,
-            Err(error) => tracing::warn!(%error, "cannot record that the repair has helped"),
+        let monitor = Arc::clone(self);
+        let confirming =
+            blocking(move || Ok(monitor.update(|checks, _| checks.unconfirmed_repairs = 0)));
+        if let Err(error) = confirming.await {
+            tracing::warn!(%error, "cannot record that the repair has helped");
         }
     }
 

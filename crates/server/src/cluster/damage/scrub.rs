@@ -7,7 +7,8 @@ use kvd_raft::wal;
 use tokio_util::sync::CancellationToken;
 
 use super::monitor::{Monitor, save_spare};
-use crate::datadir::damage::{self, Checks, Damage, DamageKind};
+use crate::datadir::damage::{self, Damage, DamageKind};
+use crate::datadir::log_location;
 use crate::error::{Error, Result};
 use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
@@ -59,28 +60,25 @@ pub(super) fn finding(error: &Error) -> Option<Damage> {
 /// Checks all files once.
 ///
 /// Errors: a [`finding`], and other faults of this member.
-pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
-    let member = Arc::clone(&monitor.member);
+pub(super) async fn scrub(monitor: &Arc<Monitor>, speed: Speed) -> Result<()> {
+    let scrubbing = Arc::clone(monitor);
     let started = Instant::now();
     let findings = monitor.checks.lock().findings;
     let aborted = CancellationToken::new();
     let _abort_on_drop = aborted.clone().drop_guard();
     let checks = off_thread(&monitor.member.store, move |_| {
         let mut step_start = Instant::now();
-        check_files(&member, &mut || {
+        check_files(&scrubbing.member, &mut || {
             if speed == Speed::Background {
                 std::thread::sleep(REST_MAX.min(step_start.elapsed() * REST_FACTOR));
                 step_start = Instant::now();
             }
             !aborted.is_cancelled()
         })?;
-        Ok(Checks::update(&member.config, |checks, now| {
-            checks.last_scrub = Some(now)
-        }))
+        Ok(scrubbing.update(|checks, now| checks.last_scrub = Some(now)))
     });
     let checks = checks.await?;
     let is_clean = checks.findings == findings && !monitor.member.store.has_damage();
-    monitor.update(checks);
     *monitor.scrubbed.lock() = Instant::now();
     if is_clean {
         tracing::info!(took = ?started.elapsed(), "the scrub found no damage");
@@ -91,6 +89,7 @@ pub(super) async fn scrub(monitor: &Monitor, speed: Speed) -> Result<()> {
 fn check_files(member: &MemberContext, pause: kvd_mvcc::Pause<'_>) -> Result<()> {
     damage::restore_files(&member.config)?;
     save_spare(member)?;
+    log_location::record_start(&member.config);
     let is_finished = member.node.scrub_log(&mut |_| pause())?;
     if !is_finished {
         return Err(kvd_mvcc::Error::Closed.into());
