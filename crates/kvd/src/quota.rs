@@ -10,8 +10,8 @@ use kvd_server::Config;
 
 use crate::memory::STORE_TO_INDEX;
 
-/// Copies of the store that a member has while it installs a snapshot: the old one, the received file, and
-/// the new one. A repair and a defragmentation need fewer.
+/// Room on the disk, in stores. A member that receives a snapshot or repairs itself has the old store and the
+/// new one. The third is a margin, because the log grows during a transfer.
 const COPIES: u64 = 3;
 /// Room for the log, and its largest part of a small disk.
 const LOG_BYTES: u64 = 256 << 20;
