@@ -91,7 +91,7 @@ pub use storage::disk_space::DiskSpace;
 pub use storage::page_cache::Pause;
 pub use storage::records::Prepared;
 pub use storage::rewrite::Defragmented;
-pub use storage::segments::{SEGMENT_BYTES_MAX, search_records};
+pub use storage::segments::{SEGMENT_BYTES_MAX, rebuild, search_records};
 pub use store::Store;
 pub use transfer::build::Builder;
 pub use transfer::content::Content;

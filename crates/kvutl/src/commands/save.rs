@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use kvd_base::directory::{NameSync, PART, replace_with};
-use kvd_mvcc::Access;
 use kvd_raft::wal;
 use kvd_server::datadir::identity;
 use kvd_server::datadir::snapshot;
@@ -18,16 +17,10 @@ use crate::args::Save;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcome {
-    let access = if args.skip_damaged {
-        Access::Salvage
+    let (store, left_out) = if args.skip_damaged {
+        store::salvage(&args.data_dir, timeout)?
     } else {
-        Access::Read
-    };
-    let store = store::open_healthy(&args.data_dir, access, timeout)?;
-    let left_out = if args.skip_damaged {
-        store.take_findings().problems
-    } else {
-        Vec::new()
+        (store::open_healthy(&args.data_dir, timeout)?, Vec::new())
     };
     let revision = store.current_revision();
     let applied = store.applied().map_or(0, |position| position.index);
@@ -40,7 +33,10 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
     };
     store.close();
     saved?;
-    warn_of_log(args, applied);
+    // A salvage may have lost the position.
+    if applied > 0 || left_out.is_empty() {
+        warn_of_log(args, applied);
+    }
     if in_place {
         // Standard output may be the snapshot.
         for record in left_out {
@@ -59,7 +55,7 @@ pub(crate) fn run(args: &Save, timeout: Duration, out: &mut dyn Write) -> Outcom
 
 /// Saves a snapshot of the store in a data directory.
 pub(super) fn from_directory(data_dir: &Path, path: &Path) -> Outcome {
-    let store = store::open_healthy(data_dir, Access::Read, Duration::ZERO)?;
+    let store = store::open_healthy(data_dir, Duration::ZERO)?;
     let saved = if is_written_in_place(path) {
         save_into(&store, path)
     } else {

@@ -1,4 +1,4 @@
-//! Copies a store of an older format, because opening converts it, and its release must still read it.
+//! Copies a store that cannot be read in place, because it has an older format or a damaged structure.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -40,6 +40,20 @@ impl Scratch {
             _folder: folder,
             store,
         }))
+    }
+
+    /// Builds a store from the remains of that in `data_dir`. Returns it with all that it lacks.
+    pub(super) fn of_remains(data_dir: &Path) -> Outcome<(Scratch, Vec<String>)> {
+        let folder = tempfile::tempdir().context("rebuilding the store needs room in TMPDIR")?;
+        let store = folder.path().join("store");
+        let left_out = kvd_mvcc::rebuild(&store_dir(data_dir), &store)?;
+        Ok((
+            Scratch {
+                _folder: folder,
+                store,
+            },
+            left_out,
+        ))
     }
 
     pub(super) fn store(&self) -> &Path {

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvd_mvcc::{Access, Error, Options, Store};
-use kvd_server::datadir::damage::{self, DamageKind};
+use kvd_server::datadir::damage::{self, Damage, DamageKind};
 
 use super::scratch::Scratch;
 use crate::failure::{Failure, Outcome};
@@ -25,7 +25,7 @@ pub(super) fn store_dir(data_dir: &Path) -> PathBuf {
 /// A store that a command only reads.
 pub(super) struct ReadStore {
     store: Store,
-    /// The copy of a store of an older format.
+    /// The copy, if the store cannot be read in place.
     _scratch: Option<Scratch>,
 }
 
@@ -57,20 +57,38 @@ impl ReadStore {
 }
 
 /// Opens the store of a member as [`ReadStore::open`] does, unless the member has found that it is damaged.
-/// A salvage is refused only if the store may be wrong and yet pass its checks.
-pub(super) fn open_healthy(
-    data_dir: &Path,
-    access: Access,
-    timeout: Duration,
-) -> Outcome<ReadStore> {
-    match damage::unrepaired(&data_dir.join("member")) {
-        Some(damage) if access != Access::Salvage || damage.kind != DamageKind::Store => {
-            Err(Failure::new(format!(
-                "this member has found that {damage}; use another member"
-            )))
+pub(super) fn open_healthy(data_dir: &Path, timeout: Duration) -> Outcome<ReadStore> {
+    refuse(damage::unrepaired(&data_dir.join("member")))?;
+    ReadStore::open(data_dir, Access::Read, timeout)
+}
+
+/// Opens the intact part of a member's store, and returns it with all that it lacks. Refuses a store that may
+/// be wrong and yet pass its checks.
+pub(super) fn salvage(data_dir: &Path, timeout: Duration) -> Outcome<(ReadStore, Vec<String>)> {
+    refuse(damage::unrepaired(&data_dir.join("member")).filter(|it| it.kind != DamageKind::Store))?;
+    let failure = match ReadStore::open(data_dir, Access::Salvage, timeout) {
+        Ok(store) => {
+            let left_out = store.take_findings().problems;
+            return Ok((store, left_out));
         }
-        _ => ReadStore::open(data_dir, access, timeout),
-    }
+        Err(failure) => failure,
+    };
+    let (scratch, left_out) = Scratch::of_remains(data_dir)
+        .map_err(|cause| Failure::new(format!("{failure}; cannot rebuild the store: {cause}")))?;
+    tracing::warn!(%failure, "the store cannot be opened: saving the intact records of its segments");
+    let store = ReadStore {
+        store: open(scratch.store(), Access::Read, timeout)?,
+        _scratch: Some(scratch),
+    };
+    Ok((store, left_out))
+}
+
+fn refuse(damage: Option<Damage>) -> Outcome {
+    damage.map_or(Ok(()), |damage| {
+        Err(Failure::new(format!(
+            "this member has found that {damage}; use another member"
+        )))
+    })
 }
 
 /// Opens the store in `dir` with its own engine. Waits up to `timeout` for the lock; 0 waits

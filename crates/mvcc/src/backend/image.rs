@@ -27,12 +27,23 @@ impl Image {
             if path.is_dir() {
                 paths.extend(engine_files(&path)?);
             } else {
-                let bytes = fs::read(&path).map_err(|error| read_error(&path, error))?;
+                let bytes = fs::read(&path)
+                    .or_else(|_| fs::read(&path))
+                    .map_err(|error| read_error(&path, error))?;
                 let name = path.strip_prefix(dir).expect("listed below it");
                 files.push((name.to_owned(), bytes));
             }
         }
         Ok(Image(files))
+    }
+
+    /// Returns the engine that these files are named after.
+    pub(crate) fn engine(&self) -> EngineKind {
+        if self.0.iter().any(|(name, _)| name == Path::new(FILE)) {
+            EngineKind::Redb
+        } else {
+            EngineKind::Sled
+        }
     }
 
     /// Returns an engine in memory with this content.

@@ -5,6 +5,7 @@
 //! commit also saves the state of the allocator, so that opening after a crash does not have to
 //! scan the file.
 
+mod file;
 mod pieces;
 
 use std::fmt;
@@ -52,10 +53,8 @@ impl Redb {
     /// Errors: [`Error::Engine`] if redb cannot read it.
     pub fn open(dir: &Path, cache_bytes: usize) -> Result<Self> {
         let file = dir.join(FILE);
-        let database = Database::builder()
-            .set_cache_size(cache_bytes)
-            .create(&file)
-            .map_err(|error| failed("open", error.into()))?;
+        let database =
+            file::open(&file, true, cache_bytes).map_err(|error| failed("open", error))?;
         Self::with_table(Some(file), cache_bytes, database)
     }
 
@@ -180,10 +179,8 @@ impl Backend for Redb {
         self.flush()?;
         let mut database = self.database.write();
         drop(database.take().ok_or(Error::Closed)?);
-        let opened = Database::builder()
-            .set_cache_size(self.cache_bytes)
-            .open(file);
-        *database = Some(opened.map_err(|error| failed("open", error.into()))?);
+        let opened = file::open(file, false, self.cache_bytes);
+        *database = Some(opened.map_err(|error| failed("open", error))?);
         Ok(())
     }
 

@@ -193,14 +193,15 @@ impl Sled {
         result
     }
 
-    fn read<T>(&self, action: &'static str, call: impl FnOnce(&Db) -> io::Result<T>) -> Result<T> {
+    /// Repeats a failed read once.
+    fn read<T>(&self, action: &'static str, call: impl Fn(&Db) -> io::Result<T>) -> Result<T> {
         let state = self.state.read();
         let handles = state.as_ref().ok_or(Error::Closed)?;
         let count = handles.readers.len();
         let start = handles.next.fetch_add(1, Ordering::Relaxed);
         let free = (0..count).find_map(|nth| handles.readers[(start + nth) % count].try_lock());
         let db = free.unwrap_or_else(|| handles.readers[start % count].lock());
-        self.guarded(action, || call(&db))
+        self.guarded(action, || call(&db).or_else(|_| call(&db)))
     }
 
     /// Counts bytes that went through the handle. Returns true if it should be recycled.

@@ -39,6 +39,27 @@ pub(crate) fn read_engine(engine: &dyn Backend) -> Result<Stored> {
     verifier.finish()
 }
 
+/// Returns the intact entries of a damaged engine, as far as a scan gets.
+pub(crate) fn read_remains(engine: &dyn Backend) -> Stored {
+    let mut verifier = Verifier {
+        stored: Stored::default(),
+        has_digests: false,
+        entries: Digest::default(),
+    };
+    let scanned = backend::each_page(engine, schema::ALL_BOUNDS, |pairs| {
+        for (key, sealed) in &pairs {
+            if let Err(error) = verifier.add_entry(key, sealed) {
+                tracing::debug!(%error, "leaving out an entry");
+            }
+        }
+        Ok(())
+    });
+    if let Err(error) = scanned {
+        tracing::debug!(%error, "leaving out the remaining entries");
+    }
+    verifier.stored
+}
+
 /// Reads and checks all pairs of an engine of format 1 or 2. Passes the records up to the durable position to
 /// `sink`. `is_clean` says that the store was closed in order.
 ///

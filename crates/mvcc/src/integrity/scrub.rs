@@ -35,7 +35,14 @@ impl Store {
         {
             let generation = write_back.lock_generation()?;
             write_back.fail_unless_closed(generation.engine.reopen())?;
-            write_back.report_damage(generation.check_engine())?;
+            let mut checked = generation.check_engine();
+            if matches!(checked, Err(Error::Corrupt { .. })) {
+                // The disk may have returned wrong bytes only once.
+                write_back.report_damage(reload_engine(&files, &mut || true))?;
+                write_back.fail_unless_closed(generation.engine.reopen())?;
+                checked = generation.check_engine();
+            }
+            write_back.report_damage(checked)?;
         }
         let segments = write_back.segments();
         let mut checked = segments.check(&mut || {

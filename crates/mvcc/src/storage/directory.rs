@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 use crate::options::{Access, EngineKind, Options};
 use crate::storage::disk_space::DiskSpace;
+use crate::storage::page_cache::reload;
 
 /// The newest directory format that this release writes and reads.
 const FORMAT: u32 = 3;
@@ -104,8 +105,21 @@ impl Directory {
         if options.access == Access::Write {
             return Directory::open(root, options.engine);
         }
+        let mut directory = Directory::lock_shared(root)?;
+        if directory.path("CREATING").exists() {
+            return Err(directory.damaged("CREATING", "the store was never finished"));
+        }
+        let format = read(&directory.path("FORMAT"))?;
+        let format = format.ok_or_else(|| directory.damaged("FORMAT", "missing"))?;
+        directory.check_format(&format, options.engine)?;
+        directory.generation = directory.read_current()?;
+        let condition = directory.condition()?;
+        Ok((directory, condition))
+    }
+
+    fn lock_shared(root: &Path) -> Result<Self> {
         let path = root.join("LOCK");
-        let mut directory = Directory {
+        Ok(Directory {
             root: root.to_owned(),
             generation: 0,
             _lock: match File::open(&path) {
@@ -116,16 +130,36 @@ impl Directory {
                     File::try_lock_shared,
                 )?),
             },
-        };
-        if directory.path("CREATING").exists() {
-            return Err(directory.damaged("CREATING", "the store was never finished"));
+        })
+    }
+
+    /// Opens `root` for reading, even if its small files are damaged. If `CURRENT` names no generation, it
+    /// takes the oldest, because a later one may be unfinished.
+    pub(crate) fn open_remains(root: &Path) -> Result<Self> {
+        let mut directory = Directory::lock_shared(root)?;
+        if let Ok(Some(text)) = read(&directory.path("FORMAT"))
+            && let Err(error @ Error::NewerFormat { .. }) =
+                directory.check_format(&text, EngineKind::Redb)
+        {
+            return Err(error);
         }
-        let format = read(&directory.path("FORMAT"))?;
-        let format = format.ok_or_else(|| directory.damaged("FORMAT", "missing"))?;
-        directory.check_format(&format, options.engine)?;
-        directory.generation = directory.read_current()?;
-        let condition = directory.condition()?;
-        Ok((directory, condition))
+        let numbers = directory.generations()?;
+        let current = directory
+            .read_current()
+            .ok()
+            .filter(|it| numbers.contains(it));
+        directory.generation = current
+            .or(numbers.into_iter().min())
+            .ok_or_else(|| directory.damaged("db", "empty"))?;
+        Ok(directory)
+    }
+
+    fn generations(&self) -> Result<Vec<u64>> {
+        let db = self.path("db");
+        let names = fs::read_dir(&db).map_err(io_at(&db))?.flatten();
+        Ok(names
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .collect())
     }
 
     fn condition(&self) -> Result<Condition> {
@@ -160,6 +194,17 @@ impl Directory {
     ///
     /// Errors: [`Error::Corrupt`].
     pub(crate) fn check(&self, engine: EngineKind) -> Result<()> {
+        match self.check_once(engine) {
+            Err(Error::Corrupt { .. }) => {
+                reload(&self.path("FORMAT"), &mut || true)?;
+                reload(&self.path("CURRENT"), &mut || true)?;
+                self.check_once(engine)
+            }
+            checked => checked,
+        }
+    }
+
+    fn check_once(&self, engine: EngineKind) -> Result<()> {
         if !self.has_newest_format(engine)? {
             return Err(self.damaged("FORMAT", "missing or changed"));
         }
@@ -188,10 +233,7 @@ impl Directory {
 
     /// Makes the replacement the only generation, whatever the other files say. Its engine must be closed.
     pub(crate) fn finish_replacement(&mut self, engine: EngineKind) -> Result<()> {
-        let db = self.path("db");
-        let names = fs::read_dir(&db).map_err(io_at(&db))?.flatten();
-        let numbers = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        self.generation = numbers.max().unwrap_or(0);
+        self.generation = self.generations()?.into_iter().max().unwrap_or(0);
         let next = self.dir_of(self.generation + 1);
         fs::rename(self.replacement_dir(), &next).map_err(io_at(&next))?;
         self.switch()?;
@@ -455,7 +497,7 @@ fn lock(
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read(path) {
+    match fs::read(path).or_else(|_| fs::read(path)) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::io(path, error)),

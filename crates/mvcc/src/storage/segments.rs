@@ -24,6 +24,7 @@ mod damage;
 mod file;
 mod keys;
 mod read;
+mod rebuild;
 mod remains;
 mod segment;
 
@@ -40,6 +41,7 @@ use crate::revision::{RevKey, Revision};
 use damage::Damage;
 use file::Folder;
 use keys::KeyList;
+pub use rebuild::rebuild;
 pub use remains::search_records;
 pub(crate) use segment::SegmentSize;
 use segment::{Segment, Slot};
@@ -103,7 +105,7 @@ impl Segments {
 
     /// Opens the segments that `manifest` names. Changes nothing.
     ///
-    /// Errors: [`Error::Corrupt`] if a file is missing, or its slots are damaged.
+    /// Errors: [`Error::Corrupt`] if a file is missing, or its records cannot be told apart.
     pub(crate) fn open(dir: &Path, manifest: &[(u64, Bytes)], options: &Options) -> Result<Self> {
         let folder = Folder::open(dir, options.access)?;
         let mut damage = Damage::default();

@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
-use kvd_tests::{damage, shim, wait};
+use kvd_tests::{damage, printed, shim, wait};
 
 use super::{
     NEEDLE, SOON, filled, key, pad, read_all, start, stop_all, store_dir, until_logged,
@@ -144,4 +144,86 @@ async fn a_single_member_rewrites_damaged_garbage() -> Result<()> {
         until_repaired(&cluster.members[0], count).await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
+    let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;
+    let library = shim::compile(
+        cluster.folder(),
+        "flaky-reads",
+        include_str!("flaky_reads.c"),
+    )?;
+    let garble = cluster.folder().join("garble");
+    stop_all(&mut cluster).await?;
+    cluster.members[0].set_variable("LD_PRELOAD", library.display());
+    cluster.members[0].set_variable("GARBLE", garble.display());
+    fs::write(&garble, "")?;
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    ensure!(!garble.exists());
+    fs::write(&garble, "")?;
+    wait::until("a wrong read", SOON, || async {
+        ensure!(!garble.exists());
+        Ok(())
+    })
+    .await?;
+    let logged = member.log().len();
+    wait::until("a scrub", SOON, || async {
+        ensure!(member.log()[logged..].contains("the scrub found no damage"));
+        Ok(())
+    })
+    .await?;
+    ensure!(!member.log().contains("damaged"), "{}", member.log());
+    read_all(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_member_rewrites_footers_and_headers_and_small_files() -> Result<()> {
+    let mut cluster = filled(1, &["--scrub-interval=1s"]).await?;
+    let segments = store_dir(&cluster.members[0]).join("db/1/segments");
+    // The first header of the open segment, and then the footer of its copy.
+    for repairs in 1..=2 {
+        stop_all(&mut cluster).await?;
+        let path = damage::files(&segments)?.pop().context("a segment")?;
+        let mut bytes = fs::read(&path)?;
+        let offset = if repairs == 1 { 6 } else { bytes.len() - 1 };
+        bytes[offset] ^= 1;
+        fs::write(path, bytes)?;
+        cluster.restart(0).await?;
+        until_repaired(&cluster.members[0], repairs).await?;
+    }
+    let checks = cluster.members[0].data_dir().join("member/checks");
+    let wal_dir = checks.with_file_name("wal-dir");
+    fs::remove_file(&checks)?;
+    fs::write(&wal_dir, [0; 4])?;
+    wait::until("both files", SOON, || async {
+        ensure!(fs::read_to_string(&wal_dir)? == "wal\n");
+        ensure!(fs::read_to_string(&checks)?.contains("\"repairs\": 2"));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_single_member_starts_without_several_pages_of_garbage() -> Result<()> {
+    let mut cluster = filled(1, &[]).await?;
+    let client = Client::builder(cluster.client_urls())
+        .request_timeout(SOON)
+        .build()?;
+    for number in 0..25 {
+        client
+            .set("dead", format!("dead-{number}-{}", "x".repeat(1000)))
+            .await?;
+    }
+    printed::at(
+        &cluster.members[0],
+        "kvctl compact 46 --physical --command-timeout=90s",
+    )?;
+    stop_all(&mut cluster).await?;
+    for needle in ["dead-5-", "dead-18-"] {
+        damage::zero_pages(&store_dir(&cluster.members[0]), needle.as_bytes())?;
+    }
+    cluster.restart(0).await?;
+    until_repaired(&cluster.members[0], 1).await
 }

@@ -160,3 +160,29 @@ async fn tools_that_root_runs_keep_the_owner() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_salvage_does_without_any_file() -> Result<()> {
+    let mut cluster = filled(1, &[]).await?;
+    pad(&cluster, 5).await?;
+    cluster.members[0].terminate(SOON).await?;
+    let data_dir = cluster.members[0].data_dir();
+    for (file, loss) in [
+        ("FORMAT", None),
+        ("CURRENT", None),
+        ("db/1/segments/00000002.seg", Some("segment 2")),
+        ("db/1/data.redb", Some("authentication may be off")),
+    ] {
+        fs::remove_file(store_dir(&cluster.members[0]).join(file))?;
+        let output = run(&format!(
+            "cd {} && rm -rf new && kvutl snapshot save --skip-damaged --data-dir=. db && \
+             kvutl snapshot restore db --data-dir=new && kvutl dump store new",
+            data_dir.display()
+        ))?;
+        let losses = Vec::from_iter(output.lines().filter(|it| it.starts_with("Left out")));
+        assert_eq!(losses.len(), loss.iter().len(), "{file}: {losses:?}");
+        ensure!(loss.is_none_or(|it| losses[0].contains(it)), "{losses:?}");
+        assert_eq!(output.matches("value-").count(), KEYS, "{file}");
+    }
+    Ok(())
+}

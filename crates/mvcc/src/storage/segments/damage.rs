@@ -130,6 +130,7 @@ impl Segments {
                 names.push(name(change.key, change.summary));
             }
         })?;
+        names.dedup();
         Ok(names)
     }
 
@@ -182,12 +183,18 @@ impl Segments {
             findings.push(finding);
         })?;
         self.remove(&left_out);
-        self.damage.lock().findings = findings;
+        let runs = findings.chunk_by(|left, right| left == right);
+        self.damage.lock().findings = runs
+            .map(|run| match run.len() {
+                1 => run[0].clone(),
+                count => format!("{} ({count} such records)", run[0]),
+            })
+            .collect();
         Ok(())
     }
 }
 
-fn name(key: &[u8], summary: Summary) -> String {
+pub(super) fn name(key: &[u8], summary: Summary) -> String {
     let revision = summary.key.revision().main;
     if key.is_empty() {
         return format!("the record of revision {revision} or later, whose key is unreadable");

@@ -11,8 +11,9 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::damage::Damage;
-use super::file::Folder;
+use super::file::{Folder, SegmentFile};
 use super::keys::KeyList;
+use super::read::reread;
 use super::segment::{HEADER, Segment, decode_header, has_bit, header};
 use crate::error::Result;
 use crate::integrity::local_digest::Summary;
@@ -20,8 +21,11 @@ use crate::options::Access;
 use crate::revision::{RevKey, Revision};
 use crate::storage::directory::{SEGMENTS, io_at};
 
+/// A revision that no store reaches. It saves a search most checksums.
+const REVISION_MAX: i64 = 1 << 48;
+
 /// A part of a file.
-enum Piece {
+pub(super) enum Piece {
     /// A record whose header is plausible, with its pair.
     Record(Summary, Bytes),
     Gap(Range<usize>),
@@ -29,7 +33,26 @@ enum Piece {
 
 /// Returns the record at `offset` if it fits into the file, and its revision may be the next from `least` on.
 fn record_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
-    let head = file.get(offset..offset + HEADER)?;
+    record_with(file.get(offset..offset + HEADER)?, file, offset, least)
+}
+
+/// Returns the record at `offset` if it is intact but for one bit of its header. No peer could be asked for
+/// it, because a request names a record by its header.
+fn corrected_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, Bytes)> {
+    let stored: [u8; HEADER] = *file.get(offset..)?.first_chunk()?;
+    (0..8 * HEADER).find_map(|bit| {
+        let mut head = stored;
+        head[bit / 8] ^= 1 << (bit % 8);
+        record_with(&head, file, offset, least).filter(is_intact)
+    })
+}
+
+fn record_with(
+    head: &[u8],
+    file: &Bytes,
+    offset: usize,
+    least: Revision,
+) -> Option<(Summary, Bytes)> {
     let summary = decode_header(head);
     let revision = summary.key.revision();
     let pair = offset + HEADER..offset + HEADER + summary.length as usize;
@@ -40,7 +63,7 @@ fn record_at(file: &Bytes, offset: usize, least: Revision) -> Option<(Summary, B
     is_plausible.then(|| (summary, file.slice(pair)))
 }
 
-fn is_intact((summary, pair): &(Summary, Bytes)) -> bool {
+pub(super) fn is_intact((summary, pair): &(Summary, Bytes)) -> bool {
     Summary::of(summary.key, pair) == *summary
 }
 
@@ -52,7 +75,10 @@ fn after(summary: Summary) -> Revision {
 fn follow(file: &Bytes, mut offset: usize, mut least: Revision) -> Option<Vec<(Summary, Bytes)>> {
     let mut records = Vec::new();
     while offset < file.len() && !records.last().is_some_and(is_intact) {
-        let (summary, pair) = record_at(file, offset, least)?;
+        let (summary, pair) = match record_at(file, offset, least) {
+            Some(record) if is_intact(&record) => record,
+            damaged => corrected_at(file, offset, least).or(damaged)?,
+        };
         offset += HEADER + pair.len();
         least = after(summary);
         records.push((summary, pair));
@@ -61,7 +87,7 @@ fn follow(file: &Bytes, mut offset: usize, mut least: Revision) -> Option<Vec<(S
 }
 
 /// Splits a file whose first record has the revision `least`.
-fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
+pub(super) fn split(file: &Bytes, mut least: Revision) -> Vec<Piece> {
     let mut pieces = Vec::new();
     let mut offset = 0;
     while offset < file.len() {
@@ -93,24 +119,38 @@ impl Segment {
         end: u64,
         dead: &[u8],
         damage: &mut Damage,
+        access: Access,
     ) -> Result<KeyList> {
         let file = Bytes::from(self.file.read_remains(end)?);
         let pieces = split(&file, self.first);
-        let gaps = pieces
+        let mut gaps = pieces
             .iter()
             .filter(|it| matches!(it, Piece::Gap(_)))
             .count();
         let mut surplus = count.saturating_sub(pieces.len());
-        // The bits would hit other records.
-        let is_ambiguous = gaps > 1 && surplus > 0 && !dead.is_empty();
+        // The bits may hit other records, and no digest confirms a salvage.
+        let is_ambiguous = access == Access::Salvage && gaps > 1 && surplus > 0 && !dead.is_empty();
         let mut keys = KeyList::default();
-        for piece in pieces {
+        let mut pieces = pieces.into_iter().peekable();
+        while let Some(piece) = pieces.next() {
             match piece {
                 Piece::Record(summary, pair) => {
+                    if !file[self.end as usize..].starts_with(&header(summary)) {
+                        let problem = format!("the header of record {:?} is damaged", summary.key);
+                        damage.note_file(self.file.id, self.file.damaged(problem).to_string());
+                        damage.patch(&[(summary.key, Bytes::copy_from_slice(&pair))]);
+                    }
                     self.push_remains(summary, pair, dead, &mut keys, damage)?
                 }
                 Piece::Gap(gap) if gap.len() >= HEADER => {
-                    let empty_ones = surplus.min(gap.len() / HEADER - 1);
+                    gaps -= 1;
+                    let mut empty_ones = surplus.min(gap.len() / HEADER - 1);
+                    if gaps > 0
+                        && let Some(Piece::Record(next, _)) = pieces.peek()
+                    {
+                        empty_ones = empty_ones
+                            .min(self.skipped_before(next.key.revision()).saturating_sub(1));
+                    }
                     surplus -= empty_ones;
                     let first = file.slice(gap.start + HEADER..gap.end - empty_ones * HEADER);
                     for pair in [first].into_iter().chain(vec![Bytes::new(); empty_ones]) {
@@ -122,12 +162,26 @@ impl Segment {
                 Piece::Gap(_) => {}
             }
         }
-        if is_ambiguous || self.slots.len() != count || self.end != end {
+        let is_sorted = self
+            .slots
+            .is_sorted_by(|left, right| self.revision(left) < self.revision(right));
+        if is_ambiguous || !is_sorted || self.slots.len() != count || self.end != end {
             return Err(self
                 .file
                 .damaged("the headers of several records are damaged"));
         }
         Ok(keys)
+    }
+
+    /// Estimates the number of records that are missing before `next`. Most revisions have one.
+    fn skipped_before(&self, next: Revision) -> usize {
+        let least = self.unknown_key().revision();
+        let skipped = if next.main == least.main {
+            next.sub - least.sub
+        } else {
+            next.main - least.main - i64::from(least.sub > 0) + next.sub
+        };
+        usize::try_from(skipped).unwrap_or(0)
     }
 
     /// Returns the lowest revision that the next record can have.
@@ -176,6 +230,29 @@ impl Segment {
     }
 }
 
+/// Returns the revision of the first intact record of a file, or `None` if it has none.
+pub(super) fn first_revision(file: &SegmentFile) -> Result<Option<Revision>> {
+    let length = file.length()?;
+    let claimed = decode_header(&file.read_remains(HEADER as u64)?);
+    if u64::from(claimed.length) < length && reread(file, 0, claimed).is_ok() {
+        return Ok(Some(claimed.key.revision()));
+    }
+    let bytes = Bytes::from(file.read_remains(length)?);
+    let record = corrected_at(&bytes, 0, Revision::default()).or_else(|| {
+        bytes
+            .windows(HEADER)
+            .enumerate()
+            .find_map(|(offset, head)| {
+                let revision = decode_header(head).key.revision();
+                (1..REVISION_MAX)
+                    .contains(&revision.main)
+                    .then(|| record_at(&bytes, offset, revision))?
+                    .filter(is_intact)
+            })
+    });
+    Ok(record.map(|(summary, _)| summary.key.revision()))
+}
+
 /// Returns those of the `wanted` records that are intact in the files of the store in `dir`, which may be
 /// damaged in any way.
 ///
@@ -192,8 +269,8 @@ pub fn search_records(dir: &Path, wanted: &[Summary]) -> Result<BTreeMap<Summary
         let mut firsts = BTreeMap::new();
         // Of two files with one beginning, the later one may be an unfinished copy.
         for id in folder.ids()?.into_iter().rev() {
-            if let Ok(head) = folder.open_file(id)?.read_vec(0, HEADER) {
-                firsts.insert(decode_header(&head).key.revision(), id);
+            if let Some(first) = first_revision(&*folder.open_file(id)?)? {
+                firsts.insert(first, id);
             }
         }
         let holders = wanted

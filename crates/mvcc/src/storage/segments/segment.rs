@@ -82,7 +82,7 @@ pub(super) struct Segment {
     /// The bytes of the live records that are tombstones.
     tombstone_bytes: u64,
     footer: Footer,
-    /// The frames of keys that a salvage has made in place of a damaged footer.
+    /// The frames of keys that were made from the records, in place of a damaged footer.
     pub(super) salvaged_keys: Option<Vec<Bytes>>,
     /// True if the manifest lacks a change.
     is_changed: bool,
@@ -113,6 +113,12 @@ pub(super) fn header(summary: Summary) -> [u8; HEADER] {
     fields.put_u32(revision.sub as u32);
     fields.put_u8(summary.key.is_tombstone().into());
     header
+}
+
+/// Returns the bytes of the records that an entry names, and its bits.
+pub(super) fn extent_of(entry: &[u8]) -> Option<(u64, &[u8])> {
+    let (fields, dead) = entry.split_at_checked(ENTRY)?;
+    Some(((&fields[20..]).get_u64(), dead))
 }
 
 /// Returns true if the bits of an entry mark the record `place` as dead.
@@ -365,8 +371,8 @@ impl Segment {
         Some((self.file.id, entry.into()))
     }
 
-    /// Reads the slots of the segment with this entry in the manifest. If it is open, it reads and checks the
-    /// records, adds their keys to `keys`, and notes the damaged ones in `damage`.
+    /// Reads the slots of the segment with this entry in the manifest. If it has no intact footer, it reads
+    /// the records, and notes the damaged ones in `damage`. The open segment adds its keys to `keys`.
     ///
     /// Errors: [`Error::Corrupt`] with the file.
     pub(super) fn load(
@@ -390,17 +396,21 @@ impl Segment {
         let read = if segment.is_open() {
             segment.scan_records(end, keys)
         } else {
-            segment.load_footer(count, end, access)
+            segment.load_footer(count, end)
         };
         match read {
             Err(Error::Corrupt { .. }) if segment.is_open() => {
                 segment = empty;
-                *keys = segment.scan_remains(count, end, dead, damage)?;
+                *keys = segment.scan_remains(count, end, dead, damage, access)?;
             }
-            Err(Error::Corrupt { .. }) if access == Access::Salvage => {
+            Err(error @ Error::Corrupt { .. }) => {
+                damage.note_file(segment.file.id, error.to_string());
                 segment = empty;
-                segment.salvaged_keys =
-                    Some(segment.scan_remains(count, end, dead, damage)?.frames());
+                segment.salvaged_keys = Some(
+                    segment
+                        .scan_remains(count, end, dead, damage, access)?
+                        .frames(),
+                );
             }
             read => read?,
         }
@@ -413,7 +423,7 @@ impl Segment {
         Ok(segment)
     }
 
-    fn load_footer(&mut self, count: usize, end: u64, access: Access) -> Result<()> {
+    fn load_footer(&mut self, count: usize, end: u64) -> Result<()> {
         self.end = end;
         self.slots = self.read_slots(count).or_else(|_| {
             self.file.evict(end, self.footer.bytes)?;
@@ -422,10 +432,7 @@ impl Segment {
         for place in 0..count {
             self.count_live(self.summary(place));
         }
-        if access == Access::Salvage {
-            self.check_footer()?;
-        }
-        Ok(())
+        self.key_frames().try_for_each(|frame| frame.map(drop))
     }
 
     /// Reads and checks the footer, if there is one.
