@@ -424,10 +424,11 @@ impl Slot {
         }
     }
 
-    async fn connect(
+    /// Boxed, because Rust 1.90 cannot prove that tonic's future is `Send` inside an `async fn`.
+    fn connect(
         &self,
         liveness: Arc<Liveness>,
-    ) -> std::result::Result<Channel, tonic::transport::Error> {
+    ) -> BoxFuture<'_, std::result::Result<Channel, tonic::transport::Error>> {
         let is_verified = self.verifier.is_some();
         let limit = self.dial_timeout;
         let route = self.route.clone();
@@ -446,7 +447,7 @@ impl Slot {
                 Ok(TokioIo::new(Box::new(stream) as Box<dyn Duplex>))
             })
         });
-        self.dialer.connect_with_connector(connector).await
+        Box::pin(self.dialer.connect_with_connector(connector))
     }
 
     /// Connects and waits for a first answer, within twice the dial timeout.
