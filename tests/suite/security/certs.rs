@@ -162,11 +162,14 @@ fn certificates_pass_strict_checks_and_renewals_keep_what_openssl_wrote() -> Res
 
         make() { name=$1; shift; openssl req -x509 -newkey rsa:2048 -nodes -days 9 \
             -keyout $name.key -out $name.crt -subj /O=one/O=two/CN=$name \"$@\"; }
-        make ca -addext keyUsage=critical,keyCertSign -addext 'nameConstraints=permitted;DNS:example.com'
+        make ca -addext keyUsage=critical,keyCertSign \
+            -addext 'nameConstraints=permitted;DNS:example.com,permitted;IP:10.0.0.0/255.0.0.0'
         make app -CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
             -addext subjectAltName=URI:spiffe://a/b -addext authorityKeyIdentifier=keyid,issuer:always
         cat certs/ca.crt >>ca.crt; mkdir old; cp *.crt old
         kvctl certs renew ca app --dir=.; kvctl certs user bob --dir=.
+        kvctl certs member m1 m1.example.com 10.0.0.1 --dir=.; openssl verify -CAfile ca.crt m1.crt
+        (! kvctl certs member m2 badexample.com --dir=. 2>&1) | grep 'forbid the host'
         show() { openssl x509 -in $1 -noout -text -certopt no_serial,no_validity,no_sigdump
             grep -c BEGIN $1; }
         for file in ca.crt app.crt; do

@@ -4,6 +4,7 @@
 //! because a user who reached it could do everything.
 
 mod authority;
+mod constraints;
 mod content;
 
 use std::collections::BTreeSet;
@@ -38,15 +39,12 @@ fn member(args: &CertsArgs, common_name: &str, to: &mut Streams<'_>) -> Outcome 
             "certs member needs a name, and the hosts in the member's URLs: m0 10.0.0.1 m0.example.com",
         ));
     };
-    let hosts = hosts
-        .iter()
-        .flat_map(|hosts| hosts.split(','))
-        .chain(LOOPBACK);
+    let hosts = hosts.iter().flat_map(|hosts| hosts.split(','));
     let subject = Subject {
         common_name: common_name.to_owned(),
         hosts: hosts.map(host).collect::<Result<_, _>>()?,
     };
-    let [cert, key, ca] = issue(args, name, &subject, to)?;
+    let [cert, key, ca] = issue(args, name, subject, to)?;
     // JSON's strings are also YAML's.
     let [cert, key, ca, common_name] = [&cert, &key, &ca, common_name].map(serde_json::Value::from);
     let port = format!(
@@ -77,7 +75,7 @@ fn user(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
         common_name: name.clone(),
         hosts: BTreeSet::new(),
     };
-    let [cert, key, ca] = issue(args, name, &subject, to)?.map(shell_word);
+    let [cert, key, ca] = issue(args, name, subject, to)?.map(shell_word);
     writeln!(
         to.out,
         "export KVCTL_CACERT={ca} KVCTL_CERT={cert} KVCTL_KEY={key}"
@@ -123,7 +121,7 @@ fn renew(args: &CertsArgs, to: &mut Streams<'_>) -> Outcome {
 fn issue(
     args: &CertsArgs,
     name: &str,
-    subject: &Subject,
+    mut subject: Subject,
     to: &mut Streams<'_>,
 ) -> Result<[String; 3], Failure> {
     check_name(name)?;
@@ -148,6 +146,9 @@ fn issue(
             files[0]
         )));
     }
+    if subject.is_member() {
+        add_loopback(&mut subject, &authority, to)?;
+    }
     if Path::new(&files[1]).exists() {
         writeln!(
             to.err,
@@ -156,10 +157,33 @@ fn issue(
             files[1]
         )?;
     }
-    authority.issue(name, subject, validity)?;
+    authority.issue(name, &subject, validity)?;
     writeln!(to.err, "Made {} for {} days.", files[0], args.days)?;
     warn_of_expiry(args, &authority, to)?;
     Ok(files)
+}
+
+/// Adds the loopback hosts that the CA may sign. One forbidden host would make the whole certificate invalid.
+fn add_loopback(subject: &mut Subject, authority: &Authority, to: &mut Streams<'_>) -> Outcome {
+    for host in &subject.hosts {
+        if !authority.may_sign(host)? {
+            return Err(Failure::error(format!(
+                "the name constraints of {} forbid the host {host}: leave it out, or use another CA",
+                authority.file(CA, "crt")
+            )));
+        }
+    }
+    for host in LOOPBACK {
+        if authority.may_sign(host)? {
+            subject.hosts.insert(host.to_owned());
+        } else {
+            writeln!(
+                to.err,
+                "Left out {host}, which the CA's name constraints forbid."
+            )?;
+        }
+    }
+    Ok(())
 }
 
 fn warn_of_expiry(args: &CertsArgs, authority: &Authority, to: &mut Streams<'_>) -> Outcome {

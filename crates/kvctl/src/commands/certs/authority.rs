@@ -27,6 +27,7 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::ParsedExtension;
 
+use super::constraints;
 use super::content::Content;
 use crate::failure::{Failure, Outcome};
 
@@ -109,6 +110,27 @@ impl Authority {
     pub(super) fn expires_within(&self, time: Duration) -> bool {
         let end = Duration::from_secs(self.certificate.not_after.max(0).unsigned_abs());
         UNIX_EPOCH + end < SystemTime::now() + time
+    }
+
+    /// Returns false if the name constraints of this CA, or of its issuers in `ca.crt`, forbid a host.
+    pub(super) fn may_sign(&self, host: &str) -> Result<bool, Failure> {
+        let file = path(&self.dir, CA, "crt");
+        let mut others = Vec::from_iter(
+            CertificateDer::pem_file_iter(&file)
+                .map_err(failed(&file))?
+                .flatten(),
+        );
+        let mut der = self.der.clone();
+        while constraints::allow(&der, host).map_err(failed(&file))? {
+            match others
+                .iter()
+                .position(|issuer| kvd_tls::has_issued(issuer, &der))
+            {
+                Some(at) => der = others.remove(at),
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the names of all certificates but its own.
