@@ -45,6 +45,11 @@ pub(crate) fn note_root() {
     let _off = REPORT.try_with(|report| report.is_root.set(true));
 }
 
+/// Notes the headers with the token that has replaced a password.
+pub(crate) fn note_login(headers: &HeaderMap) {
+    let _off = REPORT.try_with(|report| report.metadata.set(call::metadata(headers)));
+}
+
 /// Notes that the request has reached an RPC.
 pub(crate) fn note_call() {
     let _off = REPORT.try_with(|report| report.has_called.set(true));
@@ -61,7 +66,7 @@ struct Report {
     member: Arc<dyn Member>,
     route: String,
     began: Instant,
-    metadata: HeaderMap,
+    metadata: Cell<HeaderMap>,
     op: Option<(&'static str, Bytes)>,
     is_gateway: bool,
     answer: Cell<Option<(StatusCode, Code)>>,
@@ -82,7 +87,7 @@ impl Drop for Report {
             route: std::mem::take(&mut self.route),
             peer: self.peer.clone(),
             began: self.began,
-            metadata: std::mem::take(&mut self.metadata),
+            metadata: self.metadata.take(),
             is_root: self.is_root.get(),
             op: self.op.take(),
             answer,
@@ -103,7 +108,7 @@ pub(crate) async fn record(
         member,
         route: format!("{method} {path}"),
         began: Instant::now(),
-        metadata: call::metadata(request.headers()),
+        metadata: Cell::new(call::metadata(request.headers())),
         op: v2_op(method, path),
         is_gateway,
         answer: Cell::new(None),

@@ -153,6 +153,7 @@ paths:
   /v1/members:
     get:
       operationId: GetMembers
+      security: &users [{}, {token: []}, {password: []}]
       summary: Get the state of every member
       tags: [Monitoring]
       parameters:
@@ -205,6 +206,7 @@ paths:
   /v1/history:
     get:
       operationId: GetHistory
+      security: *users
       summary: Get some metrics of the last hour
       tags: [Monitoring]
       responses:
@@ -231,6 +233,7 @@ paths:
   /v1/conditions:
     get:
       operationId: GetConditions
+      security: *users
       summary: Get the health conditions of this member
       tags: [Monitoring]
       responses: &checked
@@ -243,6 +246,7 @@ paths:
   /v1/autopilot:
     get:
       operationId: GetAutopilot
+      security: *users
       summary: Get the health of the cluster and the plans of autopilot
       tags: [Monitoring]
       responses:
@@ -298,6 +302,7 @@ paths:
   /v1/busiest:
     get:
       operationId: GetBusiest
+      security: *users
       summary: Get the busiest prefixes, users and client addresses
       tags: [Monitoring]
       parameters:
@@ -323,6 +328,7 @@ paths:
   /v1/times:
     get:
       operationId: GetTimes
+      security: *users
       summary: Get the times at which revisions were written
       tags: [Keys]
       responses:
@@ -333,6 +339,7 @@ paths:
   /v1/folders:
     get:
       operationId: GetFolders
+      security: *users
       summary: Count keys and their bytes by folder
       tags: [Keys]
       parameters:
@@ -370,6 +377,7 @@ paths:
   /v1/view:
     post:
       operationId: ViewValue
+      security: *users
       summary: Show a value of Kubernetes as YAML
       tags: [Keys]
       parameters:
@@ -390,6 +398,7 @@ paths:
   /v1/quotas:
     get:
       operationId: GetQuotas
+      security: *users
       summary: List the quotas that the caller may see
       tags: [Keys]
       responses:
@@ -415,6 +424,7 @@ paths:
   /v1/defragment:
     post:
       operationId: DefragmentMember
+      security: *users
       summary: Free the unused space of any member's store
       tags: [Maintenance]
       parameters: [*member]
@@ -424,6 +434,7 @@ paths:
   /v1/snapshot:
     get:
       operationId: GetSnapshot
+      security: *users
       summary: Download a snapshot
       tags: [Backup]
       responses:
@@ -434,6 +445,7 @@ paths:
   /v1/backup:
     get:
       operationId: GetBackup
+      security: *users
       summary: Get the state of the continuous backup
       tags: [Backup]
       responses:
@@ -474,6 +486,7 @@ paths:
   /v1/follow:
     get:
       operationId: GetMigration
+      security: *users
       summary: Get the state of a live migration or a standby
       tags: [Migration]
       responses:
@@ -504,6 +517,7 @@ paths:
   /v1/follow/check:
     post:
       operationId: CheckCutover
+      security: *users
       summary: Run the checks of a cutover, without the cutover
       tags: [Migration]
       parameters:
@@ -516,6 +530,7 @@ paths:
   /v1/follow/take-over:
     post:
       operationId: TakeOver
+      security: *users
       summary: Cut over from the source cluster
       tags: [Migration]
       parameters:
@@ -532,12 +547,14 @@ paths:
   /v1/follow/give-back:
     post:
       operationId: GiveBack
+      security: *users
       summary: Undo a cutover after which nothing has changed
       tags: [Migration]
       responses: *done
   /v1/follow/finish:
     post:
       operationId: FinishMigration
+      security: *users
       summary: Stop checking the source cluster after a cutover
       tags: [Migration]
       responses: *done

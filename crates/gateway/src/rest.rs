@@ -23,11 +23,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
-use http::{Method, StatusCode};
+use http::request::Parts;
+use http::{HeaderMap, Method, StatusCode};
+use kvd_api::pb::etcdserverpb::StatusRequest;
 
+use crate::audit;
+use crate::login::{STATUS, basic_credentials};
 use crate::member::Member;
 use crate::v3::Gateway;
 use problem::Result;
@@ -46,23 +52,60 @@ struct Rest {
     tokens: TokenCache,
 }
 
-/// Creates the routes. The pages of `origins` may call them.
-pub(crate) fn router(
+/// Adds the routes to `others`, and lets all under `/v1` take a password. The pages of `origins` may call.
+pub(crate) fn add_to(
+    others: Router,
     gateway: Arc<Gateway>,
     member: Arc<dyn Member>,
     origins: BTreeSet<String>,
 ) -> Router {
-    let rest = Rest {
+    let rest = Arc::new(Rest {
         gateway,
         member,
         origins,
         tokens: TokenCache::new(),
-    };
+    });
+    let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
         .route(PATH, any(serve))
         .route(&format!("{PATH}/"), any(serve))
         .route("/v1/kv/{*key}", any(serve))
-        .with_state(Arc::new(rest))
+        .with_state(rest)
+        .merge(others)
+}
+
+/// Replaces the password of a request under `/v1` with a token.
+async fn accept_password(
+    State(rest): State<Arc<Rest>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    if request.uri().path().starts_with("/v1/")
+        && basic_credentials(request.headers()).is_some()
+        && rest.member.auth_enabled()
+    {
+        if let Err(problem) = browser::admit(&request, &rest.origins) {
+            return problem.into_response();
+        }
+        let (mut head, body) = request.into_parts();
+        match log_in(&rest, head.clone()).await {
+            Ok(headers) => head.headers = headers,
+            // The route refuses the caller in its own format, or shows what is public.
+            Err(problem) if problem.status == StatusCode::UNAUTHORIZED => {}
+            Err(problem) => return problem.into_response(),
+        }
+        audit::note_login(&head.headers);
+        request = Request::from_parts(head, body);
+    }
+    next.run(request).await
+}
+
+/// Returns the headers of a request with a token that the member has just accepted.
+async fn log_in(rest: &Rest, head: Parts) -> Result<HeaderMap> {
+    let (head, transcoder, _) = rest.gateway.open(Request::from_parts(head, Body::empty()));
+    let mut session = Session::open(head, transcoder, &*rest.member, &rest.tokens).await?;
+    session.call(STATUS, &StatusRequest {}).await?;
+    Ok(session.head.headers)
 }
 
 async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {

@@ -91,16 +91,17 @@ pub fn client_router(
     }
     if options.gateway_enabled {
         let gateway = Arc::new(Gateway::new(rpcs, options.max_request_bytes));
-        router = router.merge(rest::router(
-            gateway.clone(),
-            member.clone(),
-            options.cors.clone(),
-        ));
         let paths = ["/v3/", "/v3/{*rest}", "/v3beta/", "/v3beta/{*rest}"];
         let routes = paths
             .iter()
             .fold(Router::new(), |r, path| r.route(path, any(serve_v3)));
-        let routes = routes.route("/v1/view", any(v1::view::view));
+        router = router.route("/v1/view", any(v1::view::view).with_state(gateway.clone()));
+        router = rest::add_to(
+            router,
+            gateway.clone(),
+            member.clone(),
+            options.cors.clone(),
+        );
         router = router.merge(routes.with_state(gateway));
         router = router.route("/openapi.json", any(openapi::serve));
     }

@@ -61,6 +61,16 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
         ensure!(names_a_member(&reply.body), "{path}: {reply:?}");
     }
     let password = "Authorization: Basic cm9vdDpwdw==\r\n";
+    for (headers, status) in [
+        (password, 200),
+        ("Authorization: Basic cm9vdDp4\r\n", 401),
+        (&format!("{password}Sec-Fetch-Site: cross-site\r\n"), 403),
+    ] {
+        for path in ["/v1/members", "/v1/folders", "/v1/busiest"] {
+            let reply = http::request_with(&clients, "GET", path, headers, "")?;
+            ensure!(reply.status == status, "{path}: {reply:?}");
+        }
+    }
     let reply = http::request_with(&clients, "GET", "/v2/machines", password, "")?;
     ensure!(reply.body == member.client_url(), "{reply:?}");
     let status = member.kvctl(&["--user=root:pw", "autopilot", "status"])?;
