@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::aws::{AmazonS3ConfigKey, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path;
@@ -71,10 +71,11 @@ impl Cloud {
             ..RetryConfig::default()
         };
         let store: Box<dyn ObjectStore> = if url.starts_with("s3://") {
-            let endpoint = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
-            let options = with_ca_bundle(client_options("AWS_", &endpoint), url)?;
-            let mut builder = profile::apply(AmazonS3Builder::from_env())
+            let environment = std::env::vars_os()
+                .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+            let mut builder = profile::settings(&environment.collect())
                 .map_err(|error| unusable(url, error.to_string()))?;
+            let options = with_ca_bundle(client_options("AWS_", profile::endpoint(&builder)), url)?;
             // A bucket with Object Lock refuses puts without a checksum.
             if builder
                 .get_config_value(&AmazonS3ConfigKey::Checksum)
@@ -89,14 +90,18 @@ impl Cloud {
             Box::new(builder.build().map_err(wrong)?)
         } else if url.starts_with("gs://") {
             let builder = GoogleCloudStorageBuilder::from_env()
-                .with_client_options(client_options("GOOGLE_", &["GOOGLE_BASE_URL"]))
+                .with_client_options(client_options(
+                    "GOOGLE_",
+                    std::env::var("GOOGLE_BASE_URL").ok(),
+                ))
                 .with_retry(retry)
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
         } else {
-            let endpoint = ["AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"];
+            let endpoint = std::env::var("AZURE_STORAGE_ENDPOINT")
+                .or_else(|_| std::env::var("AZURE_ENDPOINT"));
             let builder = MicrosoftAzureBuilder::from_env()
-                .with_client_options(client_options("AZURE_", &endpoint))
+                .with_client_options(client_options("AZURE_", endpoint.ok()))
                 .with_retry(retry)
                 .with_url(url);
             Box::new(builder.build().map_err(wrong)?)
@@ -247,14 +252,14 @@ fn unusable(url: &str, problem: String) -> Error {
 }
 
 /// Returns kvd's defaults with the library's own variables, such as `AWS_PROXY_URL`. A builder forgets those
-/// when it gets options. `endpoint` are the variables that name the server.
-fn client_options(prefix: &str, endpoint: &[&str]) -> ClientOptions {
+/// when it gets options. The scheme of `endpoint` may turn TLS off.
+fn client_options(prefix: &str, endpoint: Option<String>) -> ClientOptions {
     let defaults = ClientOptions::new()
         .with_timeout(REQUEST)
         .with_connect_timeout(CONNECT)
         // Otherwise the library refuses a system without CAs, even for HTTP.
         .with_no_system_certificates(kvd_tls::Roots::of_system().is_err())
-        .with_allow_http(is_plain(endpoint));
+        .with_allow_http(endpoint.is_some_and(|url| url.starts_with("http://")));
     let settings = std::env::vars_os().filter_map(|(name, value)| {
         let key = name
             .to_str()?
@@ -291,13 +296,6 @@ fn with_ca_bundle(options: ClientOptions, url: &str) -> Result<ClientOptions> {
     Ok(certificates
         .into_iter()
         .fold(options, ClientOptions::with_root_certificate))
-}
-
-/// Returns true if the first of these variables that is set names an endpoint without TLS, which the user has
-/// chosen by its scheme.
-fn is_plain(variables: &[&str]) -> bool {
-    let endpoint = variables.iter().find_map(|name| std::env::var(name).ok());
-    endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"))
 }
 
 /// Waits for a request. The client library panics if a credential does not fit into a header.

@@ -4,7 +4,7 @@
 //! Without keys the library takes the role of the machine. So a file or profile that a variable names must
 //! exist, or a mistake would silently change the identity.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -29,6 +29,7 @@ const NO_METADATA: &str = "AWS_EC2_METADATA_DISABLED";
 const CREDENTIALS_FILE: &str = "AWS_SHARED_CREDENTIALS_FILE";
 const KEY_ID: &str = "aws_access_key_id";
 const SECRET: &str = "aws_secret_access_key";
+const ENDPOINT: &str = "endpoint_url";
 /// Settings that ask for credentials which kvd cannot get.
 const UNSUPPORTED: [&str; 4] = [
     "role_arn",
@@ -42,11 +43,29 @@ type Profile = HashMap<String, String>;
 /// Returns the value of a variable, unless it is unset or empty.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Adds the keys of the profile `AWS_PROFILE`, or `default`, if no variable names other credentials.
+/// Returns the settings of the environment, with those of the profile `AWS_PROFILE`, or `default`, if no
+/// variable names other credentials.
 ///
 /// Errors: a named file or profile is missing, or the profile cannot be used.
-pub(crate) fn apply(mut builder: AmazonS3Builder) -> io::Result<AmazonS3Builder> {
-    let mut profile = load(&|name| std::env::var(name).ok().filter(|value| !value.is_empty()))?;
+pub(crate) fn settings(environment: &BTreeMap<String, String>) -> io::Result<AmazonS3Builder> {
+    let mut profile = load(&|name| environment.get(name).filter(|it| !it.is_empty()).cloned())?;
+    // The token in the environment belongs to another key, unless this is a temporary one, which needs it.
+    let takes_token = profile.get(KEY_ID).is_none_or(|id| id.starts_with("ASIA"));
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in environment
+        .iter()
+        .filter(|(name, _)| name.starts_with("AWS_"))
+    {
+        if let Ok(key) = name.to_ascii_lowercase().parse()
+            && (takes_token || key != AmazonS3ConfigKey::Token)
+        {
+            builder = builder.with_config(key, value);
+        }
+    }
+    // A role works at AWS, so only the profile's own keys go to its endpoint.
+    if endpoint(&builder).is_some() || !profile.contains_key(KEY_ID) {
+        profile.remove(ENDPOINT);
+    }
     if builder
         .get_config_value(&AmazonS3ConfigKey::Region)
         .is_some()
@@ -57,6 +76,7 @@ pub(crate) fn apply(mut builder: AmazonS3Builder) -> io::Result<AmazonS3Builder>
         (KEY_ID, AmazonS3ConfigKey::AccessKeyId),
         (SECRET, AmazonS3ConfigKey::SecretAccessKey),
         ("aws_session_token", AmazonS3ConfigKey::Token),
+        (ENDPOINT, AmazonS3ConfigKey::Endpoint),
         ("region", AmazonS3ConfigKey::Region),
     ] {
         if let Some(value) = profile.remove(name) {
@@ -66,13 +86,20 @@ pub(crate) fn apply(mut builder: AmazonS3Builder) -> io::Result<AmazonS3Builder>
     Ok(builder)
 }
 
+/// Returns the URL of the server, or `None` for that of AWS.
+pub(crate) fn endpoint(builder: &AmazonS3Builder) -> Option<String> {
+    let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    keys.iter().find_map(|key| builder.get_config_value(key))
+}
+
 fn load(variable: Variables<'_>) -> io::Result<Profile> {
     if OTHERS.iter().any(|name| variable(name).is_some()) {
         return check_others(variable).map(|()| Profile::new());
     }
     let chosen = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
     let name = chosen.as_deref().unwrap_or("default");
-    let config = parse(&read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?, name);
+    let config_text = read(variable, "AWS_CONFIG_FILE", "~/.aws/config")?;
+    let config = parse(&config_text, name);
     let credentials = parse(
         &read(variable, CREDENTIALS_FILE, "~/.aws/credentials")?,
         name,
@@ -85,6 +112,7 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
             .retain(|setting, _| !setting.starts_with("aws_") || !credentials.contains_key(KEY_ID));
         profile.extend(credentials);
     }
+    choose_endpoint(&mut profile, &config_text, variable);
     let key_count = [KEY_ID, SECRET]
         .iter()
         .filter(|it| profile.contains_key(**it))
@@ -104,6 +132,21 @@ fn load(variable: Variables<'_>) -> io::Result<Profile> {
         "the profile {name:?} {problem}: give it {KEY_ID} and {SECRET} in {file:?}, or choose another one \
          with AWS_PROFILE"
     )))
+}
+
+/// Prefers the endpoint of S3 in the profile's section of services. Removes an ignored endpoint.
+fn choose_endpoint(profile: &mut Profile, config_text: &str, variable: Variables<'_>) {
+    let services = profile
+        .get("services")
+        .and_then(|name| parse(config_text, &format!("services {name}")));
+    if let Some(url) = services.and_then(|mut it| it.remove("s3.endpoint_url")) {
+        profile.insert(ENDPOINT.to_owned(), url);
+    }
+    let ignores = variable("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS")
+        .or_else(|| profile.remove("ignore_configured_endpoint_urls"));
+    if ignores.is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        profile.remove(ENDPOINT);
+    }
 }
 
 fn is_true(variable: Variables<'_>, name: &str) -> bool {
@@ -147,8 +190,8 @@ fn read(variable: Variables<'_>, name: &str, usual: &str) -> io::Result<String> 
 fn parse(text: &str, name: &str) -> Option<Profile> {
     let mut profile = None;
     let mut is_wanted = false;
-    // A line that is indented further than a setting without a value belongs to that one.
-    let mut last_indent = usize::MAX;
+    // A line that is indented further than a setting without a value belongs to that one: `OUTER.INNER`.
+    let mut outer: Option<(usize, String)> = None;
     for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
         let line = without_comment(line).trim();
@@ -156,19 +199,19 @@ fn parse(text: &str, name: &str) -> Option<Profile> {
             let section = section.trim();
             let section = section.strip_prefix("profile ").unwrap_or(section);
             is_wanted = section.trim().trim_matches('"') == name;
-            last_indent = usize::MAX;
+            outer = None;
             if is_wanted {
                 profile.get_or_insert_with(Profile::new);
             }
-        } else if is_wanted
-            && indent <= last_indent
-            && let Some((setting, value)) = line.split_once(['=', ':'])
-        {
+        } else if is_wanted && let Some((setting, value)) = line.split_once(['=', ':']) {
+            let mut setting = setting.trim().to_ascii_lowercase();
+            outer = outer.filter(|(outer_indent, _)| indent > *outer_indent);
+            if let Some((_, name)) = &outer {
+                setting = format!("{name}.{setting}");
+            }
             if value.is_empty() {
-                last_indent = indent;
+                outer.get_or_insert((indent, setting));
             } else {
-                last_indent = usize::MAX;
-                let setting = setting.trim().to_ascii_lowercase();
                 profile.as_mut()?.insert(setting, value.trim().to_owned());
             }
         }
@@ -217,6 +260,42 @@ mod tests {
         assert_eq!(keys(&[("HOME", "/nonexistent")]), "");
         assert_eq!(keys(&[("AWS_ACCESS_KEY_ID", "x")]), "");
         assert_eq!(keys(&[(PAIRS[0].0, "token"), (PAIRS[0].1, "arn")]), "");
+    }
+
+    #[test]
+    fn the_keys_of_a_profile_get_its_endpoint_and_no_foreign_token() {
+        let home = tempfile::tempdir().unwrap();
+        let rest = "aws_secret_access_key = s\nendpoint_url = own";
+        let config = format!(
+            "[default]\naws_access_key_id = a\n{rest}\n[profile role]\nendpoint_url = own\n\
+             [profile temporary]\naws_access_key_id = ASIA1\n{rest}\nservices = x\n\
+             [services x]\ns3 =\n  endpoint_url = s3\nsts =\n  endpoint_url = sts\n"
+        );
+        std::fs::write(home.path().join("config"), config).unwrap();
+        for (variable, url, has_token) in [
+            (("AWS_PROFILE", "default"), Some("own"), false),
+            (("AWS_PROFILE", "temporary"), Some("s3"), true),
+            (("AWS_PROFILE", "role"), None, true),
+            (("AWS_ACCESS_KEY_ID", "b"), None, true),
+            (("AWS_ENDPOINT_URL", "other"), Some("other"), false),
+            (("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true"), None, false),
+        ] {
+            let variables = [
+                ("HOME", home.path().to_str().unwrap()),
+                ("AWS_CONFIG_FILE", "~/config"),
+                ("AWS_SESSION_TOKEN", "t"),
+                variable,
+            ];
+            let builder = settings(
+                &variables
+                    .map(|(name, value)| (name.into(), value.into()))
+                    .into(),
+            )
+            .unwrap();
+            assert_eq!(endpoint(&builder).as_deref(), url, "{variable:?}");
+            let token = builder.get_config_value(&AmazonS3ConfigKey::Token);
+            assert_eq!(token.is_some(), has_token, "{variable:?}");
+        }
     }
 
     #[test]
