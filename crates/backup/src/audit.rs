@@ -276,7 +276,7 @@ impl Auditor {
     ) -> Result<Vec<(DamageMark, Error)>> {
         let repository = self.for_checks();
         let mut damaged = Vec::new();
-        while let Err(error) = Pages::new(&repository, &self.history, segments.clone())
+        while let Err(error) = Pages::in_member(&repository, &self.history, &segments)
             .check()
             .await
         {

@@ -26,8 +26,14 @@ const VERSION: u8 = 1;
 const ENCRYPTED: u8 = 1;
 /// Level of zstd. Higher ones take more time than they save.
 const LEVEL: i32 = 1;
+/// Size of the entries after which a chunk ends.
+pub(crate) const CHUNK_BYTES: usize = 8 << 20;
+/// Size of an object that counts as small.
+pub(crate) const SMALL_BYTES: usize = 256 << 10;
 /// Largest decompressed chunk. A revision may have hundreds of large values.
 const BYTES_MAX: usize = 1 << 30;
+/// Most entries that are decoded at once. Small ones take more memory than their bytes.
+const PAGE_ENTRIES: usize = 4096;
 
 /// The hash by which members compare their history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,10 +165,11 @@ fn decode(from: &mut Bytes) -> Option<Entry> {
             index: from.try_get_u64().ok()?,
             revision: from.try_get_i64().ok()?,
             table: from.try_get_u8().ok()?,
-            key: long(from)?,
+            // Copies, because a replay keeps them, and a slice would keep the whole chunk.
+            key: Bytes::copy_from_slice(&long(from)?),
             value: match from.try_get_u8().ok()? {
                 0 => None,
-                _ => Some(long(from)?),
+                _ => Some(Bytes::copy_from_slice(&long(from)?)),
             },
         },
         b's' => Entry::Time {
@@ -206,7 +213,7 @@ pub(crate) fn seal(name: &str, entries: &[u8], keys: &Keyring) -> Result<Bytes> 
     Ok(object.freeze())
 }
 
-/// Reads the entries of the object `name`. `named` is the key that its segment names.
+/// Checks and decompresses the object `name`. `named` is the key that its segment names.
 ///
 /// Errors: [`Error::Damaged`], [`Error::NewerFormat`], and the errors about keys.
 pub(crate) fn open(
@@ -214,7 +221,7 @@ pub(crate) fn open(
     mut object: Bytes,
     keys: &Keyring,
     named: Option<KeyId>,
-) -> Result<Vec<Entry>> {
+) -> Result<Chunk> {
     let damaged = |problem: &str| Error::Damaged {
         name: name.to_owned(),
         problem: problem.to_owned(),
@@ -247,7 +254,13 @@ pub(crate) fn open(
     let Some((crc, packed)) = body.split_first_chunk::<4>() else {
         return Err(damaged("it is cut short"));
     };
-    let mut entries = Vec::new();
+    drop(object);
+    // A vector that grew would need twice the memory.
+    let mut entries = Vec::with_capacity(if packed.len() > SMALL_BYTES {
+        CHUNK_BYTES * 5 / 4
+    } else {
+        0
+    });
     let unpacked = zstd::Decoder::new(packed).and_then(|decoder| {
         let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
         std::io::Read::read_to_end(&mut bounded, &mut entries)
@@ -256,18 +269,59 @@ pub(crate) fn open(
     if checksum(name, &entries) != u32::from_be_bytes(*crc) {
         return Err(damaged("its checksum does not match"));
     }
-    let mut entries = Bytes::from(entries);
-    let mut decoded = Vec::new();
-    while entries.has_remaining() {
-        let entry = decode(&mut entries).ok_or_else(|| damaged("an entry cannot be read"))?;
-        decoded.push(entry);
+    Ok(Chunk {
+        name: name.to_owned(),
+        entries: entries.into(),
+    })
+}
+
+/// The entries of an object that have not been read.
+#[derive(Default)]
+pub(crate) struct Chunk {
+    name: String,
+    entries: Bytes,
+}
+
+impl Chunk {
+    /// Returns the next entries, or none after the last.
+    ///
+    /// Errors: [`Error::Damaged`].
+    pub(crate) fn next_page(&mut self) -> Result<Vec<Entry>> {
+        let mut page = Vec::new();
+        while self.entries.has_remaining() && page.len() < PAGE_ENTRIES {
+            page.push(decode(&mut self.entries).ok_or_else(|| Error::Damaged {
+                name: self.name.clone(),
+                problem: "an entry cannot be read".to_owned(),
+            })?);
+        }
+        Ok(page)
     }
-    Ok(decoded)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn open(name: &str, object: Bytes, keys: &Keyring, named: Option<KeyId>) -> Result<Vec<Entry>> {
+        super::open(name, object, keys, named)?.next_page()
+    }
+
+    #[test]
+    fn a_chunk_is_decoded_in_pages_and_its_edits_do_not_keep_it() {
+        let mut encoded = BytesMut::new();
+        for _ in 0..=PAGE_ENTRIES {
+            encode(&entries()[4], &mut encoded);
+        }
+        let mut chunk = Chunk {
+            name: String::new(),
+            entries: encoded.freeze(),
+        };
+        let page = chunk.next_page().unwrap();
+        assert!(chunk.entries.is_unique());
+        assert_eq!(page.len(), PAGE_ENTRIES);
+        assert_eq!(chunk.next_page().unwrap(), entries()[4..5]);
+        assert_eq!(chunk.next_page().unwrap(), []);
+    }
 
     fn entries() -> Vec<Entry> {
         let edit = |value| Entry::Edit {

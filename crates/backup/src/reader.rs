@@ -1,11 +1,11 @@
-//! Reads segments in order. A few chunks are fetched ahead.
+//! Reads segments in order. A few chunks are fetched ahead, but only one is decompressed at a time.
 
 use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
-use crate::chunk::{self, Entry};
+use crate::chunk::{self, Chunk, Entry, SMALL_BYTES};
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::stored::StoredSegment;
@@ -13,39 +13,55 @@ use crate::stored::StoredSegment;
 /// Number of chunks that are fetched at once.
 const AHEAD: usize = 8;
 
-/// The entries of some segments, chunk by chunk.
-pub struct Pages(BoxStream<'static, Result<Vec<Entry>>>);
+/// The entries of some segments, page by page.
+pub struct Pages {
+    chunks: BoxStream<'static, Result<Chunk>>,
+    current: Chunk,
+}
 
 impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
-        let repository = repository.clone();
-        let history = history.to_owned();
-        let mut names = Vec::new();
-        for stored in segments {
-            names.extend(
-                stored
-                    .chunks()
-                    .into_iter()
-                    .map(|name| (name, stored.segment.key())),
-            );
+        Pages {
+            chunks: fetch(repository, history, &segments, AHEAD),
+            current: Chunk::default(),
         }
-        let chunks = stream::iter(names).map(move |(name, key)| {
-            let repository = repository.clone();
-            let path = format!("{history}/{name}");
-            async move {
-                let object = repository.objects.get(&path).await?;
-                chunk::open(&name, object, repository.keys(), key)
-            }
-        });
-        Pages(chunks.buffered(AHEAD).boxed())
     }
 
-    /// Returns the entries of the next chunk, or `None` after the last.
+    /// As [`Pages::new`], but fetches only small segments ahead, because a serving member has little memory.
+    pub fn in_member(
+        repository: &Repository,
+        history: &str,
+        segments: &[Arc<StoredSegment>],
+    ) -> Pages {
+        let runs = segments
+            .chunk_by(|a, b| is_small(a) == is_small(b))
+            .map(|run| {
+                let ahead = if is_small(&run[0]) { AHEAD } else { 1 };
+                fetch(repository, history, run, ahead)
+            });
+        Pages {
+            chunks: stream::iter(Vec::from_iter(runs)).flatten().boxed(),
+            current: Chunk::default(),
+        }
+    }
+
+    /// Returns the next entries, or `None` after the last.
     ///
     /// Errors: a chunk is missing or damaged, its key was not given, or the destination does not answer.
     pub async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
-        self.0.try_next().await
+        loop {
+            let page = self.current.next_page()?;
+            if !page.is_empty() {
+                return Ok(Some(page));
+            }
+            // Frees its memory before the next one is decompressed.
+            self.current = Chunk::default();
+            let Some(chunk) = self.chunks.try_next().await? else {
+                return Ok(None);
+            };
+            self.current = chunk;
+        }
     }
 
     /// Reads all chunks for their checksums.
@@ -55,4 +71,34 @@ impl Pages {
         while self.next().await?.is_some() {}
         Ok(())
     }
+}
+
+fn is_small(stored: &StoredSegment) -> bool {
+    stored.bytes <= SMALL_BYTES as u64
+}
+
+/// Fetches the chunks of `segments`, `ahead` at once.
+fn fetch(
+    repository: &Repository,
+    history: &str,
+    segments: &[Arc<StoredSegment>],
+    ahead: usize,
+) -> BoxStream<'static, Result<Chunk>> {
+    let mut names = Vec::new();
+    for stored in segments {
+        let key = stored.segment.key();
+        names.extend(stored.chunks().into_iter().map(|name| (name, key)));
+    }
+    let keys = repository.keys().clone();
+    let repository = repository.clone();
+    let history = history.to_owned();
+    let objects = stream::iter(names).map(move |(name, key)| {
+        let repository = repository.clone();
+        let path = format!("{history}/{name}");
+        async move { (name, key, repository.objects.get(&path).await) }
+    });
+    objects
+        .buffered(ahead)
+        .map(move |(name, key, object)| chunk::open(&name, object?, &keys, key))
+        .boxed()
 }

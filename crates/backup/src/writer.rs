@@ -5,13 +5,10 @@ use std::io::{self, Read, Seek, Write};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::chunk::{self, Entry};
+use crate::chunk::{self, CHUNK_BYTES, Entry};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
-
-/// Size of the entries after which a chunk ends.
-const CHUNK_BYTES: usize = 8 << 20;
 
 /// Writes the entries of a segment. Needs memory for one chunk.
 pub struct SegmentWriter {

@@ -486,7 +486,8 @@ impl Index {
     /// may run at the same time.
     pub(crate) fn keep(&self, at: i64) -> Vec<Revision> {
         let everything = KeyRange::new(b"", b"\0");
-        let mut revisions = Vec::new();
+        // A vector that grew would need up to three times the memory.
+        let mut revisions = Vec::with_capacity(usize::try_from(self.live()).unwrap_or(0));
         let mut resume = None;
         loop {
             let state = self.state.read();

@@ -241,10 +241,15 @@ pub async fn newest_tables(
             chunks: vec![*chunk],
             ..StoredSegment::clone(full)
         };
-        let entries = Pages::new(repository, history, vec![Arc::new(stored)])
-            .next()
-            .await?;
-        for entry in entries.into_iter().flatten().rev() {
+        let mut pages = Pages::new(repository, history, vec![Arc::new(stored)]);
+        let mut entries = Vec::new();
+        while let Some(page) = pages.next().await? {
+            entries.extend(
+                page.into_iter()
+                    .filter(|it| !matches!(it, Entry::Record { .. })),
+            );
+        }
+        for entry in entries.into_iter().rev() {
             match entry {
                 Entry::Edit {
                     table,
