@@ -35,12 +35,24 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
     );
 }
 
-/// Gives a new cluster the newest level once all founders answer, so that no feature needs all of them later.
-/// An older founder keeps the level down, because its upgrade must leave a way back.
-async fn start_at_newest(member: &MemberContext) {
+/// Waits for a leader. Returns true if the cluster begins with this start of the member.
+///
+/// A first member that comes late, or has lost its disk, also starts as a founder. But its empty log wins no
+/// election, and it finds the writes of the others.
+async fn is_new_cluster(member: &MemberContext) -> bool {
     let mut status = member.subscribe_raft_status();
     if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
     {
+        return false;
+    }
+    member.is_leader()
+        || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
+}
+
+/// Gives a new cluster the newest level once all founders answer, so that no feature needs all of them later.
+/// An older founder keeps the level down, because its upgrade must leave a way back.
+async fn start_at_newest(member: &MemberContext) {
+    if !is_new_cluster(member).await {
         return;
     }
     let mut level = PROTOCOL_LEVEL;

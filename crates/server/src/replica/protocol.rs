@@ -18,7 +18,7 @@ use crate::state::apply;
 
 /// This member's requests for a higher level.
 pub(crate) struct LevelRequests {
-    /// True if this start of the member founds the cluster.
+    /// True if this is the first start of a first member. The others may have begun long ago.
     pub(crate) is_founder: bool,
     started: Instant,
     /// The highest level that a command has needed. Each request notifies the receiver.

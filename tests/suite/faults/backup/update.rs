@@ -148,6 +148,27 @@ async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Resul
     wait_upgrade_status(&cluster, "the release before cannot run").await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() -> Result<()> {
+    let old = programs::released()?.join("kvd");
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let founders = cluster.initial_cluster().to_owned();
+    for member in &mut cluster.members[..2] {
+        member.set_program(Some(&old));
+        member.start(&founders)?;
+    }
+    wait::until("a put", SOON, || put(&cluster.members[0], "key", "old", 0)).await?;
+    for index in 0..2 {
+        cluster.members[index].terminate(SOON).await?;
+        cluster.members[index].set_program(None);
+        cluster.restart(index).await?;
+    }
+    cluster.restart(2).await?;
+    serve_under_each_leader(&cluster, &Histories::new()).await?;
+    wait_upgrade_status(&cluster, "or wait 23h").await
+}
+
 /// Lets each member lead while clients use all of them. Returns the checked histories.
 async fn serve_under_each_leader(cluster: &Cluster, earlier: &Histories) -> Result<Histories> {
     let options = Options {
