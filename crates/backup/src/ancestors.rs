@@ -19,6 +19,7 @@ use bytes::Bytes;
 use crate::catalog::{Catalog, NOTICES};
 use crate::dates::time;
 use crate::error::Result;
+use crate::fork::Fork;
 use crate::repository::Repository;
 use crate::retention::Retention;
 
@@ -61,13 +62,15 @@ impl Ancestors {
     /// Returns the number of removed objects.
     ///
     /// `successor` is the next ancestor, if there is one. If `ancestor` went on after that one began, this
-    /// cluster comes from a copy and lacks those changes, so `ancestor` stays.
+    /// cluster comes from a copy and lacks those changes, so `ancestor` stays. It also stays if it may have
+    /// changes after `fork`.
     ///
     /// Errors: [`Error::Store`](crate::Error::Store).
     pub async fn expire(
         &mut self,
         ancestor: &str,
         successor: Option<&str>,
+        fork: Option<Fork>,
         own: &Catalog,
         retention: Retention,
     ) -> Result<usize> {
@@ -97,7 +100,10 @@ impl Ancestors {
         // The name of a history begins with its time.
         let has_ended =
             |written: &i64| successor.is_none_or(|name| *time(*written).replace(':', "-") <= *name);
-        let written = catalog.last_written().filter(has_ended);
+        let written = catalog
+            .last_written()
+            .filter(has_ended)
+            .filter(|_| fork.is_none_or(|fork| fork.has_all_of(&catalog)));
         self.last_written.insert(ancestor.to_owned(), written);
         match step(written) {
             Step::Wait => Ok(0),
@@ -147,6 +153,42 @@ pub async fn last_notice(repository: &Repository, history: &str) -> Result<Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Keyring, Kind, Location, Segment, SegmentWriter};
+
+    #[tokio::test]
+    async fn the_parent_of_a_forced_cluster_stays_if_it_may_have_other_changes() {
+        let folder = tempfile::tempdir().unwrap();
+        let location = Location::parse(&format!("file://{}", folder.path().display())).unwrap();
+        let repository = Repository::new(location.open().unwrap(), Keyring::default());
+        let delta = Segment {
+            kind: Kind::Delta,
+            index: 20,
+            revision: 9,
+            since: 1,
+            seconds: 1,
+            parent: 1,
+            id: 2,
+        };
+        SegmentWriter::new(&repository, "parent", delta, None)
+            .finish()
+            .await
+            .unwrap();
+        let catalog = Catalog::read(&repository, "parent").await.unwrap();
+        let retention = Retention {
+            keep: Some(1),
+            clock: catalog.last_written().unwrap() + 2 * IN_USE,
+            quiet: 2 * IN_USE,
+        };
+        for (revision, noted_index, removed) in [(8, 20, 0), (9, 19, 0), (9, 20, 1)] {
+            let fork = Some(Fork {
+                revision,
+                noted_index,
+            });
+            let mut ancestors = Ancestors::new(&repository, "forced", 1);
+            let expiry = ancestors.expire("parent", None, fork, &catalog, retention);
+            assert_eq!(expiry.await.unwrap(), removed, "{fork:?}");
+        }
+    }
 
     #[test]
     fn an_ancestor_goes_only_if_it_is_old_and_has_not_answered() {

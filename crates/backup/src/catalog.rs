@@ -127,6 +127,12 @@ impl Catalog {
         self.segments.iter().map(|stored| stored.written).max()
     }
 
+    /// The highest revision of all segments, or 0 if there is none.
+    pub fn last_revision(&self) -> i64 {
+        let revisions = self.segments.iter().map(|stored| stored.segment.revision);
+        revisions.max().unwrap_or(0)
+    }
+
     /// Returns the names of all objects, deltas first.
     pub(crate) fn names(&self) -> Vec<String> {
         let chunks = self.segments.iter().flat_map(|stored| stored.chunks());

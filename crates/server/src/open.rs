@@ -17,6 +17,7 @@ use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
 use crate::limits;
+use crate::replica::clock::unix_seconds;
 use crate::replica::context::{MemberContext, Requests};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
@@ -142,10 +143,10 @@ async fn assemble(
         on_applied: Arc::new(move |index| _ = applied_sender.send_replace(index)),
         metrics: Arc::clone(&metrics),
     });
-    applier.forced_bump = config.force_bump_revision;
+    applier.set_forced_bump(config.force_bump_revision, unix_seconds());
     let mut options = raft_options(&config, &identity, &store, &waiters, &metrics, &space);
     options.origin = origin::resolve(&config, &store, &identity, bootstrap.as_deref()).await?;
-    let level_requests = LevelRequests::new(bootstrap.is_some());
+    let is_founder = bootstrap.is_some() && !options.has_begun;
     let node = Node::start(options, applier, bootstrap).await?;
     stop_mending.await;
     log_location::record_start(&config);
@@ -161,7 +162,7 @@ async fn assemble(
             lease_link: LeaseLink::new(),
             standings: Standings::default(),
             reporters: Reporters::default(),
-            level_requests,
+            level_requests: LevelRequests::new(is_founder),
             leaderless: Leaderless::new(),
             changes: tokio::sync::Mutex::default(),
             is_tied: watch::Sender::new(false),

@@ -37,9 +37,15 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         (None, Some(revision)) => Target::Revision(revision),
     };
     let keys = Keyring::read(&args.backup_key_file)?.allow_unencrypted(args.allow_unencrypted);
-    let repository = Repository::new(Location::parse(&args.url)?.open()?, keys);
+    let destination = Location::parse(&args.url)?;
+    let repository = Repository::new(destination.open()?, keys);
+    let successor = if args.history.is_none() && target == Target::Newest {
+        runtime.block_on(backup::forced_successor(&destination, &repository))?
+    } else {
+        None
+    };
     let choice = Choice {
-        history: args.history.as_deref(),
+        history: args.history.as_deref().or(successor.as_deref()),
         branch: args.branch.as_deref(),
         flag_prefix: "",
     };
@@ -71,9 +77,10 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         let Restored {
             revision, index, ..
         } = restored;
+        let history = successor.map_or_else(String::new, |name| format!(" --history={name}"));
         writeln!(
             out,
-            "Restore the other members with --revision={revision} --log-index={index}"
+            "Restore the other members with --revision={revision} --log-index={index}{history}"
         )?;
     }
     Ok(())

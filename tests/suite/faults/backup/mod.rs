@@ -7,6 +7,7 @@ mod connections;
 mod copies;
 mod destinations;
 mod drills;
+mod forced;
 mod handover;
 mod keys;
 mod moments;

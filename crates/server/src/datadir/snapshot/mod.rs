@@ -32,7 +32,7 @@ mod restore;
 
 pub use export::Export;
 pub use restore::{Copied, Entries, Import, Restore, Source};
-pub(crate) use restore::{SCHEDULED, check, decode_pair};
+pub(crate) use restore::{SCHEDULED, TIME, check, decode_pair};
 
 /// The buckets in the order of a database. Those that begin with `kvd` exist only if they have entries.
 pub const BUCKETS: [&str; 12] = [

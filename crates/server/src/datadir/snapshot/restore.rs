@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{AlarmMember, Member};
@@ -24,6 +25,8 @@ use crate::state::auth::{ENABLED, unlock_tables};
 const CACHE_BYTES: usize = 32 << 20;
 pub(crate) const SCHEDULED: &str = "scheduledCompactRev";
 const FINISHED: &str = "finishedCompactRev";
+/// Prefix of the times of revisions in [`Table::Meta`].
+pub(crate) const TIME: &[u8] = b"time";
 /// The buckets that need no conversion.
 const TABLES: [(&str, Table); 7] = [
     ("alarm", Table::Alarm),
@@ -235,6 +238,7 @@ impl Import {
             // As in etcd, a record without a key takes the new revision.
             builder.record(RevKey::new(Revision::new(newest, 0), false), &[])?;
             scheduled = Some(newest);
+            entries.extend(time_entry(&entries, newest));
         }
         for (name, revision) in [(SCHEDULED, scheduled), (FINISHED, finished)] {
             if let Some(revision) = revision {
@@ -249,6 +253,16 @@ impl Import {
         }
         Ok(builder.finish(&entries, position)?)
     }
+}
+
+/// Returns the entry that gives a bumped revision the current time, if it would have an earlier one.
+fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
+    let now = UNIX_EPOCH.elapsed().ok()?.as_secs().to_be_bytes();
+    let (.., last) = entries
+        .iter()
+        .rfind(|(table, key, _)| *table == Table::Meta && key.starts_with(TIME))?;
+    let key = [TIME, &revision.to_be_bytes()].concat();
+    (last[..] < now[..]).then(|| (Table::Meta, key.into(), now.to_vec().into()))
 }
 
 /// The database of a snapshot file.

@@ -101,6 +101,7 @@ impl Backup {
         let mut conditions = vec![
             self.restorable(&state),
             self.predecessor(settings),
+            self.lost_writes(settings),
             Condition::checked("backup_age", behind, CHECK_DESTINATION),
             Condition::checked("backup_full", overdue, CHECK_DESTINATION),
             Condition::checked(

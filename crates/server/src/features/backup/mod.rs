@@ -7,7 +7,7 @@
 //! | `compacted` | finds the records that it does not need |
 //! | `recovery` | restores a point at the first start of a cluster |
 //! | `succession` | chooses its history, and refuses flags that an earlier recovery has left |
-//! | `predecessor` | notices an empty cluster beside the backup of a lost one |
+//! | `predecessor` | notices an empty or forced cluster that lacks the writes of an earlier history |
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | uploads it, and notes that in the log |
 //! | `turns` | decides which member uploads |
@@ -45,3 +45,4 @@ mod verification;
 pub use feature::{Backup, Settings};
 pub use point::restore;
 pub use recovery::Recovery;
+pub use succession::forced_successor;

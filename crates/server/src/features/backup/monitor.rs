@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Ancestors, Audit, Auditor, Catalog, Head, Retention};
-use kvd_mvcc::Table;
 
 use super::schedule::UPLOAD_CHANGES;
 use super::status::{Epoch, Finding};
 use super::uploader::{Uploader, head};
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
-use crate::state::apply::RESTORED_FROM;
+use crate::state::apply;
 
 /// Time between two audits, in upload intervals, and its limits.
 const INTERVALS: u32 = 6;
@@ -26,6 +25,8 @@ const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
 /// Time for which a destination may list an object late. It doubles with each repair that does not help.
 const LISTING_DELAY: Duration = Duration::from_secs(10);
 const DOUBLINGS_MAX: u32 = 8;
+/// Time between two listings of the parents of a forced cluster, in audits.
+const PARENT_AUDITS: u32 = 60;
 /// Time between two warnings that objects cannot be removed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -49,6 +50,7 @@ struct Monitor<'a> {
     /// The time of the newest object, and when a listing first had it.
     newest: Option<(i64, Instant)>,
     ancestors: Ancestors,
+    next_parent_listing: Instant,
     warned: Option<Instant>,
     /// True once this process has marked the history, which may be older than `--backup-owner`.
     has_set_owner: bool,
@@ -93,6 +95,7 @@ impl<'a> Monitor<'a> {
                 history,
                 answer_time.as_secs().cast_signed(),
             ),
+            next_parent_listing: Instant::now(),
             warned: None,
             has_set_owner: false,
         }
@@ -138,6 +141,9 @@ impl<'a> Monitor<'a> {
         {
             tracing::debug!(%error, "the other histories cannot be listed");
         }
+        if let Err(error) = self.find_lost_writes().await {
+            tracing::debug!(%error, "the parent histories cannot be listed");
+        }
         let (Ok(catalog), Some(before)) = (catalog, self.uploader.before(state)) else {
             return;
         };
@@ -159,6 +165,16 @@ impl<'a> Monitor<'a> {
             tracing::warn!(%error, "expired objects of the backup cannot be removed; trying again");
             self.warned = Some(Instant::now());
         }
+    }
+
+    /// Lists the parents of a forced cluster if that is due. In between, it only notices their deletion.
+    async fn find_lost_writes(&mut self) -> Result<()> {
+        if Instant::now() < self.next_parent_listing {
+            return self.uploader.forget_deleted_parents().await;
+        }
+        self.uploader.find_lost_writes().await?;
+        self.next_parent_listing = Instant::now() + self.uploader.audit_period() * PARENT_AUDITS;
+        Ok(())
     }
 
     async fn set_owner(&mut self) {
@@ -262,19 +278,13 @@ impl<'a> Monitor<'a> {
 
     /// Removes the histories that this cluster was restored from, when they are old and have no cluster.
     async fn expire_ancestors(&mut self, catalog: &Catalog, retention: Retention) -> Result<()> {
-        let entries = self.uploader.member.store.table_scan(Table::Meta);
-        let names = entries
-            .iter()
-            .filter_map(|(key, _)| str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok());
-        let mut names: Vec<&str> = names
-            .filter(|name| kvd_backup::is_history(name) && *name != self.auditor.history())
-            .collect();
-        names.sort_unstable();
-        for (at, &history) in names.iter().enumerate() {
-            let successor = names.get(at + 1).copied();
+        let mut ancestors = apply::ancestors(&self.uploader.member.store);
+        ancestors.retain(|(name, _)| name != self.auditor.history());
+        for (at, (history, fork)) in ancestors.iter().enumerate() {
+            let successor = ancestors.get(at + 1).map(|(name, _)| name.as_str());
             let expiry = self
                 .ancestors
-                .expire(history, successor, catalog, retention);
+                .expire(history, successor, *fork, catalog, retention);
             let objects = expiry.await?;
             if objects > 0 {
                 tracing::info!(

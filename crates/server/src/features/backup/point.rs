@@ -12,12 +12,13 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::compacted::CompactedRecords;
-use crate::datadir::snapshot::{Copied, Entries, Restore, SCHEDULED, Source, check, decode_pair};
+use super::upload::Sink;
+use crate::datadir::snapshot::{
+    Copied, Entries, Restore, SCHEDULED, Source, TIME, check, decode_pair,
+};
 use crate::error::{Error, Result};
 use crate::state::apply::RESTORED_FROM;
 
-/// Prefix of the times of revisions in [`Table::Meta`].
-const TIME: &[u8] = b"time";
 /// Seconds to live of a lease that a key has and the backup lacks.
 const UNKNOWN_TTL: i64 = 10;
 
@@ -94,7 +95,7 @@ pub(super) struct Point {
     preview: Pages,
     pages: Pages,
     /// Runs before each page, and fails if there is no memory for it.
-    pub(super) check_memory: Box<dyn Fn() -> Result<()>>,
+    check_memory: Box<dyn Fn() -> Result<()>>,
     runtime: Handle,
     revision: i64,
     pub(super) replay: Replay,
@@ -104,12 +105,7 @@ pub(super) struct Point {
 
 impl Point {
     /// Reads the segments of `plan`. `runtime` does the requests.
-    pub(super) fn new(
-        repository: &Repository,
-        history: &str,
-        plan: &Plan,
-        runtime: Handle,
-    ) -> Point {
+    fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
         Point {
             history: history.to_owned(),
             choice: String::new(),
@@ -120,6 +116,20 @@ impl Point {
             revision: plan.revision,
             replay: Replay::new(plan),
             added_leases: 0,
+        }
+    }
+
+    /// As [`Point::new`], within the memory of a serving member.
+    pub(super) fn in_member(
+        sink: Sink,
+        plan: &Plan,
+        check_memory: Box<dyn Fn() -> Result<()>>,
+    ) -> Point {
+        Point {
+            preview: Pages::in_member(&sink.repository, &sink.history, &plan.segments),
+            pages: Pages::in_member(&sink.repository, &sink.history, &plan.segments),
+            check_memory,
+            ..Point::new(&sink.repository, &sink.history, plan, sink.runtime)
         }
     }
 
@@ -149,7 +159,12 @@ impl Point {
     /// again.
     pub(super) fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
         let compacted = own.compact_revision;
-        let mut records = self.find_compacted()?;
+        // Without a compaction every record counts, so no memory is needed for each key.
+        let mut records = if compacted > 0 {
+            self.find_compacted()?
+        } else {
+            CompactedRecords::default()
+        };
         let deciding = if own.has_keys {
             records.keep_latest();
             self.revision

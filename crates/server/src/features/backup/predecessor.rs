@@ -1,10 +1,10 @@
 //! Notices a cluster that has started empty beside the backup of another one. After the loss of all volumes
-//! that is a mistake, and clients would silently see no keys.
+//! that is a mistake, and clients would silently see no keys. Also notices a cluster that was forced from a
+//! survivor which was behind the backup.
 
 use kvd_api::health::Condition;
 use kvd_backup::Catalog;
 use kvd_base::escape::shell_word;
-use kvd_mvcc::Table;
 
 use super::feature::{Backup, Settings};
 use super::succession::{self, Summary};
@@ -12,7 +12,7 @@ use super::uploader::Uploader;
 use crate::datadir::remedies;
 use crate::error::Result;
 use crate::replica::clock::unix_seconds;
-use crate::state::apply::{self, RESTORED_FROM};
+use crate::state::apply;
 
 /// Seconds for which a cluster with keys counts as new.
 const NEW: i64 = 24 * 3600;
@@ -31,10 +31,7 @@ impl Uploader {
             || self.backup.started_empty && first.segment.index < FIRST_ENTRIES;
         began_empty
             && (store.current_revision() <= 1 || unix_seconds() - first.written < NEW)
-            && !store
-                .table_scan(Table::Meta)
-                .iter()
-                .any(|(key, _)| key.starts_with(RESTORED_FROM))
+            && apply::ancestors(store).is_empty()
     }
 
     /// Looks for the earlier histories with data that no other one has replaced, if this cluster is new.
@@ -71,9 +68,60 @@ impl Uploader {
         }
         Ok(())
     }
+
+    /// Looks for the histories that go beyond the revision at which this cluster left them by force.
+    pub(super) async fn find_lost_writes(&self) -> Result<()> {
+        let mut lost_writes = Vec::new();
+        for (name, fork) in apply::ancestors(&self.member.store) {
+            let Some(fork) = fork else { continue };
+            let last = Catalog::read(&self.repository, &name)
+                .await?
+                .last_revision();
+            if last > fork.revision {
+                lost_writes.push((name, fork.revision + 1, last));
+            }
+        }
+        *self.backup.status.lost_writes.lock() = lost_writes;
+        let Condition { cause, remedy, .. } = self.backup.lost_writes(&self.settings);
+        if !cause.is_empty() {
+            tracing::warn!(remedy, "{cause}");
+        }
+        Ok(())
+    }
+
+    pub(super) async fn forget_deleted_parents(&self) -> Result<()> {
+        let lost_writes = &self.backup.status.lost_writes;
+        if !lost_writes.lock().is_empty() {
+            let names = self.repository.histories().await?;
+            lost_writes.lock().retain(|(name, ..)| names.contains(name));
+        }
+        Ok(())
+    }
 }
 
 impl Backup {
+    pub(super) fn lost_writes(&self, settings: &Settings) -> Condition {
+        const NAME: &str = "backup_lost_writes";
+        let Some((history, first, last)) = self.status.lost_writes.lock().last().cloned() else {
+            return Condition::good(NAME);
+        };
+        let url = shell_word(settings.to.to_string());
+        let choice = format!("{url} --history={}", shell_word(&history));
+        Condition::bad(
+            NAME,
+            format!(
+                "this cluster was forced from a member that lacked the revisions {first} to {last} of the \
+                 backup history {history}"
+            ),
+            format!(
+                "That history may be the last copy of these writes, so it does not expire, and a restore \
+                 asks which one to take. Save it with `kvutl restore {choice} --to-file=lost.db`, and put \
+                 back what you need. Once that file is safe, `kvutl backup delete {choice}` ends this \
+                 finding. If the old cluster still runs, give this one another --backup-to instead."
+            ),
+        )
+    }
+
     pub(super) fn predecessor(&self, settings: &Settings) -> Condition {
         const NAME: &str = "backup_predecessor";
         let (names, texts): (Vec<_>, Vec<_>) =

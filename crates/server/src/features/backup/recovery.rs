@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
-use kvd_backup::{Choice, History, Keyring, Location, Repository, Tables, Target};
+use kvd_backup::{Choice, Fork, History, Keyring, Location, Repository, Tables, Target};
 use kvd_mvcc::Table;
 use prost::Message;
 
@@ -16,7 +16,6 @@ use crate::datadir::directories::{self, remove};
 use crate::datadir::log_location;
 use crate::datadir::snapshot::Restore;
 use crate::error::{Error, Result};
-use crate::state::apply::FORCED;
 use crate::state::auth::unlock_tables;
 
 /// The folder in which the member's directory is made, inside the data directory.
@@ -287,7 +286,7 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
     };
     let was_restored = succession::ancestors(tables)
         .values()
-        .any(|flags| flags != FORCED);
+        .any(|flags| Fork::parse(flags).is_none());
     if members.len() < 2 || !members.iter().any(is_this) || !was_restored {
         return Ok(());
     }

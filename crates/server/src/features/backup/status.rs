@@ -110,6 +110,8 @@ pub(super) struct Status {
     stuck: AtomicU64,
     /// The histories of earlier clusters that this new one may have to restore, with their descriptions.
     pub(super) predecessors: Mutex<Vec<(String, String)>>,
+    /// The parent histories with writes that this forced cluster lacks, with their first and last revision.
+    pub(super) lost_writes: Mutex<Vec<(String, i64, i64)>>,
     /// The ends that may have the newest state. Empty while this member has a leader.
     pub(super) ends: Mutex<Vec<End>>,
     /// The last audit, and the time since which audits have had this verdict.
@@ -125,6 +127,7 @@ impl Default for Status {
             failure: Mutex::default(),
             lacking: Mutex::default(),
             stuck: AtomicU64::new(0),
+            lost_writes: Mutex::default(),
             predecessors: Mutex::default(),
             ends: Mutex::default(),
             finding: Mutex::default(),

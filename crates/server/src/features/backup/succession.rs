@@ -6,17 +6,21 @@
 //! A restore has *passed over* the other histories that had ended by then. They stay, but are no candidates
 //! of later restores. That does not hold for the histories of another *owner*, which only share the
 //! destination.
+//!
+//! A forced cluster replaces its parent only if it has all its revisions. Otherwise both have writes of their
+//! own, and the operator chooses.
 
 use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
-use kvd_backup::{Catalog, Location, Planner, Repository, Tables, newest_tables, time};
+use futures_util::future::BoxFuture;
+use kvd_backup::{Catalog, Fork, Location, Planner, Repository, Tables, newest_tables, time};
 use kvd_base::escape::shell_word;
 use kvd_mvcc::Table;
 
 use crate::error::{Error, Result};
-use crate::state::apply::{FORCED, RESTORED_FROM};
+use crate::state::apply::RESTORED_FROM;
 
 /// The facts about a history that decide the choice.
 #[derive(Debug)]
@@ -44,8 +48,29 @@ impl Summary {
         self.revision > 1 && (is_successor || self.first_written > since)
     }
 
+    fn fork_from(&self, parent: &Summary) -> Option<Fork> {
+        Fork::parse(self.ancestors.get(&parent.name)?)
+    }
+
+    fn replaces(&self, old: &Summary) -> bool {
+        let is_successor = match self.fork_from(old) {
+            // A restore after the fork has made the choice.
+            Some(fork) if fork.revision < old.revision => {
+                self.ancestors.iter().any(|(name, flags)| {
+                    old.unreadable.is_none()
+                        && !old.ancestors.contains_key(name)
+                        && Fork::parse(flags).is_none()
+                })
+            }
+            _ => self.ancestors.contains_key(&old.name) || self.has_passed_over(old),
+        };
+        is_successor && self.first_written >= old.last_written
+    }
+
     fn has_passed_over(&self, other: &Summary) -> bool {
-        self.ancestors.values().any(|flags| flags != FORCED)
+        self.ancestors
+            .values()
+            .any(|flags| Fork::parse(flags).is_none())
             && self.name != other.name
             && !other.ancestors.contains_key(&self.name)
             && (other.owner.is_none() || other.owner == self.owner)
@@ -74,17 +99,18 @@ impl Summary {
                 }
             }
         };
-        let segments = || catalog.segments().iter();
         Ok(Summary {
             destination: destination.clone(),
             name,
             owner: None,
-            first_written: segments().map(|stored| stored.written).min().unwrap_or(0),
-            last_written: catalog.last_written().unwrap_or(0),
-            revision: segments()
-                .map(|stored| stored.segment.revision)
-                .max()
+            first_written: catalog
+                .segments()
+                .iter()
+                .map(|stored| stored.written)
+                .min()
                 .unwrap_or(0),
+            last_written: catalog.last_written().unwrap_or(0),
+            revision: catalog.last_revision(),
             has_full,
             ancestors: ancestors(&tables),
             unreadable: planner.ranges().is_empty().then_some(cause),
@@ -98,8 +124,11 @@ impl fmt::Display for Summary {
         let revision = self.revision;
         let written = time(self.last_written);
         write!(f, "{name}, up to revision {revision} of {written}")?;
-        match self.ancestors.keys().max() {
-            Some(source) => write!(f, ", restored from {source}"),
+        match self.ancestors.iter().max() {
+            Some((source, flags)) if Fork::parse(flags).is_some() => {
+                write!(f, ", forced from {source}")
+            }
+            Some((source, _)) => write!(f, ", restored from {source}"),
             None => Ok(()),
         }
     }
@@ -139,16 +168,9 @@ pub(super) async fn summaries(
 /// Returns the histories that have keys and that no other one has replaced or passed over. A history that
 /// went on after the restore is neither.
 pub(super) fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
-    let is_replaced = |old: &Summary| {
-        let replaces = |new: &Summary| {
-            (new.ancestors.contains_key(&old.name) || new.has_passed_over(old))
-                && new.first_written >= old.last_written
-        };
-        histories.iter().any(replaces)
-    };
     histories
         .iter()
-        .filter(move |history| history.revision > 1 && !is_replaced(history))
+        .filter(|old| old.revision > 1 && !histories.iter().any(|new| new.replaces(old)))
 }
 
 /// Returns the only one of the [`current`] histories, or `None` if there are several.
@@ -156,6 +178,27 @@ pub(super) fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
     let only = current.next().filter(|_| current.next().is_none())?;
     Some(&only.name)
+}
+
+/// Returns the history of a forced cluster that has replaced all others, which are its parents. Returns
+/// `None` if there is no such history, or no other one.
+///
+/// Errors: the destination does not answer.
+pub fn forced_successor<'a>(
+    destination: &'a Location,
+    repository: &'a Repository,
+) -> BoxFuture<'a, Result<Option<String>>> {
+    Box::pin(async {
+        if repository.histories().await?.len() < 2 {
+            return Ok(None);
+        }
+        let histories = summaries(destination, repository).await?;
+        let successor = histories.iter().find(|new| {
+            let mut others = histories.iter().filter(|old| old.name != new.name);
+            others.all(|old| new.fork_from(old).is_some() && new.replaces(old))
+        });
+        Ok(successor.map(|history| history.name.clone()))
+    })
 }
 
 /// Returns the history that an installation continues, of its `own`. Returns `None` if none has any data.

@@ -203,8 +203,12 @@ async fn scrub(
 async fn compare_current(uploader: &Uploader) -> Result<Plan> {
     use kvd_backup::Error::{Missing, Unreachable};
     for _ in 0..ATTEMPTS {
-        let store = uploader.member.store.clone();
-        let checkpoint = blocking(move || Checkpoint::take(&store)).await?;
+        let member = Arc::clone(&uploader.member);
+        let checkpoint = blocking(move || {
+            check_memory(&member)?;
+            Checkpoint::take(&member.store)
+        })
+        .await?;
         let state = uploader.upload_through(checkpoint.index).await?;
         let mut compared = rebuild(uploader, &state, &checkpoint).await;
         for pause in LISTED_LATE {
@@ -258,8 +262,7 @@ async fn rebuild(
     let sink = uploader.sink(&state.history);
     let checkpoint = checkpoint.clone();
     blocking(move || {
-        let mut point = Point::new(&sink.repository, &sink.history, &plan, sink.runtime);
-        point.check_memory = Box::new(move || check_memory(&member));
+        let point = Point::in_member(sink, &plan, Box::new(move || check_memory(&member)));
         Ok(compare(point, &checkpoint)?.then_some(plan))
     })
     .await

@@ -67,8 +67,9 @@ pub struct ApplierParts {
 /// Makes all changes of the replicated state, in the order of the log.
 pub struct Applier {
     pub(super) parts: ApplierParts,
-    /// The number by which a forced cluster raises its revision.
-    pub(crate) forced_bump: u64,
+    /// The number by which a forced cluster raises its revision, and the time of that revision.
+    forced_bump: u64,
+    forced_seconds: i64,
     durations: Durations,
     /// The work of the commands in one call of [`StateMachine::apply`].
     work: Work,
@@ -86,6 +87,7 @@ impl Applier {
         Applier {
             parts,
             forced_bump: 0,
+            forced_seconds: 0,
             durations,
             work: Work::new(false),
             results: Vec::new(),
@@ -201,6 +203,12 @@ impl Applier {
             }
         }
     }
+
+    /// Makes a forced cluster raise its revision by `bump`, at the time `seconds`.
+    pub(crate) fn set_forced_bump(&mut self, bump: u64, seconds: i64) {
+        self.forced_bump = bump;
+        self.forced_seconds = seconds;
+    }
 }
 
 impl StateMachine for Applier {
@@ -238,8 +246,13 @@ impl StateMachine for Applier {
 
     fn fork(&mut self, Position { index, bytes }: Position) -> Result<bool, Fault> {
         let position = kvd_mvcc::Position { index, bytes };
-        fork::fork(&mut self.parts, self.forced_bump, position)
-            .map_err(|error| Fault::new(error.to_string()))
+        fork::fork(
+            &mut self.parts,
+            self.forced_bump,
+            self.forced_seconds,
+            position,
+        )
+        .map_err(|error| Fault::new(error.to_string()))
     }
 
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, Fault> {

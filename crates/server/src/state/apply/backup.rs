@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::BackupState;
+use kvd_backup::Fork;
 use kvd_mvcc::{Store, Table, Writer};
 use prost::Message;
 
@@ -13,10 +14,19 @@ use super::outcome::{Applied, Failure, Outcome};
 use crate::error::{Error, Result};
 
 const KEY: &[u8] = b"backup";
-/// Prefix of the keys in [`Table::Meta`] that name the backup histories which the store continues.
+/// Prefix of the keys in [`Table::Meta`] that name the backup histories which the store continues. The
+/// value is a [`Fork`], or the flags that chose the point of a restore.
 pub(crate) const RESTORED_FROM: &[u8] = b"restoredFrom/";
-/// The value of such a key after `--force-new-cluster`. A restore writes the flags that chose the point.
-pub(crate) const FORCED: &str = "forced";
+
+/// Returns the histories that the store continues, oldest first, with the fork of those left by force.
+pub(crate) fn ancestors(store: &Store) -> Vec<(String, Option<Fork>)> {
+    let entries = store.table_scan(Table::Meta).into_iter();
+    let ancestors = entries.filter_map(|(key, value)| {
+        let name = str::from_utf8(key.strip_prefix(RESTORED_FROM)?).ok()?;
+        kvd_backup::is_history(name).then(|| (name.to_owned(), Fork::parse(&value)))
+    });
+    ancestors.collect()
+}
 
 /// Returns the state of the continuous backup. It is empty if there was none.
 ///
@@ -40,14 +50,21 @@ pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Out
 }
 
 /// Records the history as an ancestor, and makes the next upload begin another one, because the expelled
-/// members may continue it. Returns false if there is none.
-pub(super) fn leave_history(writer: &mut Writer, store: &Store) -> Result<bool> {
+/// members may continue it. The store has its writes up to `revision`. Returns false if there is none.
+pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -> Result<bool> {
     let mut state = backup(store)?;
     if state.history.is_empty() {
         return Ok(false);
     }
     let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
-    writer.table_put(Table::Meta, ancestor.into(), FORCED.into());
+    // A second force before the next upload has revisions that are not those of the history.
+    if store.table_get(Table::Meta, &ancestor).is_none() {
+        let fork = Fork {
+            revision,
+            noted_index: state.index,
+        };
+        writer.table_put(Table::Meta, ancestor.into(), fork.to_string().into());
+    }
     state.place.clear();
     writer.table_put(Table::Cluster, KEY.into(), state.encode_to_vec().into());
     Ok(true)

@@ -8,10 +8,16 @@ use super::applier::ApplierParts;
 use super::{backup, follow};
 use crate::error::{Error, Result};
 
-/// Leaves the history of the backup, and raises the revision by `bump`. Returns false if nothing has changed.
+/// Leaves the history of the backup, and raises the revision by `bump` at the time `seconds`. Returns false
+/// if nothing has changed.
 ///
 /// Errors: the revision would overflow; those of the store.
-pub(super) fn fork(parts: &mut ApplierParts, mut bump: u64, position: Position) -> Result<bool> {
+pub(super) fn fork(
+    parts: &mut ApplierParts,
+    mut bump: u64,
+    seconds: i64,
+    position: Position,
+) -> Result<bool> {
     let ApplierParts {
         writer,
         store,
@@ -19,7 +25,14 @@ pub(super) fn fork(parts: &mut ApplierParts, mut bump: u64, position: Position) 
         on_applied,
         ..
     } = parts;
-    if bump > 0 && follow::is_copy(store)? {
+    let is_copy = follow::is_copy(store)?;
+    // A copy gets the revisions that it lacks from its source again.
+    let shared_revision = if is_copy {
+        i64::MAX
+    } else {
+        store.current_revision()
+    };
+    if bump > 0 && is_copy {
         tracing::warn!(
             "--force-bump-revision is ignored, because the revisions are those of the source cluster"
         );
@@ -35,10 +48,11 @@ pub(super) fn fork(parts: &mut ApplierParts, mut bump: u64, position: Position) 
         // As in a restore, a record without a key takes the new revision.
         let marker = RevKey::new(Revision::new(revision, 0), false);
         writer.copy_gap(&[(marker, Bytes::new())], revision)?;
+        writer.note_time(seconds);
         following.note_change(writer);
         tracing::info!(revision, "raised the revision, and marked it compacted");
     }
-    if !backup::leave_history(writer, store)? && bump == 0 {
+    if !backup::leave_history(writer, store, shared_revision)? && bump == 0 {
         return Ok(false);
     }
     let index = position.index;

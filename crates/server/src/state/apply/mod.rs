@@ -46,7 +46,7 @@ pub(crate) use alarm::shortage;
 pub(crate) use applier::Snapshot;
 pub use applier::{Answers, Applier, ApplierParts};
 pub use backup::backup;
-pub(crate) use backup::{FORCED, RESTORED_FROM};
+pub(crate) use backup::{RESTORED_FROM, ancestors};
 pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
 pub use deferred::Deferred;
 pub(crate) use deferred::{possible_reads, previous_pairs};

@@ -1,0 +1,107 @@
+//! The histories before and after `--force-new-cluster`.
+
+use anyhow::{Context, Result, ensure};
+use kvd_tests::cluster::Cluster;
+use kvd_tests::{printed, wait};
+
+use super::audits::start;
+use super::bucket::Bucket;
+use super::{SOON, URL, open, put, read, refused, restore, wait_fresh};
+
+/// Writes a key, and stops the member once the backup has it. Returns the name of the history.
+async fn write_and_stop(cluster: &mut Cluster, value: &str) -> Result<String> {
+    put(&cluster.members[0], "a", value, 0).await?;
+    let status = wait_fresh(&cluster.members[0]).await?;
+    cluster.members[0].terminate(SOON).await?;
+    Ok(status["history"].as_str().context("a history")?.to_owned())
+}
+
+async fn force(cluster: &mut Cluster) -> Result<()> {
+    cluster.members[0].add_arguments(&["--force-new-cluster", "--force-bump-revision=1000"]);
+    cluster.start_all().await
+}
+
+async fn wait_next_second() -> Result<()> {
+    let now = || std::time::UNIX_EPOCH.elapsed().map(|time| time.as_secs());
+    let before = now()?;
+    wait::until("the next second", SOON, || async {
+        ensure!(now()? > before);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_with_all_writes_replaces_its_parent_and_dates_its_bump() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    write_and_stop(&mut cluster, "old").await?;
+    wait_next_second().await?;
+    force(&mut cluster).await?;
+    write_and_stop(&mut cluster, "forced").await?;
+    wait_next_second().await?;
+    let dir = cluster.folder().join("restored");
+    restore(
+        URL,
+        &["--bump-revision=1000", "--mark-compacted"],
+        &dir,
+        &bucket.variables(),
+    )?;
+    ensure!(read(&dir, "a")? == (2003, Some("forced".to_owned())));
+    let dated = Vec::from_iter(open(&dir)?.revision_times().iter().map(|it| it.0));
+    ensure!(dated.contains(&1002) && dated.contains(&2003), "{dated:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_writes_that_a_survivor_lacked_are_reported_and_not_passed_over() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    let folder = cluster.folder().to_owned();
+    let data = cluster.members[0].data_dir();
+    let run = |line: &str| {
+        printed::succeed(
+            printed::shell(line)?
+                .envs(bucket.variables())
+                .env("DATA", &data)
+                .current_dir(&folder),
+        )
+    };
+    write_and_stop(&mut cluster, "old").await?;
+    run("cp -a \"$DATA\" behind")?;
+    cluster.start_all().await?;
+    let parent = write_and_stop(&mut cluster, "lost").await?;
+    run("rm -r \"$DATA\"; mv behind \"$DATA\"")?;
+    force(&mut cluster).await?;
+    wait_fresh(&cluster.members[0]).await?;
+    let doctor = || {
+        anyhow::Ok(String::from_utf8(
+            cluster.members[0].kvctl(&["doctor"])?.stdout,
+        )?)
+    };
+    let findings = wait::until("the finding", SOON, || async {
+        let findings = doctor()?;
+        ensure!(findings.contains("revisions 3 to 3"), "{findings}");
+        Ok(findings)
+    })
+    .await?;
+    ensure!(refused(URL, &[], &folder.join("restored"), &bucket.variables())?.contains(&parent));
+    ensure!(
+        run(&format!(
+            "! kvd --restore-dry-run --restore-from={URL} 2>&1"
+        ))?
+        .contains(&parent)
+    );
+    run(printed::command(&findings, "kvutl restore")?)?;
+    run("kvutl snapshot restore lost.db --data-dir=saved")?;
+    ensure!(read(&folder.join("saved"), "a")? == (3, Some("lost".to_owned())));
+    run(&format!(
+        "{} --force",
+        printed::command(&findings, "kvutl backup delete")?
+    ))?;
+    wait::until("the end of the finding", SOON, || async {
+        ensure!(!doctor()?.contains(&parent));
+        Ok(())
+    })
+    .await
+}
