@@ -14,7 +14,7 @@ use crate::member::{ELECTION, Settings};
 
 /// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
 /// these keep their events.
-pub const SEEDS: &[u64] = &[43, 73, 107, 154, 229, 231, 1001, 1003, 1004, 1012];
+pub const SEEDS: &[u64] = &[43, 73, 107, 154, 229, 231, 1001, 1002, 1003, 1004, 1012];
 /// Number of events in a run.
 const EVENTS: usize = 24;
 /// The quota of a run that fills its store.

@@ -28,7 +28,7 @@ use crate::membership::{Member, next_vote_raises_quorum, pending};
 pub enum Change {
     /// Adds a member. If its vote would raise the quorum, it gets that vote when it has caught up.
     Add(Member),
-    /// Gives a learner a vote as soon as it has caught up.
+    /// Gives a learner a vote. If that would raise the quorum, it gets it when it has caught up.
     Promote(u64),
     /// Removes a member.
     Remove(u64),
@@ -142,6 +142,15 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             let proposed = rebuilt(membership, |voters, nodes| {
                 voters.remove(&id);
                 nodes.remove(&id);
+            })?;
+            append(context, basis, proposed).await
+        }
+        // The node keeps its flag `learner`, which means nothing for a voter. openraft cannot change both in
+        // one entry, and between two the list would show a majority that cannot elect.
+        Change::Promote(id) if !next_vote_raises_quorum(membership) => {
+            member(id)?;
+            let proposed = rebuilt(membership, |voters, _| {
+                voters.insert(id);
             })?;
             append(context, basis, proposed).await
         }

@@ -62,6 +62,18 @@ fn a_single_member_cannot_hand_over() {
 }
 
 #[test]
+fn a_third_voter_is_promoted_in_one_entry() {
+    let cluster = Cluster::start(2, Setup::default());
+    let leader = &cluster.members[cluster.leader()];
+    leader.change(Change::Add(member(3, false))).expect("added");
+    let index = leader.change(Change::Promote(3)).expect("promoted");
+    eventually("that entry has given the vote", || {
+        let basis = leader.node().basis().ok()?;
+        (basis.index() == index && leader.status().voters == [1, 2, 3]).then_some(())
+    });
+}
+
+#[test]
 fn a_learner_follows_is_promoted_votes_and_is_removed() {
     let mut cluster = Cluster::start(1, Setup::default());
     cluster.leader();
