@@ -337,6 +337,7 @@ impl Run {
     fn start_member(&mut self, one: usize) -> Result<()> {
         let mut first = Vec::from_iter((0..self.plan.founders).map(place));
         if one >= self.plan.founders {
+            let is_new = self.cluster.machines[one].join.is_none();
             first = self.members().into_iter().map(place).collect();
             let listed = self.cluster.world.ledger.listed(place(one));
             let others = first.iter().copied().filter(|it| *it != place(one));
@@ -345,6 +346,10 @@ impl Run {
                 member_id: member.id,
                 peers: others.map(peer_url).collect(),
             });
+            if is_new && self.random.random() {
+                // The operator takes a while to start it.
+                return Lasting::begin(&mut self.cluster, one, Effect::Off, 2 * RESTART);
+            }
         }
         eprintln!("m{} starts", place(one));
         let machine = &mut self.cluster.machines[one];
