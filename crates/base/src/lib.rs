@@ -1,10 +1,12 @@
-//! Helpers that know nothing of gRPC or the store: files, escaping, amounts, URLs and Go's formats.
+//! Helpers that know nothing of gRPC or the store: files, escaping, amounts, rates, URLs and Go's formats.
 
 pub mod amounts;
 pub mod directory;
 pub mod escape;
 pub mod go;
+pub mod log_limit;
 pub mod secret;
 pub mod settings_file;
 pub mod text_file;
+pub mod token_bucket;
 pub mod urls;

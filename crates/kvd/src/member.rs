@@ -23,7 +23,7 @@ use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
 use kvd_server::state::apply::{self, STORAGE_VERSION};
 use kvd_server::state::auth::{Credentials, ROOT_USER};
-use kvd_server::state::rate_limits::Sender;
+use kvd_server::state::rate_limits::{Cost, Sender};
 use kvd_server::telemetry::audit::{About, Pending};
 
 use crate::auto;
@@ -341,7 +341,7 @@ impl V2 for ServedMember {
         let sender = v2_sender(peer, as_root);
         Box::pin(async move {
             self.member
-                .throttle(&sender, bytes, None)
+                .throttle(&sender, Cost::Request(bytes), None)
                 .await
                 .map_err(text)
         })
@@ -355,7 +355,10 @@ impl V2 for ServedMember {
     ) -> BoxFuture<'_, Result<(), String>> {
         let receiver = v2_sender(peer, as_root);
         Box::pin(async move {
-            let throttled = self.member.throttle_answer(&receiver, bytes, None).await;
+            let throttled = self
+                .member
+                .throttle(&receiver, Cost::Answer(bytes), None)
+                .await;
             throttled.map_err(text)
         })
     }

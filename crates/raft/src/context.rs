@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -20,7 +21,6 @@ use crate::read::rounds::Rounds;
 use crate::status::Status;
 use crate::transport::client::{Peer, Peers};
 use crate::transport::contact::Contact;
-use crate::transport::identity::LogLimit;
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, Applier>;
 

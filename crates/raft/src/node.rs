@@ -10,6 +10,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::peer_server::PeerServer;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::runtime::Handle;
@@ -43,7 +44,7 @@ use crate::transport::PeerHandle;
 use crate::transport::client::Peers;
 use crate::transport::codec::{AppliedState, decode_position};
 use crate::transport::contact::Contact;
-use crate::transport::identity::{Identity, LogLimit};
+use crate::transport::identity::Identity;
 use crate::transport::peer_service::PeerService;
 use crate::transport::prober;
 use crate::transport::sender_check::SenderCheck;
@@ -138,7 +139,7 @@ impl Node {
             peers,
             contact: Arc::new(Contact::new()),
             failover: Failover::default(),
-            refusals: LogLimit::default(),
+            refusals: LogLimit::one_a_minute(),
             is_silent: AtomicBool::new(false),
             stalled: stalled.subscribe(),
             log,

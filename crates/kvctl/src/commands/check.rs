@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use kvd_base::token_bucket::TokenBucket;
 use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use rand::Rng;
 use tokio::sync::{Mutex, mpsc};
@@ -171,8 +172,7 @@ async fn pace(keys: mpsc::Sender<Vec<u8>>, load: Load, prefix: &str, bar: &Progr
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    let burst_max = (load.rate as f64 * 10.0 * TICK.as_secs_f64()).max(1.0);
-    let mut handed_out = 0.0;
+    let mut bucket = TokenBucket::new(load.rate, 10 * TICK);
     loop {
         tokio::select! {
             _ = &mut interrupted => return,
@@ -183,15 +183,13 @@ async fn pace(keys: mpsc::Sender<Vec<u8>>, load: Load, prefix: &str, bar: &Progr
             return;
         }
         bar.set_position(started.elapsed().as_secs());
-        let due = started.elapsed().as_secs_f64() * load.rate as f64;
-        handed_out = f64::max(handed_out, due - burst_max);
-        while handed_out < due {
+        while bucket.delay(now.into_std()).is_zero() {
             tokio::select! {
                 _ = &mut interrupted => return,
                 () = tokio::time::sleep_until(end) => return,
                 sent = keys.send(random_key(prefix, KEY_BYTES)) => if sent.is_err() { return },
             }
-            handed_out += 1.0;
+            bucket.charge(1, now.into_std());
         }
     }
 }

@@ -3,14 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime};
 
-use parking_lot::Mutex;
+use kvd_base::log_limit::LogLimit;
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::line::{Fields, Head};
-use super::repeats::Repeats;
 use super::writer::{Guard, Queue, StartError, start};
 use crate::settings::{LogFormat, LogLevel, LogSettings};
 
@@ -44,7 +43,7 @@ pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
         level: settings.level,
         format: settings.line_format(),
         queue,
-        repeats: Mutex::default(),
+        repeats: LogLimit::ten_a_second(),
     };
     // A second call, as in tests, keeps the first subscriber.
     let _already_set = tracing_subscriber::registry().with(layer).try_init();
@@ -68,7 +67,7 @@ struct Lines {
     level: LogLevel,
     format: LogFormat,
     queue: Queue,
-    repeats: Mutex<Repeats>,
+    repeats: LogLimit,
 }
 
 impl Lines {
@@ -105,7 +104,7 @@ impl Lines {
         if level > Level::WARN || metadata.target().starts_with("kvd::") {
             return true;
         }
-        let admitted = self.repeats.lock().admit(fields.message(), Instant::now());
+        let admitted = self.repeats.admit(fields.message(), Instant::now());
         admitted.map(|lines| fields.note_left_out(lines)).is_some()
     }
 

@@ -5,11 +5,10 @@
 //! full, lines are dropped, and the next line that is written reports their number.
 //!
 //! Clients choose some texts and cause some warnings. So long texts are truncated (`line`), and warnings that
-//! repeat are limited (`repeats`), here for all places that log.
+//! repeat are limited here for all places that log.
 
 mod layer;
 mod line;
-mod repeats;
 mod rotate;
 mod writer;
 

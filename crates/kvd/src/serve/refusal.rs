@@ -1,10 +1,9 @@
 //! Answers and logs connections that cannot be served.
 
 use std::net::SocketAddr;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use kvd_base::log_limit::LogLimit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -18,41 +17,15 @@ const LINGER: Duration = Duration::from_secs(1);
 /// Maximum number of bytes that are read in that time.
 const LINGER_BYTES: usize = 64 * 1024;
 
-/// Maximum number of log lines about refused connections in a second. Others are only counted.
-const LINES_MAX: u32 = 10;
-
-/// Limits log lines about refused connections.
-struct Lines {
-    since: Instant,
-    written: u32,
-    left_out: u64,
-}
-
-static LINES: LazyLock<Mutex<Lines>> = LazyLock::new(|| {
-    Mutex::new(Lines {
-        since: Instant::now(),
-        written: 0,
-        left_out: 0,
-    })
-});
+static LINES: LogLimit = LogLimit::ten_a_second();
 
 /// Counts a line about a refused connection. Returns true if it may be logged.
 fn may_write() -> bool {
-    let mut lines = LINES.lock();
-    if lines.since.elapsed() >= Duration::from_secs(1) {
-        let left_out = std::mem::take(&mut lines.left_out);
-        lines.since = Instant::now();
-        lines.written = 0;
-        if left_out > 0 {
-            warn!(left_out, "some refused connections were not logged");
-        }
+    let admitted = LINES.admit("refused", Instant::now());
+    if let Some(left_out @ 1..) = admitted {
+        warn!(left_out, "some refused connections were not logged");
     }
-    if lines.written < LINES_MAX {
-        lines.written += 1;
-        return true;
-    }
-    lines.left_out += 1;
-    false
+    admitted.is_some()
 }
 
 fn text(address: Option<SocketAddr>) -> String {

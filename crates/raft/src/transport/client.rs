@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::log_limit::LogLimit;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -20,7 +21,7 @@ use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadat
 use super::evidence::Evidence;
 use super::forwards::Forwards;
 use super::hints::PeerAddresses;
-use super::identity::{Identity, LogLimit};
+use super::identity::Identity;
 use super::notices::NoticeWanted;
 use super::questions::Questions;
 use super::resolve::Dialer;
@@ -294,7 +295,7 @@ impl Peer {
             forward,
             events: peers.events.clone(),
             transfers: peers.transfers.clone(),
-            log_limit: LogLimit::default(),
+            log_limit: LogLimit::one_a_minute(),
             status: peers.status.clone(),
             connected_since: Mutex::new(None),
             processes: Mutex::default(),

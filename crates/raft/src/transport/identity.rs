@@ -8,10 +8,6 @@
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
 //! | `kvd-origin` | the hash of the state that the sender began with; 0 if empty; absent if unknown |
 
-use std::collections::HashMap;
-use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 const CLUSTER: &str = "kvd-cluster-id";
@@ -20,9 +16,6 @@ pub const SENDER_HEADER: &str = "kvd-from";
 const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
 const LEVEL: &str = "kvd-level";
-
-/// Interval between two log lines with the same complaint about the same peer.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// This member's own IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,39 +113,6 @@ pub(crate) fn check_level(metadata: &MetadataMap, from: u64, ours: u32) -> Resul
     }
 }
 
-/// Allows one log line a minute for each subject.
-#[derive(Default)]
-pub(crate) struct LogLimit {
-    last: Mutex<HashMap<String, Instant>>,
-}
-
-/// Maximum number of remembered subjects. Further subjects are logged every time.
-const SUBJECTS_MAX: usize = 1_000;
-
-impl LogLimit {
-    /// Returns true if a line about `subject` may be logged now.
-    pub(crate) fn allows(&self, subject: &str) -> bool {
-        let now = Instant::now();
-        let mut last = self.last.lock();
-        if let Some(at) = last.get_mut(subject) {
-            let due = now.duration_since(*at) >= LOG_INTERVAL;
-            if due {
-                *at = now;
-            }
-            return due;
-        }
-        if last.len() < SUBJECTS_MAX {
-            last.insert(subject.to_owned(), now);
-        }
-        true
-    }
-
-    /// Forgets a subject. Returns true if a line about it had been logged.
-    pub(crate) fn clear(&self, subject: &str) -> bool {
-        self.last.lock().remove(subject).is_some()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,16 +169,5 @@ mod tests {
         assert!(check_level(&released, 1, 1).is_err());
         assert_eq!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL), Ok(()));
         assert!(check_level(&current, 1, kvd_api::PROTOCOL_LEVEL + 1).is_err());
-    }
-
-    #[test]
-    fn a_subject_is_logged_once_until_it_is_cleared() {
-        let limit = LogLimit::default();
-        assert!(limit.allows("a"));
-        assert!(!limit.allows("a"));
-        assert!(limit.allows("b"));
-        assert!(limit.clear("a"));
-        assert!(!limit.clear("a"));
-        assert!(limit.allows("a"));
     }
 }

@@ -1,17 +1,13 @@
 //! Counts and logs the causes of `too many requests`. Clients match that text, so it cannot name them.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvd_api::error::WireError;
-use parking_lot::Mutex;
+use kvd_base::log_limit::LogLimit;
 
 use crate::telemetry::metrics::REFUSALS;
 
-/// Time between two log lines for one cause.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
-
-static LOGGED_AT: Mutex<BTreeMap<&str, Instant>> = Mutex::new(BTreeMap::new());
+static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 
 /// The cause of a refusal.
 #[derive(Clone, Copy, Debug)]
@@ -50,12 +46,7 @@ impl Overload {
         };
         let count = REFUSALS.with_label_values(&[cause]);
         count.inc();
-        let mut logged_at = LOGGED_AT.lock();
-        if logged_at
-            .get(cause)
-            .is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
-        {
-            logged_at.insert(cause, Instant::now());
+        if LINES.allows(cause) {
             tracing::warn!(cause, total = count.get(), remedy, "too many requests");
         }
         error

@@ -10,9 +10,9 @@ use super::context::MemberContext;
 use crate::admission::refusal::Overload;
 use crate::error::Result;
 use crate::limits::RATE_WAIT_MAX;
-use crate::state::rate_limits::Sender;
+use crate::state::rate_limits::{Cost, Sender};
 
-/// Time between two tries of a request that is never refused.
+/// Time between two tries of work that is never refused, because its limit may change.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Charges the answers of one call to the rates of its client.
@@ -47,10 +47,10 @@ impl Bill {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
-        (self
-            .member
-            .throttle_answer(&self.sender, bytes, self.deadline))
-        .await?;
+        let cost = Cost::Answer(bytes);
+        self.member
+            .throttle(&self.sender, cost, self.deadline)
+            .await?;
         self.prepaid.store(bytes, Ordering::Relaxed);
         Ok(())
     }
@@ -60,14 +60,11 @@ impl Bill {
     /// Errors: `too many requests` if the client is shut out.
     pub(crate) async fn wait_until_paid(&self) -> Result<()> {
         let Bill { member, sender, .. } = self;
-        loop {
+        while !member.pay(sender, Cost::Answer(0), RETRY).await {
             member.check_not_shut_out(|| sender.clone())?;
-            // Looks again after a while, because the limit may change.
-            match (member.rate_limits).reserve_answer(sender, 0, Instant::now(), RETRY) {
-                Some(delay) => return member.delay_or_refuse(Some(delay)).await,
-                None => sleep(RETRY).await,
-            }
+            sleep(RETRY).await;
         }
+        member.check_not_shut_out(|| sender.clone())
     }
 
     /// Charges an answer, less what was prepaid.
@@ -77,65 +74,36 @@ impl Bill {
     }
 }
 
-fn delay_max(deadline: Option<Instant>, now: Instant) -> Duration {
-    let left = deadline.map_or(Duration::MAX, |at| at.saturating_duration_since(now));
-    left.min(RATE_WAIT_MAX)
-}
-
 impl MemberContext {
-    /// Waits until a request of `bytes` fits into the rates of its sender.
+    /// Waits until `cost` fits into the rates of `sender`, and charges it.
     ///
     /// Errors: `too many requests` at once, if the wait would pass `deadline` or [`RATE_WAIT_MAX`].
     pub async fn throttle(
         &self,
         sender: &Sender,
-        bytes: u64,
+        cost: Cost,
         deadline: Option<Instant>,
     ) -> Result<()> {
-        let now = Instant::now();
-        let delay = (self.rate_limits).reserve(sender, bytes, now, delay_max(deadline, now));
-        self.delay_or_refuse(delay).await
+        let left = deadline.map_or(Duration::MAX, |at| at - Instant::now());
+        if self.pay(sender, cost, left.min(RATE_WAIT_MAX)).await {
+            return Ok(());
+        }
+        self.refuse_for_rate()
     }
 
-    /// Waits until an answer of `bytes` fits into the rate of its receiver, and charges it.
-    ///
-    /// Errors: those of [`MemberContext::throttle`].
-    pub async fn throttle_answer(
-        &self,
-        receiver: &Sender,
-        bytes: u64,
-        deadline: Option<Instant>,
-    ) -> Result<()> {
-        let now = Instant::now();
-        let delay =
-            (self.rate_limits).reserve_answer(receiver, bytes, now, delay_max(deadline, now));
-        self.delay_or_refuse(delay).await
-    }
-
-    async fn delay_or_refuse(&self, delay: Option<Duration>) -> Result<()> {
-        let Some(delay) = delay else {
-            return self.refuse_for_rate();
-        };
-        self.delay(delay).await;
-        Ok(())
-    }
-
-    /// Waits until a request fits into the rates of its sender, however long that takes.
-    pub(crate) async fn throttle_patiently(&self, sender: &Sender, bytes: u64) {
+    /// Does the same, however long it takes.
+    pub(crate) async fn throttle_patiently(&self, sender: &Sender, cost: Cost) {
         // With the same limit as other requests, a flood of them would leave no place for this one.
-        let limits = &self.rate_limits;
-        let delay_max = 2 * RATE_WAIT_MAX;
-        loop {
-            match limits.reserve(sender, bytes, Instant::now(), delay_max) {
-                Some(delay) => return self.delay(delay).await,
-                None => sleep(RETRY).await,
-            }
+        while !self.pay(sender, cost, 2 * RATE_WAIT_MAX).await {
+            sleep(RETRY).await;
         }
     }
 
     /// Charges the bytes of an answer to its receiver.
     pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
-        self.rate_limits.charge(receiver, bytes, Instant::now());
+        let now = Instant::now().into_std();
+        self.rate_limits
+            .reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
     }
 
     /// Refuses a sender that is shut out. It is for requests that are free otherwise.
@@ -149,11 +117,15 @@ impl MemberContext {
         }
     }
 
-    async fn delay(&self, delay: Duration) {
-        if !delay.is_zero() {
+    /// Charges `cost` and waits for it. Returns false at once if that would take more than `delay_max`.
+    async fn pay(&self, sender: &Sender, cost: Cost, delay_max: Duration) -> bool {
+        let now = Instant::now().into_std();
+        let delay = self.rate_limits.reserve(sender, cost, now, delay_max);
+        if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
             self.metrics.rate_limit_delays.inc();
             sleep(delay).await;
         }
+        delay.is_some()
     }
 
     fn refuse_for_rate(&self) -> Result<()> {

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::replica::rate_limiter::Bill;
 use crate::services::call::Call;
 use crate::state::auth::{Caller, Rule};
-use crate::state::rate_limits::Sender;
+use crate::state::rate_limits::{Cost, Sender};
 
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 
@@ -39,9 +39,9 @@ impl Head {
             address: None,
         })?;
         let sender = call.sender();
-        let bytes = message.len() as u64;
+        let cost = Cost::Request(message.len() as u64);
         let deadline = self.deadline();
-        call.member.throttle(&sender, bytes, deadline).await?;
+        call.member.throttle(&sender, cost, deadline).await?;
         count.bill = Some(Bill::new(&call.member, sender, deadline));
         Ok(())
     }

@@ -19,7 +19,7 @@ use crate::error::{Error, Result};
 use crate::limits::LIMIT_NAME_BYTES_MAX;
 use crate::replica::rate_limiter::Bill;
 use crate::state::apply::Applied;
-use crate::state::rate_limits;
+use crate::state::rate_limits::{self, Cost};
 
 /// Answers SetRateLimit with the limit as it is stored.
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
@@ -133,8 +133,8 @@ pub(crate) fn throttle_watchers(
         let waiting = async move {
             // The session refuses a watcher with wrong credentials. Only its address has a limit here.
             drop(call.identify().await);
-            let bytes = request.encoded_len() as u64;
-            call.member.throttle_patiently(&call.sender(), bytes).await;
+            let cost = Cost::Request(request.encoded_len() as u64);
+            call.member.throttle_patiently(&call.sender(), cost).await;
             Ok(request)
         };
         Either::Right(waiting.boxed())

@@ -2,10 +2,6 @@
 //!
 //! The limits are replicated. The usage is not, so each member grants the whole rate.
 //!
-//! A rate is a token bucket, kept as the time until which its work is paid for. Each request moves that time
-//! on by its cost. A request waits until the earlier ones are paid for, less [`RATE_BURST`]. So a large
-//! request or answer passes, and the requests after it wait.
-//!
 //! | Table | Key | Value |
 //! |---|---|---|
 //! | [`Table::RateLimits`] | `user/NAME` or `address/IP` | encoded `RateLimit` |
@@ -14,14 +10,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvd_api::pb::kvdpb::RateLimit;
+use kvd_base::token_bucket::TokenBucket;
 use kvd_mvcc::{Store, Table};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::limits::RATE_BURST;
@@ -49,42 +45,41 @@ impl Sender {
     }
 }
 
-/// One rate of a client.
+/// The work that is charged.
 #[derive(Clone, Copy, Debug)]
-struct Bucket {
-    /// Units a second. `None` for no limit.
-    rate: Option<u64>,
-    paid_until: Option<Instant>,
+pub enum Cost {
+    /// A request of so many bytes.
+    Request(u64),
+    /// So many bytes of an answer. Only the rate of bytes delays them.
+    Answer(u64),
 }
 
-impl Bucket {
-    /// Returns the delay of the next request, which is endless at rate 0.
-    fn delay(&self, now: Instant) -> Duration {
-        match (self.rate, self.paid_until) {
-            (Some(0), _) => Duration::MAX,
-            (_, Some(paid_until)) => paid_until.saturating_duration_since(now + RATE_BURST),
-            (_, None) => Duration::ZERO,
-        }
-    }
-
-    fn charge(&mut self, units: u64, now: Instant) {
-        if let Some(rate @ 1..) = self.rate {
-            let cost = Duration::from_nanos(units.saturating_mul(1_000_000_000) / rate);
-            self.paid_until = Some(self.paid_until.map_or(now, |it| it.max(now)) + cost);
-        }
-    }
-}
-
+/// The rates of a name. `None` means no limit.
 #[derive(Clone, Copy, Debug)]
 struct Buckets {
-    requests: Bucket,
-    bytes: Bucket,
+    requests: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
 }
 
 impl Buckets {
-    fn delay(&self, now: Instant) -> Duration {
-        self.requests.delay(now).max(self.bytes.delay(now))
+    /// Returns the buckets that `cost` takes from, each with the units.
+    fn paying(&mut self, cost: Cost) -> impl Iterator<Item = (&mut TokenBucket, u64)> {
+        let (requests, bytes) = match cost {
+            Cost::Request(bytes) => (Some(1), bytes),
+            Cost::Answer(bytes) => (None, bytes),
+        };
+        let of_requests = self.requests.as_mut().zip(requests);
+        of_requests
+            .into_iter()
+            .chain(self.bytes.as_mut().zip(Some(bytes)))
     }
+}
+
+/// Returns the bucket for `rate`, which is the `previous` one if that has the same rate.
+fn bucket(previous: Option<TokenBucket>, rate: Option<u64>) -> Option<TokenBucket> {
+    let rate = rate?;
+    let same = previous.filter(|it| it.rate() == rate);
+    Some(same.unwrap_or(TokenBucket::new(rate, RATE_BURST)))
 }
 
 /// All rate limits.
@@ -128,20 +123,14 @@ impl RateLimits {
     pub(crate) fn replace(&self, limits: &[RateLimit]) {
         let mut buckets = self.buckets.lock();
         let previous = std::mem::take(&mut *buckets);
-        let bucket = |previous: Option<Bucket>, rate| {
-            let paid_until = previous
-                .filter(|it| it.rate == rate)
-                .and_then(|it| it.paid_until);
-            Bucket { rate, paid_until }
-        };
         for limit in limits {
             let name = match limit.address.parse() {
                 Ok(address) => Name::Address(address),
                 Err(_) => Name::User(limit.user.as_str().into()),
             };
             let previous = previous.get(&name);
-            let requests = bucket(previous.map(|it| it.requests), limit.requests);
-            let bytes = bucket(previous.map(|it| it.bytes), limit.bytes);
+            let requests = bucket(previous.and_then(|it| it.requests), limit.requests);
+            let bytes = bucket(previous.and_then(|it| it.bytes), limit.bytes);
             buckets.insert(name, Buckets { requests, bytes });
         }
         self.is_any.store(!buckets.is_empty(), Ordering::Relaxed);
@@ -155,46 +144,25 @@ impl RateLimits {
     /// Returns true if one of the sender's rates is 0.
     pub(crate) fn shuts_out(&self, sender: &Sender) -> bool {
         let buckets = self.buckets.lock();
-        let mut own = sender.names().filter_map(|name| buckets.get(&name));
-        own.any(|it| it.requests.rate == Some(0) || it.bytes.rate == Some(0))
+        let own = sender.names().filter_map(|name| buckets.get(&name));
+        own.flat_map(|it| [it.requests, it.bytes])
+            .flatten()
+            .any(|it| it.rate() == 0)
     }
 
-    /// Charges a request of `bytes`, and returns its delay. Returns `None` and charges nothing if the delay
-    /// would be above `delay_max`.
+    /// Charges `cost`, and returns its delay. Returns `None` and charges nothing if the delay would be above
+    /// `delay_max`.
     pub(crate) fn reserve(
         &self,
         sender: &Sender,
-        bytes: u64,
-        now: Instant,
-        delay_max: Duration,
-    ) -> Option<Duration> {
-        self.reserve_units(sender, 1, bytes, now, delay_max)
-    }
-
-    /// Does the same for the bytes of an answer. Only the rate of bytes delays it.
-    pub(crate) fn reserve_answer(
-        &self,
-        sender: &Sender,
-        bytes: u64,
-        now: Instant,
-        delay_max: Duration,
-    ) -> Option<Duration> {
-        self.reserve_units(sender, 0, bytes, now, delay_max)
-    }
-
-    fn reserve_units(
-        &self,
-        sender: &Sender,
-        requests: u64,
-        bytes: u64,
+        cost: Cost,
         now: Instant,
         delay_max: Duration,
     ) -> Option<Duration> {
         let mut buckets = self.buckets.lock();
-        let own = sender.names().filter_map(|name| buckets.get(&name));
-        let delays = own.map(|own| match requests {
-            0 => own.bytes.delay(now),
-            _ => own.delay(now),
+        let delays = sender.names().filter_map(|name| {
+            let paying = buckets.get_mut(&name)?.paying(cost);
+            paying.map(|(bucket, _)| bucket.delay(now)).max()
         });
         let delay = delays.max().unwrap_or_default();
         if delay > delay_max {
@@ -202,21 +170,11 @@ impl RateLimits {
         }
         for name in sender.names() {
             if let Some(own) = buckets.get_mut(&name) {
-                own.requests.charge(requests, now);
-                own.bytes.charge(bytes, now);
+                own.paying(cost)
+                    .for_each(|(bucket, units)| bucket.charge(units, now));
             }
         }
         Some(delay)
-    }
-
-    /// Charges the bytes of an answer.
-    pub(crate) fn charge(&self, sender: &Sender, bytes: u64, now: Instant) {
-        let mut buckets = self.buckets.lock();
-        for name in sender.names() {
-            if let Some(own) = buckets.get_mut(&name) {
-                own.bytes.charge(bytes, now);
-            }
-        }
     }
 }
 
@@ -246,20 +204,23 @@ mod tests {
         };
         let now = Instant::now();
         let delays: Vec<_> = (0..30)
-            .map_while(|_| limits.reserve(&sender, 1, now, SECOND))
+            .map_while(|_| limits.reserve(&sender, Cost::Request(1), now, SECOND))
             .collect();
         assert_eq!(delays.len(), 21);
         assert_eq!((delays[10], delays[15]), (Duration::ZERO, SECOND / 2));
 
         let later = now + 60 * SECOND;
-        limits.charge(&sender, 4000, later);
-        assert_eq!(limits.reserve(&sender, 0, later, SECOND), None);
+        limits.reserve(&sender, Cost::Answer(4000), later, SECOND);
         assert_eq!(
-            limits.reserve(&sender, 0, later, 5 * SECOND),
+            limits.reserve(&sender, Cost::Request(0), later, SECOND),
+            None
+        );
+        assert_eq!(
+            limits.reserve(&sender, Cost::Request(0), later, 5 * SECOND),
             Some(3 * SECOND)
         );
         assert_eq!(
-            limits.reserve(&Sender::default(), 1 << 30, later, SECOND),
+            limits.reserve(&Sender::default(), Cost::Request(1 << 30), later, SECOND),
             Some(Duration::ZERO)
         );
 
@@ -269,6 +230,9 @@ mod tests {
             ..user
         }]);
         assert!(limits.shuts_out(&sender));
-        assert_eq!(limits.reserve(&sender, 0, later, 3600 * SECOND), None);
+        assert_eq!(
+            limits.reserve(&sender, Cost::Request(0), later, 3600 * SECOND),
+            None
+        );
     }
 }

@@ -9,16 +9,15 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_backup::{Error, ListedObject, Objects, Result};
+use kvd_base::token_bucket::TokenBucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Objects whose requests end when the member stops, and whose uploads keep to a rate.
 pub(super) struct ThrottledStore {
     objects: Arc<dyn Objects>,
-    /// Maximum number of bytes a second. 0 means no limit.
-    rate: u64,
-    /// The time at which all uploads so far have had their share.
-    free: Mutex<Instant>,
+    /// The rate of bytes. `None` means no limit.
+    bucket: Option<Mutex<TokenBucket>>,
     stop: CancellationToken,
 }
 
@@ -30,20 +29,20 @@ impl ThrottledStore {
     ) -> ThrottledStore {
         ThrottledStore {
             objects,
-            rate,
-            free: Mutex::new(Instant::now()),
+            bucket: (rate > 0).then(|| Mutex::new(TokenBucket::new(rate, Duration::ZERO))),
             stop,
         }
     }
 
     /// Returns the time to wait before an upload of so many bytes.
     fn pause(&self, bytes: usize) -> Duration {
-        if self.rate == 0 {
+        let Some(bucket) = &self.bucket else {
             return Duration::ZERO;
-        }
-        let (mut free, now) = (self.free.lock(), Instant::now());
-        *free = (*free).max(now) + Duration::from_secs_f64(bytes as f64 / self.rate as f64);
-        *free - now
+        };
+        let mut bucket = bucket.lock();
+        let now = Instant::now();
+        bucket.charge(bytes as u64, now);
+        bucket.delay(now)
     }
 
     fn until_stopped<'a, T: Send + 'a>(

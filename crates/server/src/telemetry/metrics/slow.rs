@@ -7,35 +7,20 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
-/// Most lines a second.
-const LINES_MAX: u32 = 10;
-const SECOND: Duration = Duration::from_secs(1);
+use kvd_base::log_limit::LogLimit;
 
 /// A limit for durations, and the lines of the current second.
 #[derive(Debug)]
 pub struct Slow {
     limit_nanos: AtomicU64,
-    window: Mutex<LogPeriod>,
-}
-
-#[derive(Debug)]
-struct LogPeriod {
-    begun: Instant,
-    lines: u32,
-    left_out: u64,
+    lines: LogLimit,
 }
 
 impl Slow {
     pub(super) fn new(limit: Duration) -> Slow {
         Slow {
             limit_nanos: AtomicU64::new(nanos(limit)),
-            window: Mutex::new(LogPeriod {
-                begun: Instant::now(),
-                lines: 0,
-                left_out: 0,
-            }),
+            lines: LogLimit::ten_a_second(),
         }
     }
 
@@ -53,29 +38,13 @@ impl Slow {
         took > self.limit()
     }
 
-    /// Returns the number of lines left out since the last one, or `None` if this line must be left
-    /// out.
-    fn may_say(&self, now: Instant) -> Option<u64> {
-        let mut window = self.window.lock();
-        if now.saturating_duration_since(window.begun) >= SECOND {
-            window.begun = now;
-            window.lines = 0;
-        }
-        if window.lines >= LINES_MAX {
-            window.left_out += 1;
-            return None;
-        }
-        window.lines += 1;
-        Some(std::mem::take(&mut window.left_out))
-    }
-
     /// Warns if a unary request was slow. The line does not hold the request itself. Source: etcd
     /// `v3rpc/interceptor.go`, `logUnaryRequestStats`.
     pub(super) fn request(&self, path: &str, remote: Option<SocketAddr>, took: Duration) {
         if !self.is(took) {
             return;
         }
-        if let Some(left_out) = self.may_say(Instant::now()) {
+        if let Some(left_out) = self.lines.admit("slow", Instant::now()) {
             let remote = remote.map_or_else(String::new, |remote| remote.to_string());
             tracing::warn!(
                 "time spent" = ?took,
@@ -90,7 +59,7 @@ impl Slow {
     /// Warns of a command that was slow to apply. Source: etcd `txn/util.go`,
     /// `warnOfExpensiveGenericRequest`.
     pub(super) fn apply(&self, name: &str, log_index: u64, took: Duration) {
-        if let Some(left_out) = self.may_say(Instant::now()) {
+        if let Some(left_out) = self.lines.admit("slow", Instant::now()) {
             tracing::warn!(
                 ?took,
                 "expected-duration" = ?self.limit(),
@@ -112,17 +81,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_requests_log_few_lines_a_second_and_count_the_rest() {
+    fn only_a_duration_above_the_limit_is_slow() {
         let slow = Slow::new(Duration::from_millis(5));
         assert!(!slow.is(Duration::from_millis(5)));
         assert!(slow.is(Duration::from_millis(6)));
-        let now = Instant::now();
-        for _ in 0..LINES_MAX {
-            assert_eq!(slow.may_say(now), Some(0));
-        }
-        assert_eq!(slow.may_say(now), None);
-        assert_eq!(slow.may_say(now), None);
-        assert_eq!(slow.may_say(now + SECOND), Some(2));
         slow.set_limit(Duration::from_secs(1));
         assert!(!slow.is(Duration::from_millis(6)));
     }
