@@ -44,7 +44,7 @@ pub trait Handler {
     }
 
     /// Returns true if the process has too much memory, or will with the bytes that are `expected`.
-    fn is_exhausted(&self, _expected: u64) -> bool {
+    fn lacks_memory(&self, _expected: u64) -> bool {
         false
     }
 

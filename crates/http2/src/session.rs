@@ -24,7 +24,7 @@ use crate::stream::{Reply, Request, Step, Stream};
 use crate::streams::Streams;
 use crate::wake::Woken;
 use crate::wire::Wire;
-use shedding::{Footprint, STREAM_BYTES};
+use shedding::Footprint;
 use throttle::TimeSlice;
 
 /// Number of turns before the thread's other connections get theirs.
@@ -181,7 +181,6 @@ impl<H: Handler> Session<H> {
                 break;
             }
         }
-        self.shed();
         Ok(())
     }
 
@@ -270,7 +269,6 @@ impl<H: Handler> Session<H> {
         let data = frame.unpadded()?;
         let length = frame.payload.len();
         self.room -= length as i64;
-        self.footprint.intake += length;
         if self.room < 0 {
             let what = "more data than the connection's window allows";
             return Err(Error::of(Reason::FlowControl, what));
@@ -310,8 +308,8 @@ impl<H: Handler> Session<H> {
             }
             Request::Arriving(inlet) => {
                 inlet.push(data);
-                let unread = inlet.unread();
-                if self.must_drop_request(unread) {
+                let is_past_narrow_window = inlet.unread() > self.options.quick_bytes_max + 1;
+                if is_past_narrow_window && self.is_too_much(self.unread()) {
                     self.shed_stream(place);
                 }
             }
@@ -506,7 +504,6 @@ impl<H: Handler> Session<H> {
             counted: 0,
             reply,
         };
-        self.footprint.intake += STREAM_BYTES;
         self.streams.open(place, stream);
         self.streams.queue(place);
     }

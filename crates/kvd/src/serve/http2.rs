@@ -61,7 +61,7 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         Box::pin(lender.recalled(Resource::Memory(bytes as u64)).map(drop))
     }
 
-    fn is_exhausted(&self, expected: u64) -> bool {
+    fn lacks_memory(&self, expected: u64) -> bool {
         self.budget
             .as_ref()
             .is_some_and(|budget| budget.is_exhausted(expected))

@@ -20,7 +20,6 @@
 //! At a stop, new connections are refused. Open ones finish their requests (`GOAWAY`,
 //! `connection: close`) and are closed at a deadline.
 
-mod addresses;
 pub mod announcement;
 mod body;
 mod client_socket;

@@ -15,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, warn};
 
-use super::addresses::Addresses;
 use super::client_socket::ClientSocket;
 use super::connection::{ListenerContext, Options, run};
 use super::limits::Connections;
@@ -101,7 +100,6 @@ pub fn start<G: Serve, H: Serve>(
     let connections = TaskTracker::new();
     let options = Arc::new(options);
     let pending = Pending::new(options.pending_max);
-    let clients = Arc::new(Addresses::default());
     let runtimes = workers.runtimes();
     let _entered = runtimes.acceptor().enter();
     let mut acceptors = Vec::new();
@@ -122,7 +120,6 @@ pub fn start<G: Serve, H: Serve>(
             dispatcher: Dispatcher {
                 services: services.clone(),
                 context: Arc::new(context),
-                clients: Arc::clone(&clients),
                 stop: stop.clone(),
                 connections: connections.clone(),
                 runtimes: Arc::clone(&runtimes),
@@ -182,7 +179,6 @@ impl Socket {
 struct Dispatcher<G, H> {
     services: Services<G, H>,
     context: Arc<ListenerContext>,
-    clients: Arc<Addresses>,
     stop: Stop,
     connections: TaskTracker,
     runtimes: Arc<Runtimes>,
@@ -238,15 +234,7 @@ impl<G: Serve, H: Serve> Acceptor<G, H> {
 impl<G: Serve, H: Serve> Dispatcher<G, H> {
     /// Serves a connection on one of the threads.
     fn dispatch(&self, accepted: Accepted, permit: OwnedSemaphorePermit) {
-        let address = match &accepted {
-            Accepted::Tcp(_, address) => Some(address.ip()),
-            Accepted::Unix(_) => None,
-        };
         let stop = self.stop.child();
-        let budget = self.context.options.budget.as_ref();
-        let admitted = self.clients.admit(address, stop.clone(), || {
-            budget.is_some_and(|it| it.is_exhausted(0))
-        });
         let services = self.services.clone();
         let context = Arc::clone(&self.context);
         let serve = async move {
@@ -271,7 +259,7 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
                     Err(error) => log_loss(error),
                 },
             }
-            drop((permit, admitted));
+            drop(permit);
         };
         self.runtimes.serve(self.connections.track_future(serve));
     }

@@ -15,8 +15,8 @@
 //! | a turn for each piece of a long read | [`Turns`] | `replica/off_thread.rs` |
 //! | taking back from a slow client | [`loans`] | every stream that waits for its client |
 //!
-//! Rate limits and quotas are replicated, so they live in `state`. Streams and connections take memory that
-//! no share covers, so their number is limited while the budget is [exhausted](budget::Budget::is_exhausted).
+//! Rate limits and quotas are replicated, so they live in `state`. A connection gives back the bytes that it
+//! holds itself in `http2/session/shedding.rs`.
 //!
 //! A client is a user, else a certificate, else an address. Clients take turns, and so do the connections of
 //! one client. More connections therefore gain nothing over other clients.

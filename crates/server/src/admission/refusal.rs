@@ -14,7 +14,7 @@ static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 pub enum Overload {
     /// The request got no memory in time.
     Memory,
-    /// The connection keeps too much while the memory is exhausted.
+    /// The connection holds too much while memory is short.
     Streams,
     /// The write got no turn in time.
     Writes,
