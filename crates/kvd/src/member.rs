@@ -180,7 +180,7 @@ impl Member for ServedMember {
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
         Box::pin(async move {
             let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision));
-            let hashed = self.member.scans.hashes.run(&self.member.store, hash).await;
+            let hashed = self.member.scan(hash).await;
             let hash = match hashed.map_err(text)? {
                 Ok(hash) => hash,
                 Err(kvd_mvcc::Error::Compacted { .. }) => return Err(COMPACTED.to_owned()),

@@ -63,7 +63,7 @@ pub const MEMORY_PERCENT: u64 = 80;
 /// Memory of a busy member besides its index, in bytes.
 pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 /// Most hashes of the store that are computed at once.
-pub const HASHES_AT_ONCE: usize = 2;
+pub const HASHES_AT_ONCE: u64 = 2;
 /// Most times that a request is repeated because users or roles have changed under it.
 pub const AUTH_RETRIES_MAX: u8 = 64;
 /// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.

@@ -158,7 +158,6 @@ async fn assemble(
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
             busiest: Arc::default(),
-            scans: Default::default(),
             lease_link: LeaseLink::new(),
             standings: Standings::default(),
             reporters: Reporters::default(),

@@ -103,8 +103,6 @@ fn accounts(id: ClientId, kind: Use, is_overdraft: bool) -> impl Iterator<Item =
     (held.into_iter()).chain(overdrawn.into_iter().filter(move |_| is_overdraft))
 }
 
-type Line = Arc<tokio::sync::Mutex<()>>;
-
 #[derive(Default)]
 struct MemoryUse {
     /// Bytes of all shares.
@@ -113,8 +111,8 @@ struct MemoryUse {
     idle: u64,
     /// The accounts that are not empty.
     accounts: HashMap<Account, u64>,
-    /// The lines that have waiters, with their number. Only the first of a line looks for memory.
-    lines: HashMap<(ClientId, Use), (Line, usize)>,
+    /// The lines of waiters. Only the first of a line looks for memory.
+    lines: HashMap<(ClientId, Use), Arc<tokio::sync::Mutex<()>>>,
     /// The size of the share that each line found no memory for, since memory was last taken back.
     lacking: HashMap<(ClientId, Use), u64>,
     /// Number of the shares of lists.
@@ -150,12 +148,8 @@ impl Budget {
 
     /// Waits for a share of so many bytes, however long it takes.
     pub async fn wait(self: &Arc<Self>, id: ClientId, kind: Use, bytes: u64) -> Share {
-        let has_line = self.state.lock().lines.contains_key(&(id, kind));
-        if !has_line && let Some(share) = self.take(id, kind, bytes) {
-            return share;
-        }
-        let waiter = Waiter::new(self, (id, kind));
-        let _first = waiter.line.lock().await;
+        let line = Arc::clone(self.state.lock().lines.entry((id, kind)).or_default());
+        let _first = line.lock().await;
         loop {
             let freed = pin!(self.freed.notified());
             if let Some(share) = self.take(id, kind, bytes) {
@@ -248,45 +242,15 @@ impl Budget {
         (self.resident)() + expected.min(self.limit / 3) > self.limit.saturating_add(tolerance)
     }
 
-    /// Takes as much memory back from slow clients as is lacking.
+    /// Takes as much memory back from slow clients as is lacking, and forgets the empty lines.
     pub(crate) fn take_back(&self) {
-        let wanted: u64 = self
-            .state
-            .lock()
-            .lacking
-            .drain()
-            .map(|(_, bytes)| bytes)
-            .sum();
+        let mut state = self.state.lock();
+        state.lines.retain(|_, line| Arc::strong_count(line) > 1);
+        let wanted: u64 = state.lacking.drain().map(|(_, bytes)| bytes).sum();
+        drop(state);
         let lacking = wanted + (self.resident)().saturating_sub(self.limit);
         if lacking > 0 {
             self.loans.take_back_memory(lacking);
-        }
-    }
-}
-
-/// A member of a line, until it is dropped.
-struct Waiter<'a> {
-    budget: &'a Budget,
-    key: (ClientId, Use),
-    line: Line,
-}
-
-impl Waiter<'_> {
-    fn new(budget: &Budget, key: (ClientId, Use)) -> Waiter<'_> {
-        let mut state = budget.state.lock();
-        let (line, waiters) = state.lines.entry(key).or_default();
-        *waiters += 1;
-        let line = Arc::clone(line);
-        Waiter { budget, key, line }
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        let lines = &mut self.budget.state.lock().lines;
-        match lines.get_mut(&self.key) {
-            Some((_, waiters)) if *waiters > 1 => *waiters -= 1,
-            _ => drop(lines.remove(&self.key)),
         }
     }
 }
@@ -352,6 +316,7 @@ mod tests {
             drop(first);
         });
         drop((waiting.expect("the first share is free"), second));
+        budget.take_back();
         let state = budget.state.lock();
         assert!(state.shared == 0 && state.accounts.is_empty() && state.lines.is_empty());
     }

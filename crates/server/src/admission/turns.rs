@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::ClientId;
 use super::queue::FairQueue;
 
-/// Part of the capacity up to which a turn is light.
+/// Part of the capacity up to which a turn is light. A weight of 1 is always light.
 const LIGHT_PART: u64 = 128;
 
 /// Admits work up to a total weight.
@@ -31,7 +31,7 @@ impl Admitted {
     /// Returns true if a light turn may pass the waiters, because none of them is of its connection.
     fn may_pass(&self, client: ClientId, weight: u64) -> bool {
         !self.queue.is_empty()
-            && weight <= self.capacity / LIGHT_PART
+            && weight <= self.capacity.div_ceil(LIGHT_PART)
             && self.used < 2 * self.capacity
             && self.queue.length(client) == 0
     }
@@ -57,10 +57,10 @@ impl Turns {
         })))
     }
 
-    /// Makes one place of weight 1 for each CPU.
-    pub fn for_each_cpu() -> Arc<Turns> {
+    /// Makes one place of this weight for each CPU.
+    pub fn for_each_cpu(weight: u64) -> Arc<Turns> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        Turns::new(cpus as u64)
+        Turns::new(cpus as u64 * weight)
     }
 
     /// Returns a turn if it need not wait.
@@ -148,12 +148,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_newcomer_passes_a_backlog_and_a_waiter_that_left_takes_nothing() {
-        let turns = Turns::new(1);
+        let turns = Turns::new(2);
         let noisy = ClientId::of(1, 1);
         let quiet = ClientId::of(2, 1);
-        let first = turns.try_take(noisy, 1).expect("there is room");
-        let mut backlog: Vec<_> = (0..9).map(|_| turns.take(noisy, 1, 1).boxed()).collect();
-        let mut newcomer = turns.take(quiet, 1, 1).boxed();
+        let first = turns.try_take(noisy, 2).expect("there is room");
+        let mut backlog: Vec<_> = (0..9).map(|_| turns.take(noisy, 2, 1).boxed()).collect();
+        let mut newcomer = turns.take(quiet, 2, 1).boxed();
         for waiter in backlog.iter_mut().chain([&mut newcomer]) {
             assert!(poll!(waiter).is_pending());
         }

@@ -15,10 +15,10 @@ use kvd_raft::{Node, Role, Status, ticks};
 use prost::Message;
 use tokio::sync::watch;
 
-use crate::admission::Turn;
 use crate::admission::budget::Budget;
 use crate::admission::refusal::Overload;
 use crate::admission::window::WriteWindow;
+use crate::admission::{Turn, Turns};
 use crate::config::Config;
 use crate::datadir::space::Space;
 use crate::error::{Error, Result};
@@ -28,7 +28,6 @@ use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::protocol::LevelRequests;
-use crate::replica::scans::Scans;
 use crate::replica::standings::Standings;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
@@ -66,8 +65,6 @@ pub struct MemberContext {
     pub audit: Audit,
     /// The memory for long requests and answers.
     pub budget: Arc<Budget>,
-    /// The queues for work that reads the whole store.
-    pub scans: Scans,
     /// The counts by prefix, user and address.
     pub busiest: Arc<Busiest>,
     /// The metrics.
@@ -110,6 +107,9 @@ pub(crate) struct Requests {
     waiters: Arc<Waiters>,
     /// The proposals of clients that are in flight.
     pub(crate) window: WriteWindow,
+    /// The turns of hashes, and of the layouts of snapshots.
+    pub(crate) scans: Arc<Turns>,
+    pub(crate) defragmentations: Arc<Turns>,
     clock: Clock,
     durations: Durations,
     /// True when new requests are refused.
@@ -133,6 +133,8 @@ impl Requests {
             applied,
             waiters,
             window: WriteWindow::new(),
+            scans: Turns::new(limits::HASHES_AT_ONCE),
+            defragmentations: Turns::new(1),
             clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
             is_stopped: AtomicBool::new(false),

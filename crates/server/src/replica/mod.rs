@@ -21,7 +21,6 @@ pub(crate) mod lease_link;
 pub(crate) mod off_thread;
 pub(crate) mod protocol;
 pub mod rate_limiter;
-pub mod scans;
 pub(crate) mod shortage;
 pub(crate) mod standings;
 pub(crate) mod status;

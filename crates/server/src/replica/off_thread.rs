@@ -1,17 +1,15 @@
 //! Runs long reads of the store away from the threads that serve connections.
 //!
 //! Their threads have a lower priority, because puts and small reads should not wait for them when the
-//! CPUs are busy. Clients take turns at them. The first read of a connection has places of its own, so it
-//! never waits for a connection that has many reads under way.
+//! CPUs are busy. Clients take turns at them.
 
-use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
 
 use kvd_mvcc::Store;
-use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::context::MemberContext;
 use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
 use crate::limits;
@@ -22,25 +20,11 @@ const NICENESS: i32 = 5;
 /// Cost of a turn besides its bytes.
 const TURN_COST: u64 = 64 * 1024;
 
-/// Places for the first read of a connection, and for further ones. More at once would only take time from
-/// short requests.
-static FIRST_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
-static FURTHER_PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
+/// Places for long reads. More at once would only take time from short requests.
+static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(|| Turns::for_each_cpu(1));
 
-/// The connections whose first read is under way.
-static READING: LazyLock<Mutex<HashSet<ClientId>>> = LazyLock::new(Mutex::default);
-
-/// The first read of a connection, until it is dropped.
-struct FirstRead(ClientId);
-
-impl Drop for FirstRead {
-    fn drop(&mut self) {
-        READING.lock().remove(&self.0);
-    }
-}
-
-/// The threads for long reads. `None` if the system does not allow more threads.
-static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+/// The threads for long reads.
+static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     let threads = tokio::runtime::Builder::new_current_thread()
         .thread_name("long-reads")
         .on_thread_start(|| {
@@ -50,9 +34,7 @@ static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
             }
         })
         .build();
-    threads
-        .inspect_err(|error| tracing::warn!(%error, "there are no threads for long reads"))
-        .ok()
+    threads.expect("a runtime without drivers asks the system for nothing")
 });
 
 /// Runs a part of a long read on a thread that may block, when it is the client's turn. `bytes` is about as
@@ -65,23 +47,13 @@ pub(crate) async fn in_turn<T: Send + 'static>(
     // A task of its own, because the caller is not polled while its client does not read. It would keep
     // its place, and no other long read could begin.
     let reading = AbortOnDropHandle::new(tokio::spawn(async move {
-        let is_first = READING.lock().insert(client);
-        let first = is_first.then(|| FirstRead(client));
-        let places = if is_first {
-            &FIRST_PLACES
-        } else {
-            &FURTHER_PLACES
-        };
-        let turn = places.take(client, 1, TURN_COST + bytes).await;
+        let turn = PLACES.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
         let read = move || {
-            let _places = (turn, first);
+            let _turn = turn;
             read()
         };
-        match &*THREADS {
-            Some(threads) => threads.spawn_blocking(read).await,
-            None => tokio::task::spawn_blocking(read).await,
-        }
+        THREADS.spawn_blocking(read).await
     }));
     finished(reading.await.flatten())
 }
@@ -97,6 +69,24 @@ pub(crate) async fn read_off_thread<T: Send + 'static>(
         read(&store)
     })
     .await
+}
+
+impl MemberContext {
+    /// Runs `scan`, which reads the whole store, in its turn. A caller that leaves before that costs nothing.
+    ///
+    /// Errors: those of `scan`.
+    pub async fn scan<T: Send + 'static>(
+        &self,
+        scan: impl FnOnce(&Store) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let scans = &self.requests.scans;
+        let turn = scans.take(ClientId::default(), 1, 1).await;
+        off_thread(&self.store, move |store| {
+            let _turn = turn;
+            scan(store)
+        })
+        .await
+    }
 }
 
 /// Runs `read` on a thread that may block.

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::kvdcommandpb::command;
 
 use super::call::Call;
+use crate::admission::ClientId;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
@@ -60,7 +61,7 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let member = &call.member;
     let started = Instant::now();
     let hash = |store: &kvd_mvcc::Store| Ok(store.hash()?);
-    let hash = member.scans.hashes.run(&member.store, hash).await?;
+    let hash = member.scan(hash).await?;
     let metric = &member.metrics.mvcc_hash;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse {
@@ -74,7 +75,7 @@ pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKv
     let member = &call.member;
     let started = Instant::now();
     let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(request.revision)?);
-    let hashed = member.scans.hashes.run(&member.store, hash).await?;
+    let hashed = member.scan(hash).await?;
     let metric = &member.metrics.mvcc_hash_rev;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {
@@ -129,7 +130,8 @@ pub(crate) async fn defragment_store(member: &MemberContext) -> Result<()> {
     let metrics = &member.metrics;
     let inflight = metrics.defrag_inflight.clone();
     let times = metrics.backend_defrag.clone();
-    let turn = member.scans.defragmentations.turn().await;
+    let turns = &member.requests.defragmentations;
+    let turn = turns.take(ClientId::default(), 1, 1).await;
     let copying = member
         .space
         .copying(member.store.size().min(kvd_mvcc::SEGMENT_BYTES_MAX));

@@ -45,7 +45,7 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<S
         .share(call.client(), Use::Page, PAGE_MAX)
         .await?;
     let (batches, receiver) = mpsc::channel(1);
-    let planning = member.scans.hashes.run(&member.store, move |store| {
+    let planning = member.scan(move |store| {
         Ok((
             Export::plan(store.content()?, || !batches.is_closed())?,
             batches,

@@ -144,7 +144,7 @@ impl Integrity for IntegrityService {
         } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
-        let hashed = self.member.scans.hashes.run(&self.member.store, hash).await;
+        let hashed = self.member.scan(hash).await;
         let refused = |outcome: HashOutcome| HashKvPeerReply {
             outcome: outcome.into(),
             ..HashKvPeerReply::default()

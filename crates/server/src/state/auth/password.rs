@@ -87,6 +87,9 @@ impl Missed {
     }
 }
 
+/// Weight of a turn. It is not light, so no hash passes the others.
+const WEIGHT: u64 = 2;
+
 /// Hashes and compares passwords.
 pub struct Passwords {
     cost: u32,
@@ -113,7 +116,7 @@ impl Passwords {
         }
         Passwords {
             cost,
-            places: Turns::for_each_cpu(),
+            places: Turns::for_each_cpu(WEIGHT),
             missed: Arc::new(Missed::new()),
         }
     }
@@ -176,7 +179,7 @@ impl Passwords {
         if self.places.waiting(client) >= WAITING_MAX {
             return Err(Overload::Passwords.refuse().into());
         }
-        let turn = self.places.take(client, 1, 1).await;
+        let turn = self.places.take(client, WEIGHT, 1).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
         let done = tokio::task::spawn_blocking(move || {
             let _turn = turn;
