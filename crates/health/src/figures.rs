@@ -38,6 +38,8 @@ pub struct Figures<'a> {
     pub alarms: Option<&'a [AlarmMember]>,
     /// Number of watchers that lag by [`WATCH_LAG`] revisions or more. `None` if it is not known.
     pub lagging_watchers: Option<u64>,
+    /// The address of the slowest client that a compaction waits for.
+    pub slow_reader: Option<String>,
     /// The histogram of syncs: upper bounds in seconds, each with the number of values up to it.
     pub syncs: Vec<(f64, f64)>,
     /// The same for round trips to the other members.
@@ -106,11 +108,14 @@ impl Figures<'_> {
                 self.name
             )
         });
-        Condition::checked(
-            "quota",
-            cause,
-            format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
-        )
+        let remedy = match &self.slow_reader {
+            Some(address) => format!(
+                "A compaction waits for a slow client at {address}, which reads a list, a watch or a snapshot. \
+                 Stop that client, or let it finish: the space of the history then returns."
+            ),
+            None => format!("{FREE_SPACE}. Or raise --quota-backend-bytes."),
+        };
+        Condition::checked("quota", cause, remedy)
     }
 
     fn fragmentation(&self) -> Condition {
@@ -268,6 +273,7 @@ mod tests {
             members: &[],
             alarms: None,
             lagging_watchers: None,
+            slow_reader: None,
             syncs: Vec::new(),
             round_trips: Vec::new(),
             certificates: Vec::new(),

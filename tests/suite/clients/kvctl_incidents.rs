@@ -306,6 +306,7 @@ fn remedies_of_conditions(member: &Member) -> Result<()> {
         members: &[],
         alarms: Some(&[of_removed_member]),
         lagging_watchers: Some(1),
+        slow_reader: None,
         syncs: Vec::new(),
         round_trips: Vec::new(),
         certificates: Vec::new(),

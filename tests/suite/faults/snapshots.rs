@@ -113,8 +113,10 @@ async fn history_that_a_slow_client_has_held_raises_no_alarm_after_a_restart() -
     for number in 0..STORE {
         compact(member, put_mebibyte(member, number % 2).await?).await?;
     }
-    wait::until("the warning", SOON, || async {
-        ensure!(member.log().contains("compaction waits for a slow client"));
+    wait::until("the advice", SOON, || async {
+        let advice = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
+        ensure!(advice.contains("waits for a slow client"), "{advice}");
+        ensure!(!advice.contains("Delete"), "{advice}");
         Ok(())
     })
     .await?;

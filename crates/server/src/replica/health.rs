@@ -83,12 +83,19 @@ impl MemberContext {
         let lagging = lags.iter().find(|(revisions, _)| *revisions == WATCH_LAG);
         let now = unix_seconds();
         let expiries = self.metrics.certificate_expiries();
+        let blocking = self.budget.loans.blocking(self.store.compacted_revision());
+        let slowest = blocking.first().filter(|_| self.store.is_compacting());
         let figures = Figures {
             name: &self.config.name,
             status: &status(self)?,
             members: &apply::members(&self.store)?,
             alarms: Some(&self.active_alarms()),
             lagging_watchers: lagging.map(|(_, watchers)| watchers.unsigned_abs()),
+            slow_reader: slowest.map(|claim| {
+                claim
+                    .address
+                    .map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
+            }),
             syncs: self.metrics.sync_buckets(),
             round_trips: self.metrics.round_trip_buckets(),
             certificates: expiries

@@ -19,14 +19,10 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
     let store = &member.store;
     // The last compacted revision that would remove too little.
     let mut futile = None;
-    let mut reported = None;
     loop {
         ticks.tick().await;
         member.budget.take_back();
         let revision = store.compacted_revision();
-        if reported != Some(revision) && report_overdraft(&member, revision) {
-            reported = Some(revision);
-        }
         if futile == Some(revision) || !lacks_space(&member) {
             continue;
         }
@@ -48,23 +44,6 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
             Err(error) => tracing::debug!(%error, "a compaction was not measured; trying again"),
         }
     }
-}
-
-/// Logs the client that keeps the store above its quota, and returns true if there is one.
-fn report_overdraft(member: &MemberContext, revision: i64) -> bool {
-    if !member.is_over_quota() || !member.store.is_compacting() {
-        return false;
-    }
-    let claims = member.budget.loans.blocking(revision);
-    let Some(slowest) = claims.first() else {
-        return false;
-    };
-    tracing::warn!(
-        address = slowest.address.map(tracing::field::display),
-        "the store is above its quota while a compaction waits for a slow client: stop that client to get \
-         the space back"
-    );
-    true
 }
 
 /// Returns true if a compaction is under way, and the store, a disk or the index is nearly full.

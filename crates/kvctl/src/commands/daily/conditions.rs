@@ -63,6 +63,7 @@ pub(crate) async fn of(
         lagging_watchers: lagging
             .get(&WATCH_LAG.to_string())
             .map(|count| *count as u64),
+        slow_reader: None,
         syncs: metrics.buckets("etcd_disk_wal_fsync_duration_seconds"),
         round_trips: metrics.buckets("etcd_network_peer_round_trip_time_seconds"),
         certificates: expiries
