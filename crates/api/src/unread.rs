@@ -1,8 +1,11 @@
-//! Answers that a client has yet to read.
+//! Messages that wait for a client.
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use tonic::Status;
+
+/// Number of steps of a long request. Only a whole step is progress, so a trickle cannot keep its memory.
+pub const UPLOAD_STEPS: usize = 10;
 
 /// The items of an answer. An error is the last one.
 pub type Items<T> = BoxStream<'static, Result<T, Status>>;

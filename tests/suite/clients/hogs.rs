@@ -316,6 +316,28 @@ async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trickling_upload_gives_its_memory_back() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
+    let member = &cluster.members[0];
+    let mut grpc = some_grpc_calls(1, "KV/Put", &put("a", vec![7; LONG.1]), LONG.1);
+    grpc.extend(frame(DATA, 0, 1, &[7; 16_000]).repeat(2));
+    let start = format!(r#"{{"value": "{}"#, "A".repeat(100_000));
+    let json = http_request("POST /v3/kv/put", "application/json", &start, LONG.1);
+    for (ended, start, drip) in [(1, grpc, frame(DATA, 0, 1, &[7])), (2, json, vec![b'A'])] {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&start).await?;
+        wait::until("the memory", Duration::from_secs(60), || async {
+            let _may_be_ended = socket.try_write(&drip);
+            ensure!(member.log().matches("stream of a slow client").count() >= ended);
+            ensure!(member.metric("kvd_client_memory_bytes")? == 0.0);
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
 /// Reads frames until the member has begun to answer each stream, or has reset it.
 async fn await_all_streams(socket: &mut TcpStream) -> Result<()> {
     let mut streams = HashSet::from([0]);

@@ -12,13 +12,15 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use http::{HeaderName, HeaderValue, header};
 use http_body_util::BodyExt;
 use kvd_api::error::unknown;
-use kvd_api::unread::keeping;
+use kvd_api::unread::{UPLOAD_STEPS, keeping};
 use prost_reflect::MessageDescriptor;
 use tokio::time::timeout;
+use tonic::Status;
 
 use crate::call::{Messages, Replies, Reserved};
 use crate::error::{Error, JSON, Result};
@@ -43,6 +45,8 @@ pub(crate) struct Requests {
     length: Option<usize>,
     /// The memory for a long object that is being read.
     reserved: Option<Reserved>,
+    /// The end of the current step in the buffer, and the wait until the member wants that memory back.
+    step: Option<(usize, BoxFuture<'static, Status>)>,
 }
 
 impl Requests {
@@ -61,6 +65,7 @@ impl Requests {
             max_bytes,
             length,
             reserved: None,
+            step: None,
         }
     }
 
@@ -116,6 +121,7 @@ impl Requests {
         let Some(reserved) = self.reserved.take() else {
             return taken;
         };
+        self.step = None;
         // The rest must not keep the long buffer.
         self.buffer = BytesMut::from(&self.buffer[..]);
         keeping(taken, reserved)
@@ -129,16 +135,20 @@ impl Requests {
         if self.buffer.len() > max {
             return Err(Error::BodyTooLarge { max });
         }
-        if self.buffer.len() > SHORT_BYTES && self.reserved.is_none() {
-            let bytes = self.length.map_or(max, |length| length.min(max));
+        let bytes = self.length.map_or(max, |length| length.min(max));
+        let read = self.buffer.len();
+        if read > SHORT_BYTES && self.reserved.is_none() {
             self.reserved = Some(self.transcoder.reserve(bytes).await?);
         }
-        let Transcoder { rpcs, peer, .. } = &self.transcoder;
-        let frame = match self.reserved {
-            Some(_) => tokio::select! {
+        if self.reserved.is_some() && self.step.as_ref().is_none_or(|(end, _)| read >= *end) {
+            let Transcoder { rpcs, peer, .. } = &self.transcoder;
+            self.step = Some((read + bytes / UPLOAD_STEPS, rpcs.recalled(peer, bytes)));
+        }
+        let frame = match &mut self.step {
+            Some((_, recalled)) => tokio::select! {
                 biased;
                 frame = self.body.frame() => frame,
-                error = rpcs.recalled(peer, self.length.unwrap_or(max).min(max)) => return Err(error.into()),
+                error = recalled => return Err(error.into()),
             },
             None => self.body.frame().await,
         };

@@ -12,6 +12,7 @@ use futures_util::stream::{self, StreamExt};
 use http_body_util::BodyExt;
 use kvd_api::call::{PREFIX_BYTES, PeerInfo};
 use kvd_api::error::{internal, message_too_long};
+use kvd_api::unread::UPLOAD_STEPS;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -147,26 +148,27 @@ impl Reader {
         }
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
-            if !Box::pin(self.fill_holding(length * COPIES)).await? {
-                return Err(internal("Unexpected EOF decoding stream."));
+            let end = length.min(bytes.len() + SHORT_REQUEST_BYTES.max(length / UPLOAD_STEPS));
+            let memory = Resource::Memory((length * COPIES) as u64);
+            let recalled = Box::pin(self.lender.clone().recalled(memory));
+            tokio::select! {
+                biased;
+                read = self.read_up_to(end, &mut bytes) => read?,
+                error = recalled => return Err(error),
             }
-            let count = self.rest.len().min(length - bytes.len());
-            bytes.extend_from_slice(&self.rest.split_to(count));
         }
         Ok(bytes.into())
     }
 
-    /// Waits like [`Reader::fill`], unless the member wants the `memory` of the message back.
-    async fn fill_holding(&mut self, memory: usize) -> Result<bool, Status> {
-        let recalled = self
-            .lender
-            .clone()
-            .recalled(Resource::Memory(memory as u64));
-        tokio::select! {
-            biased;
-            filled = self.fill() => filled,
-            error = recalled => Err(error),
+    async fn read_up_to(&mut self, end: usize, bytes: &mut Vec<u8>) -> Result<(), Status> {
+        while bytes.len() < end {
+            if !self.fill().await? {
+                return Err(internal("Unexpected EOF decoding stream."));
+            }
+            let count = self.rest.len().min(end - bytes.len());
+            bytes.extend_from_slice(&self.rest.split_to(count));
         }
+        Ok(())
     }
 
     /// Waits until there are unread bytes. Returns false at the end of the body.
