@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use kvd_api::pb::etcdserverpb::{
-    CompactionRequest, HashKvRequest, PutRequest, SnapshotRequest, SnapshotResponse,
+    CompactionRequest, HashKvRequest, PutRequest, RangeRequest, SnapshotRequest, SnapshotResponse,
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
@@ -81,6 +81,29 @@ async fn a_client_that_pauses_delays_no_other_snapshot_and_no_compaction() -> Re
     ensure!(read_to_end(next).await? > (STORE as usize) << 20);
     compact(member, put_mebibyte(member, 0).await?).await?;
     ensure!(read_to_end(stalled).await? > (STORE as usize) << 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_range_stream_outlasts_a_compaction() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    fill(member).await?;
+    let range = RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    };
+    let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
+    let mut stalled = kv.range_stream(range).await?.into_inner();
+    let revision = put_mebibyte(member, 9).await?;
+    compact(member, revision).await?;
+    let mut pairs = Vec::new();
+    while let Some(chunk) = stalled.message().await? {
+        pairs.extend(chunk.range_response.context("a range")?.decode_kvs()?);
+    }
+    ensure!(pairs.len() == STORE as usize);
+    ensure!(pairs.iter().all(|pair| pair.mod_revision < revision));
     Ok(())
 }
 

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::budget::PAGE_MAX;
+use crate::error::Error;
 use crate::limits::{MEMORY_WAIT, SHORT_ANSWER_BYTES};
 
 /// Time after which a loan is overdue. A client that is quicker gives it back soon enough by itself.
@@ -159,13 +160,11 @@ pub struct Loan<T> {
     lent: Arc<Mutex<Lent<T>>>,
 }
 
-impl<T> Loan<T> {
-    /// Fails with the error for the client if the loan was taken back.
-    pub(crate) fn check(&self) -> Result<(), Status> {
-        match self.lent.lock().value {
-            Some(_) => Ok(()),
-            None => Err(self.resource.error()),
-        }
+impl<T: Clone> Loan<T> {
+    /// Returns the value, or the error for the client if it was taken back.
+    pub(crate) fn get(&self) -> Result<T, Error> {
+        let value = self.lent.lock().value.clone();
+        value.ok_or_else(|| Error::Peer(Box::new(self.resource.error())))
     }
 }
 
@@ -183,7 +182,8 @@ pub struct Lender {
 }
 
 impl Lender {
-    fn lend<T: Send + 'static>(&self, resource: Resource, value: T) -> Loan<T> {
+    /// Lends a `value` that holds `resource`.
+    pub(crate) fn lend<T: Send + 'static>(&self, resource: Resource, value: T) -> Loan<T> {
         let Lender { loans, address } = self.clone();
         let lent = Arc::new(Mutex::new(Lent {
             value: Some(value),
@@ -278,7 +278,7 @@ mod tests {
         assert!(matches!(streams[1].next().await, Some(Ok(()))));
         loans.take_back_memory(u64::MAX);
         assert!(matches!(streams[2].next().await, Some(Ok(()))));
-        assert!(history.check().is_ok());
+        assert!(history.get().is_ok());
         assert_eq!([5, 6].map(|at| loans.blocking(at).len()), [0, 1]);
         drop((history, streams));
         assert!(loans.0.lock().is_empty());

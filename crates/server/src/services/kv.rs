@@ -148,8 +148,7 @@ pub(crate) async fn range_stream(
     // One chunk is sent while the next one is read.
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
     let share = reads::reserve(&call, false, chunks).await?;
-    let client = call.client();
-    let chunks = range_stream::stream(call.member, held, client, share, request);
+    let chunks = range_stream::stream(&call, held, share, request)?;
     Ok(rate_limit::throttle_replies(call.bill, chunks))
 }
 

@@ -5,8 +5,10 @@
 //! and pairs of a megabyte one or two at a time. Large pairs after many small ones would make a chunk
 //! that is far too long; the index knows their lengths, so fewer of them are read.
 //!
-//! All chunks show the store at the revision of the first one. The last chunk has the header, the
-//! count and `more`. The next chunk is read while the connection sends one, and none after it.
+//! All chunks show the store at one revision. The last chunk has the header, the count and `more`. The next
+//! chunk is read while the connection sends one, and none after it.
+//!
+//! That revision is a [loan](crate::admission::loans), so a compaction does not end the stream.
 //!
 //! Source: etcd `server/etcdserver/v3_server.go`, `rangeStream`.
 
@@ -15,13 +17,15 @@ use std::sync::Arc;
 use futures_util::stream;
 use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader};
 use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{RangeOptions, Store};
+use kvd_mvcc::{Pin, RangeOptions, Store};
 use prost::Message;
 use tonic::Status;
 
+use super::call::Call;
 use super::leader_check::Replies;
 use crate::admission::ClientId;
 use crate::admission::budget::Share;
+use crate::admission::loans::{Lender, Loan, Resource};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
@@ -36,14 +40,22 @@ const TOO_LONG: usize = 16;
 
 /// Streams the answer to a checked `request`. Ends if the caller loses the permission to read the
 /// range.
+///
+/// Errors: the revision is compacted, or in the future.
 pub(crate) fn stream(
-    member: Arc<MemberContext>,
+    call: &Call,
     held: Held,
-    client: ClientId,
     share: Option<Share>,
     request: RangeRequest,
-) -> Replies<RangeStreamResponse> {
-    let cursor = Cursor::new(request, member.config.request_bytes_max);
+) -> Result<Replies<RangeStreamResponse>> {
+    let member = Arc::clone(&call.member);
+    let client = call.client();
+    let cursor = Cursor::new(
+        &member.store,
+        &call.lender(),
+        request,
+        member.config.request_bytes_max,
+    )?;
     let read = move |cursor| {
         tokio::spawn(read_chunk(
             Arc::clone(&member),
@@ -53,7 +65,7 @@ pub(crate) fn stream(
         ))
     };
     let first = read(cursor);
-    Box::pin(stream::try_unfold(Some(first), move |reading| {
+    Ok(Box::pin(stream::try_unfold(Some(first), move |reading| {
         let _until_sent = &share;
         let read = read.clone();
         async move {
@@ -69,7 +81,7 @@ pub(crate) fn stream(
             };
             Ok(Some((response, cursor.map(read))))
         }
-    }))
+    })))
 }
 
 /// Reads the next chunk. Returns no cursor with the last one.
@@ -81,8 +93,7 @@ async fn read_chunk(
 ) -> Result<(RangeResponse, Option<Cursor>)> {
     let Cursor { request, .. } = &cursor;
     held.check(&member.auth, &request.key, &request.range_end)?;
-    let (mut chunk, cursor) =
-        read_off_thread(&member.store, client, |store| cursor.chunk(store)).await?;
+    let (mut chunk, cursor) = read_off_thread(&member.store, client, |_| cursor.chunk()).await?;
     if let Some(header) = &mut chunk.header {
         *header = member.header(header.revision);
     }
@@ -97,14 +108,26 @@ struct Cursor {
     limit: i64,
     /// Number of sent keys.
     sent: i64,
-    /// The store's revision at the first chunk. 0 before it.
+    /// The store's revision at the start.
     revision: i64,
+    pin: Loan<Pin>,
     /// Wanted size of a chunk in bytes.
     chunk_bytes: usize,
 }
 
 impl Cursor {
-    fn new(mut request: RangeRequest, chunk_bytes: usize) -> Cursor {
+    fn new(
+        store: &Store,
+        lender: &Lender,
+        mut request: RangeRequest,
+        chunk_bytes: usize,
+    ) -> Result<Cursor> {
+        let pin = store.pin(request.revision)?;
+        let revision = if request.revision > 0 {
+            store.current_revision()
+        } else {
+            pin.revision()
+        };
         let limit = if request.limit > 0 {
             request.limit
         } else {
@@ -115,17 +138,18 @@ impl Cursor {
         } else {
             FIRST_CHUNK_KEYS.min(limit)
         };
-        Cursor {
+        Ok(Cursor {
             request,
             limit,
             sent: 0,
-            revision: 0,
+            revision,
+            pin: lender.lend(Resource::History(pin.revision()), pin),
             chunk_bytes,
-        }
+        })
     }
 
     /// Reads the next pairs. Lowers the limit if they are much larger than those before.
-    fn read(&mut self, store: &Store) -> Result<RangeResponse> {
+    fn read(&mut self, pin: &Pin) -> Result<RangeResponse> {
         loop {
             let is_one = self.request.limit <= 1;
             let bounds = RangeOptions {
@@ -138,7 +162,7 @@ impl Cursor {
                 },
                 ..RangeOptions::default()
             };
-            match apply::range_within(store, &self.request, bounds) {
+            match apply::range_within(pin, &self.request, bounds) {
                 Err(kvd_mvcc::Error::TooLong) => self.request.limit /= 2,
                 read => return Ok(read?),
             }
@@ -146,18 +170,18 @@ impl Cursor {
     }
 
     /// Reads the next chunk. Returns no cursor with the last one.
-    fn chunk(mut self, store: &Store) -> Result<(RangeResponse, Option<Cursor>)> {
+    fn chunk(mut self) -> Result<(RangeResponse, Option<Cursor>)> {
+        let pin = self.pin.get()?;
+        let header = Some(ResponseHeader {
+            revision: self.revision,
+            ..ResponseHeader::default()
+        });
         if self.request.count_only {
-            return Ok((apply::range(store, &self.request)?, None));
+            let counted = apply::range(&pin, &self.request)?;
+            return Ok((RangeResponse { header, ..counted }, None));
         }
-        let mut chunk = self.read(store)?;
-        let header = chunk.header.take();
-        if self.revision == 0 {
-            self.revision = header.as_ref().map_or(0, |header| header.revision);
-            if self.request.revision <= 0 {
-                self.request.revision = self.revision;
-            }
-        }
+        let mut chunk = self.read(&pin)?;
+        chunk.header = None;
         self.sent += i64::try_from(chunk.kvs.len()).unwrap_or(i64::MAX);
         let next_key = match chunk.kvs.last() {
             Some(last) if chunk.more => Some(apply::key_after(last)?),
@@ -174,13 +198,12 @@ impl Cursor {
                 Ok((chunk, Some(self)))
             }
             next_key => {
-                let revision = self.revision;
-                chunk.header = header.map(|header| ResponseHeader { revision, ..header });
+                chunk.header = header;
                 chunk.count = self.sent;
                 if let Some(next_key) = next_key {
                     self.request.key = next_key;
                     self.request.count_only = true;
-                    chunk.count += apply::range(store, &self.request)?.count;
+                    chunk.count += apply::range(&pin, &self.request)?.count;
                 }
                 Ok((chunk, None))
             }

@@ -128,10 +128,7 @@ impl Pieces {
 /// Returns the result of a `read` of lent `history`. If it has failed because that was taken back, the error
 /// says so.
 pub(crate) fn read_lent<T>(history: &Loan<Vec<Hold>>, read: Result<T>) -> Result<T> {
-    read.map_err(|error| match history.check() {
-        Ok(()) => error,
-        Err(taken_back) => Error::Peer(Box::new(taken_back)),
-    })
+    read.map_err(|error| history.get().err().unwrap_or(error))
 }
 
 /// Divides fields of these lengths into pieces of up to `most` bytes, and returns the places of each piece.

@@ -1,8 +1,9 @@
-use kvd_api::error::WireError;
+use kvd_api::call::PeerInfo;
 use kvd_mvcc::{EngineKind, Options, Writer};
 use tempfile::TempDir;
 
 use super::*;
+use crate::admission::loans::Loans;
 
 const CHUNK_BYTES: usize = 1000;
 
@@ -38,11 +39,16 @@ fn all() -> RangeRequest {
     }
 }
 
+fn begin(store: &Store, request: RangeRequest) -> Cursor {
+    let lender = Loans::default().to(&PeerInfo::default());
+    Cursor::new(store, &lender, request, CHUNK_BYTES).expect("begins")
+}
+
 fn chunks(store: &Store, request: RangeRequest) -> Vec<RangeResponse> {
     let mut chunks = Vec::new();
-    let mut next = Some(Cursor::new(request, CHUNK_BYTES));
+    let mut next = Some(begin(store, request));
     while let Some(cursor) = next {
-        let (chunk, cursor) = cursor.chunk(store).expect("reads");
+        let (chunk, cursor) = cursor.chunk().expect("reads");
         chunks.push(chunk);
         next = cursor;
     }
@@ -112,13 +118,11 @@ fn the_limit_spans_chunks_and_count_ignores_it() {
 #[test]
 fn a_stream_shows_the_revision_it_began_at() {
     let (store, mut writer, _dir) = store_of((0..30).map(|n| (key(n), 1)));
-    let (first, cursor) = Cursor::new(all(), CHUNK_BYTES)
-        .chunk(&store)
-        .expect("reads");
+    let (first, cursor) = begin(&store, all()).chunk().expect("reads");
     assert_eq!(first.kvs.len(), 10);
     put(&mut writer, "k9999".to_owned(), 1);
     put(&mut writer, key(29), 7);
-    let (last, cursor) = cursor.expect("more").chunk(&store).expect("reads");
+    let (last, cursor) = cursor.expect("more").chunk().expect("reads");
     assert!(cursor.is_none());
     assert_eq!(last.header.as_ref().expect("a header").revision, 31);
     assert_eq!((last.kvs.len(), last.count), (20, 30));
@@ -144,25 +148,16 @@ fn an_old_revision_keeps_the_current_one_in_the_header() {
 }
 
 #[test]
-fn a_stream_that_compaction_overtakes_fails() {
+fn a_stream_that_compaction_overtakes_goes_on() {
     let (store, mut writer, _dir) = store_of((0..30).map(|n| (key(n), 1)));
     let request = RangeRequest {
         revision: 20,
         ..all()
     };
-    let (_, cursor) = Cursor::new(request, CHUNK_BYTES)
-        .chunk(&store)
-        .expect("reads");
+    let (_, cursor) = begin(&store, request).chunk().expect("reads");
     writer.compact(25).expect("compacts");
-    let error = cursor
-        .expect("more")
-        .chunk(&store)
-        .err()
-        .expect("compacted");
-    assert_eq!(
-        Status::from(error).message(),
-        WireError::Compacted.message()
-    );
+    let (last, _) = cursor.expect("more").chunk().expect("reads");
+    assert_eq!((last.kvs.len(), last.count), (9, 19));
 }
 
 #[test]
