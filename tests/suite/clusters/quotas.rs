@@ -386,7 +386,12 @@ async fn a_limit_of_history_warns_unless_the_member_compacts_by_time() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_count_as_in_use_and_their_space_returns() -> Result<()> {
-    let cluster = Cluster::start(1, &["--quota-backend-bytes=300000"]).await?;
+    fill_with_leases_and_revoke("--storage-engine=redb").await?;
+    fill_with_leases_and_revoke("--storage-engine=sled").await
+}
+
+async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
+    let cluster = Cluster::start(1, &["--quota-backend-bytes=300000", engine]).await?;
     let member = &cluster.members[0];
     let leases = LeaseClient::new(member.channel().await?);
     let mut ids = Vec::new();

@@ -23,7 +23,7 @@ use crate::backend::{self, Backend, Batch};
 use crate::error::Result;
 use crate::integrity::engine_check;
 use crate::integrity::local_digest::Digest;
-use crate::options::{Access, Options, Position};
+use crate::options::{Access, EngineKind, Options, Position};
 use crate::revision::Revision;
 use crate::storage::directory::engine_files;
 use crate::storage::ledger::Entries;
@@ -50,6 +50,7 @@ pub(crate) struct Generation {
     can_commit: bool,
     /// True until the leftovers of the last process are removed.
     pub(crate) needs_recovery: bool,
+    engine_kind: EngineKind,
 }
 
 /// Opens the engine in the directory of a generation.
@@ -74,7 +75,7 @@ impl Generation {
         batch.put(schema::LAYOUT, schema::seal(schema::LAYOUT, b""));
         engine.write(&batch)?;
         engine.flush()?;
-        Ok(Generation::new(engine, segments, None))
+        Ok(Generation::new(engine, segments, None, options))
     }
 
     /// Opens the generation in `dir`, and returns it with its tables. Checks everything except the sealed
@@ -98,12 +99,17 @@ impl Generation {
                 whole => return whole.and(Err(error)),
             }
         }
-        let mut generation = Generation::new(engine, segments, stored.durable);
+        let mut generation = Generation::new(engine, segments, stored.durable, options);
         generation.needs_recovery = options.access == Access::Write;
         Ok((generation, stored.tables))
     }
 
-    fn new(engine: Arc<dyn Backend>, segments: Segments, at: Option<DurablePosition>) -> Self {
+    fn new(
+        engine: Arc<dyn Backend>,
+        segments: Segments,
+        at: Option<DurablePosition>,
+        options: &Options,
+    ) -> Self {
         Generation {
             engine,
             segments: Arc::new(segments),
@@ -113,6 +119,7 @@ impl Generation {
             uncommitted_bytes: 0,
             can_commit: false,
             needs_recovery: true,
+            engine_kind: options.engine,
         }
     }
 
@@ -232,7 +239,12 @@ impl Generation {
     /// Returns the bytes on disk without the engine's own overhead. The quota limits the stored data. Users
     /// choose it for etcd, whose overhead is only a few pages.
     pub(crate) fn engine_bytes(&self) -> Result<u64> {
-        Ok(self.engine.size()?.saturating_sub(self.engine.overhead()))
+        let bytes = self.engine.size()?.saturating_sub(self.engine.overhead());
+        if self.engine_kind == EngineKind::Sled {
+            // sled reuses its free space but cannot return it, so that would fill the quota for good.
+            return Ok(bytes.min(2 * self.entry_bytes()));
+        }
+        Ok(bytes)
     }
 
     /// Estimates the bytes that the engine's entries take, such as leases and users.
