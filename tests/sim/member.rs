@@ -259,6 +259,7 @@ impl Machine {
             v2_keys_visible: false,
             watch_progress_interval: Duration::from_secs(2),
             watchers_per_stream_max: limits::WATCHERS_PER_STREAM_MAX,
+            leases_per_user_max: None,
             initial_corrupt_check: false,
             corrupt_check_interval: settings.corrupt_check_interval,
             compact_hash_check_interval: settings.corrupt_check_interval,

@@ -94,6 +94,8 @@ pub struct Config {
     pub watch_progress_interval: Duration,
     /// Most watchers of one stream.
     pub watchers_per_stream_max: usize,
+    /// Most leases that a user without the role root may hold through this member.
+    pub leases_per_user_max: Option<usize>,
     /// Compares this member's data with that of its peers before it serves clients.
     pub initial_corrupt_check: bool,
     /// Time between two comparisons of the members' data. `None` disables them.

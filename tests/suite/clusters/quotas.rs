@@ -414,3 +414,20 @@ async fn fill_with_leases_and_revoke(engine: &str) -> Result<()> {
     })
     .await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_without_a_role_gets_no_more_leases_than_its_limit() -> Result<()> {
+    let cluster = Cluster::start(1, &["--max-leases-per-user=1", "--bcrypt-cost=4"]).await?;
+    let member = &cluster.members[0];
+    kvctl(member, "user add idle:pw")?;
+    enable_users(member, "a", "/a/")?;
+    let granted = kvctl(member, "--user=idle:pw lease grant 9000")?;
+    let refusal = fails(member, "--user=idle:pw lease grant 9000")?;
+    ensure!(refusal.contains("--max-leases-per-user"), "{refusal}");
+    let id = granted.split(' ').nth(1).context("an ID")?;
+    kvctl(member, &format!("--user=root:pw lease revoke {id}"))?;
+    for user in ["idle", "a", "root", "root"] {
+        kvctl(member, &format!("--user={user}:pw lease grant 9000"))?;
+    }
+    Ok(())
+}

@@ -270,6 +270,8 @@ pub(super) const FLAGS: &[Flag] = &[
          member."),
     row(Own, "max-watches-per-stream", Uint, "250000", Works,
         "Maximum number of watchers in one client stream. A further one is cancelled with the reason."),
+    row(Own, "max-leases-per-user", Uint, "0", Works,
+        "Maximum number of leases that a user other than root holds through this member (0 means no limit)."),
     row(Own, "v2-keys-visible-in-v3", Bool, "false", Works,
         "Show the keys of API version 2, in kvd's own encoding, to reads and watches of version 3."),
     row(Own, "storage-engine", Choice(&["sled", "redb", "memory"]), "redb", Works,

@@ -63,6 +63,7 @@ pub(super) fn config(read: &Reader<'_>, gates: &FeatureGates) -> Result<Config> 
         auto_compaction: auto_compaction(read)?,
         watch_progress_interval: watch_progress(read)?,
         watchers_per_stream_max: read.size("max-watches-per-stream").max(1),
+        leases_per_user_max: read.positive_size("max-leases-per-user"),
         initial_corrupt_check: gates.is_enabled("InitialCorruptCheck"),
         corrupt_check_interval: read.positive_duration("corrupt-check-time")?,
         compact_hash_check_interval: gates

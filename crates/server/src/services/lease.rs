@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use futures_util::{FutureExt, StreamExt};
-use kvd_api::error::WireError;
+use kvd_api::error::{WireError, passed_on};
 use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
@@ -29,10 +29,36 @@ use crate::state::leases::TimeToLive;
 use crate::telemetry::audit::Describe;
 
 /// Answers LeaseGrant.
-pub(crate) async fn grant(
-    call: Call,
-    mut request: LeaseGrantRequest,
-) -> Result<LeaseGrantResponse> {
+pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+    let Call { member, caller, .. } = &call;
+    let limit = member.config.leases_per_user_max.zip(caller.as_ref());
+    let Some((most, caller)) = limit.filter(|_| member.auth.view().admin(caller.as_ref()).is_err())
+    else {
+        return propose_grant(call, request).await;
+    };
+    let Some(permit) = member.leases.permit(&caller.user, most) else {
+        let text = format!(
+            "kvd: the user is at its limit of leases ({most}): revoke some, or raise --max-leases-per-user"
+        );
+        tracing::warn!(user = &*caller.user, error = text, "refused a lease");
+        return Err(Error::Peer(Box::new(passed_on(
+            Code::ResourceExhausted,
+            text,
+        ))));
+    };
+    let member = Arc::clone(member);
+    // A task of its own, because the lease also counts if the client gives up.
+    let granting = tokio::spawn(async move {
+        let granted = propose_grant(call, request).await?;
+        member.leases.keep_permit(granted.id, permit);
+        Ok(granted)
+    });
+    granting
+        .await
+        .map_err(|error| Error::Internal(format!("a grant did not finish: {error}")))?
+}
+
+async fn propose_grant(call: Call, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
     let client = call.client();
     let Call { member, caller, .. } = call;
     let chooses = request.id == 0;

@@ -5,8 +5,10 @@
 
 mod clock;
 pub(crate) mod memory;
+mod owners;
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,7 +18,7 @@ use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
 use kvd_mvcc::{Expiry, LeaseChange, Lessor, Store, Table};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::error::{Error, Result};
 use crate::limits;
@@ -45,6 +47,9 @@ struct LeaseState {
     reigns: Reigns,
     /// The deadlines. Set while this member leads and manages the leases.
     primary: Option<Primary>,
+    /// The permits for further leases of each user, and those that leases have taken.
+    free_permits: HashMap<Arc<str>, Arc<Semaphore>>,
+    permits: HashMap<i64, OwnedSemaphorePermit>,
 }
 
 impl Default for LeaseState {
@@ -55,6 +60,8 @@ impl Default for LeaseState {
             asked_by: 0,
             reigns: Reigns::default(),
             primary: None,
+            free_permits: HashMap::new(),
+            permits: HashMap::new(),
         }
     }
 }
@@ -164,6 +171,7 @@ impl Leases {
             Some(Err(_)) | None => 0,
         };
         let mut state = self.state.lock();
+        state.permits.retain(|id, _| lessor.get(*id).is_some());
         state.lessor = lessor;
         state.memory = Memory::new(Instant::now());
         state.reigns.enter(term);
@@ -300,6 +308,7 @@ impl Leases {
     pub(crate) fn revoke(&self, id: i64) {
         let mut state = self.state.lock();
         state.lessor.revoke(id);
+        state.permits.remove(&id);
         state.memory.forget(id);
         if let Some(primary) = &mut state.primary {
             primary.expiry.remove(id);
