@@ -309,7 +309,7 @@ impl<H: Handler> Session<H> {
             Request::Arriving(inlet) => {
                 inlet.push(data);
                 let is_past_narrow_window = inlet.unread() > self.options.quick_bytes_max + 1;
-                if is_past_narrow_window && self.is_too_much(self.unread()) {
+                if is_past_narrow_window && self.has_too_much_unread() {
                     self.shed_stream(place);
                 }
             }

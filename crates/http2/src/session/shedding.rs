@@ -31,6 +31,8 @@ pub(super) struct Footprint {
     /// Bytes of unread answers and partial messages.
     pub(super) kept: usize,
     is_holder: bool,
+    /// Bytes of requests that their readers have left in the last turn.
+    backlog: usize,
     /// Begins again whenever the client makes progress.
     recall: Option<Recall>,
 }
@@ -66,11 +68,19 @@ impl<H: Handler> Session<H> {
     }
 
     /// Returns true if memory is short, and so many bytes are more than this connection's part.
-    pub(super) fn is_too_much(&self, bytes: usize) -> bool {
+    fn is_too_much(&self, bytes: usize) -> bool {
         let holders = HOLDERS.load(Ordering::Relaxed).max(1);
         // Each of them may send a window before it can be held back.
         let expected = holders as u64 * u64::from(STREAM_WINDOW);
-        bytes.saturating_mul(holders) > RESERVE_BYTES && self.handler.lacks_memory(expected)
+        bytes > self.options.quick_bytes_max
+            && bytes.saturating_mul(holders) > RESERVE_BYTES
+            && self.handler.lacks_memory(expected)
+    }
+
+    /// Returns true if long requests pile up. A few whose readers keep up do not, whatever one read brings.
+    pub(super) fn has_too_much_unread(&self) -> bool {
+        let is_behind = self.footprint.backlog > STREAMS_MIN * self.options.quick_bytes_max;
+        (is_behind || self.streams.len() > STREAMS_MIN) && self.is_too_much(self.unread())
     }
 
     /// Returns true if the connection must not open more streams. Each may bring a short message.
@@ -82,7 +92,8 @@ impl<H: Handler> Session<H> {
     /// Ends streams that wait for the client, as far as the process wants their memory back.
     pub(crate) fn poll_recall(&mut self, context: &mut Context<'_>) {
         let kept = self.footprint.kept;
-        let is_holder = self.streams.len() > STREAMS_MIN || kept + self.unread() > SMALL;
+        self.footprint.backlog = self.unread();
+        let is_holder = self.streams.len() > STREAMS_MIN || kept + self.footprint.backlog > SMALL;
         self.footprint.set_holder(is_holder);
         let recall = &mut self.footprint.recall;
         if kept == 0 {
