@@ -233,6 +233,12 @@ impl SavedVotes {
             record.mark = mark;
             saved.has_sync_mark = true;
         }
+        // A power cut can keep the next record's mark without that record. The log is durable up to it.
+        if let Some(mark) = slot.and_then(|bytes| Mark::decode(bytes, seed(generation + 1)))
+            && mark.sequence > record.mark.sequence
+        {
+            record.mark = mark;
+        }
         // The copy is written second, so it may be one generation behind.
         if let Some((path, Some(bytes), Some(copy))) = files.get(1)
             && copy.generation + 1 >= generation

@@ -389,3 +389,34 @@ fn a_torn_write_is_doubted_only_up_to_its_own_entries() {
         assert_eq!(doubt.map(|it| it.bound.index), Some(bound), "{what}");
     }
 }
+
+#[test]
+fn a_power_cut_between_the_pages_of_the_vote_file_loses_no_vote() {
+    let (disk, wal) = written();
+    let last = LAST + 20;
+    for index in LAST + 1..=last {
+        let id = LogId { index, ..id(LAST) };
+        durably(|done| wal.append(vec![Entry { id, ..entry(index) }], done));
+    }
+    wal.purge(LogId {
+        index: last - 1,
+        ..id(LAST)
+    })
+    .expect("an open log");
+    let before = files(&disk);
+    durably(|done| wal.save_vote(Vote { term: 9, ..VOTE }, done));
+    let [marks, copy] = ["/wal/vote", "/vote-copy"].map(Path::new);
+    let mut torn_marks = files(&disk)[marks].clone();
+    torn_marks[..4096].copy_from_slice(&before[marks][..4096]);
+    durably(|done| wal.append(vec![entry(last + 1)], done));
+    let mut torn = files(&disk);
+    let (path, at) = place(&torn, last + 1);
+    let (oldest, _) = place(&torn, last);
+    torn.retain(|it, _| *it >= oldest);
+    torn.insert(marks.into(), torn_marks);
+    torn.insert(copy.into(), before[copy].clone());
+    let torn = edited(&torn, &path, |bytes| bytes[at..].fill(0));
+    let reopened = Wal::open(options(&SimDisk::with_files(torn))).expect("a log");
+    let doubt = reopened.doubt().expect("a torn write");
+    assert!(!doubt.has_lost_vote(), "{doubt}");
+}
