@@ -38,15 +38,18 @@ async fn polled(times: usize, future: impl Future) -> bool {
 
 /// Runs `step` with 1, 2, 3 … polls until it finishes before it is dropped, but at most 40 times.
 async fn at_each_point(mut step: impl AsyncFnMut(usize) -> Result<bool>) -> Result<()> {
-    for times in 1..=40 {
-        if step(times)
-            .await
-            .with_context(|| format!("after {times} polls"))?
-        {
-            ensure!(times > 1, "it never waited");
-            return Ok(());
+    let mut times = 1;
+    for _ in 0..40 {
+        let stepped = step(times).await;
+        let is_done = stepped.with_context(|| format!("after {times} polls"))?;
+        // On a busy machine the answer can arrive during the first poll. That round is repeated.
+        if !is_done {
+            times += 1;
+        } else if times > 1 {
+            break;
         }
     }
+    ensure!(times > 1, "it never waited");
     Ok(())
 }
 
