@@ -41,11 +41,14 @@ pub fn isolated(name: &str) -> Result<bool> {
         ]);
         command
     };
+    // Folders with mount points can be removed only from outside.
+    let folder = tempfile::tempdir()?;
     let again =
         command("ip link set lo up && exec \"$0\" --exact \"$1\" --include-ignored --nocapture")
             .arg(std::env::current_exe()?)
             .arg(name)
             .env(INSIDE, "1")
+            .env("TMPDIR", folder.path())
             .output()?;
     let output = String::from_utf8_lossy(&again.stdout);
     println!("{output}");
