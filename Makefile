@@ -4,8 +4,10 @@ CARGO ?= cargo
 PYTHON ?= python3
 SEED ?=
 TEST_ARGS ?=
+# Long runs take a fresh seed, unless SEED replays one.
+RUN_SEED := $(or $(SEED),$(shell date +%s))
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs fuzz soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs fuzz nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -96,12 +98,12 @@ sim:
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
 sim-disk:
-	$(if $(SEED),KVD_SEED=$(SEED)) $(CARGO) test --release -p kvd-raft --test wal power_cut::
-	$(if $(SEED),KVD_SEED=$(SEED)) $(CARGO) test --release -p kvd-mvcc --test store -- power_cut:: kill::
+	KVD_SEED=$(RUN_SEED) $(CARGO) test --release -p kvd-raft --test wal power_cut::
+	KVD_SEED=$(RUN_SEED) $(CARGO) test --release -p kvd-mvcc --test store -- power_cut:: kill::
 
 # Random damage to the files of real members, and of stores alone, so many times for each engine.
 damage:
-	$(if $(SEED),KVD_SEED=$(SEED)) KVD_DAMAGES=$(or $(DAMAGES),500) KVD_STORE_DAMAGES=$(or $(DAMAGES),500) \
+	KVD_SEED=$(RUN_SEED) KVD_DAMAGES=$(or $(DAMAGES),500) KVD_STORE_DAMAGES=$(or $(DAMAGES),500) \
 		$(CARGO) test --workspace --test faults -- --include-ignored --nocapture damage::random damage::stores
 
 # A million keys under mixed load with restarts: make soak MINUTES=60.
@@ -113,7 +115,7 @@ soak: programs
 # PAUSES=1 members are only paused.
 robustness: programs
 	KVD_BIN=$(CURDIR)/target/dist/kvd KVCTL_BIN=$(CURDIR)/target/dist/kvctl \
-		KVD_ROBUSTNESS_SECONDS=$$(($(or $(MINUTES),60) * 60)) $(if $(SEED),KVD_SEED=$(SEED)) \
+		KVD_ROBUSTNESS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(if $(PAUSES),KVD_ROBUSTNESS_PAUSES=$(PAUSES)) \
 		$(CARGO) test -p kvd-tests --test robustness -- --nocapture
 
@@ -121,7 +123,7 @@ robustness: programs
 # make elections MINUTES=60.
 elections: programs
 	KVD_BIN=$(CURDIR)/target/dist/kvd KVD_RELEASED=$(or $(KVD_RELEASED),$$(.ci/released)) \
-		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) $(if $(SEED),KVD_SEED=$(SEED)) \
+		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
 # Manifests and chart on a real Kubernetes cluster on this machine, as root. Wants containerd, runc,
@@ -131,7 +133,7 @@ elections: programs
 # STEPS=20 SEED=42 makes that many random steps. KVD_RELEASED=FOLDER updates the pods from older programs.
 kubernetes:
 	$(CARGO) test --workspace --no-run
-	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) $(if $(SEED),KVD_SEED=$(SEED)) \
+	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
 		$(if $(KVD_RELEASED),,--skip released)
 
@@ -152,6 +154,11 @@ fuzz:
 			http2_frames http2_headers bbolt_file bbolt_pages etcd_log; do \
 		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(or $(FUZZ_SECONDS),180) || exit 1; \
 	done
+
+# The random tests, with seeds that CI has not tried.
+nightly:
+	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(MAKE) test
+	$(MAKE) --keep-going sim damage fuzz
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build

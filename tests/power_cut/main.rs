@@ -58,10 +58,6 @@ fn variable(name: &str) -> Result<Option<u64>> {
     }
 }
 
-fn first_seed() -> Result<u64> {
-    Ok(variable("KVD_SEED")?.unwrap_or_else(|| rand::random::<u32>().into()))
-}
-
 /// A run and its files.
 struct Recorded {
     engine: String,
@@ -171,7 +167,7 @@ async fn cut_the_power(engine: &str) -> Result<()> {
         return replay(engine, &PathBuf::from(folder)).await;
     }
     let begin = Instant::now();
-    let seed = first_seed()?;
+    let seed = kvd_base::seed::seed();
     let Some(seeds) = variable("KVD_POWER_CUT_SEEDS")? else {
         let recorded = Recorded::make(engine, Volume::Small, seed).await?;
         return recorded
@@ -207,7 +203,7 @@ async fn redb_loses_nothing_that_was_acknowledged() -> Result<()> {
 /// and the member refuses to start without it.
 #[tokio::test]
 async fn a_disk_that_lies_is_caught() -> Result<()> {
-    let recorded = Recorded::make("redb", Volume::Small, first_seed()?).await?;
+    let recorded = Recorded::make("redb", Volume::Small, kvd_base::seed::seed()).await?;
     let ports = Ports::reserve()?;
     let work = recorded.folder.path().join("lies");
     let trace = (&recorded.trace, &recorded.history);

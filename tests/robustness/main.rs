@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvd_base::seed::seed;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::history::{Input, Operation, Output};
 use kvd_tests::workload::{self, Histories, Options, Workload};
@@ -17,12 +18,6 @@ use rustix::process::Signal;
 
 fn number(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
-}
-
-fn seed() -> u64 {
-    let seed = number("KVD_SEED").unwrap_or_else(|| rand::rng().random());
-    println!("seed {seed}: replay with KVD_SEED={seed} cargo test -p kvd-tests --test robustness");
-    seed
 }
 
 async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histories> {

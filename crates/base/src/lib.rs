@@ -6,6 +6,7 @@ pub mod escape;
 pub mod go;
 pub mod log_limit;
 pub mod secret;
+pub mod seed;
 pub mod settings_file;
 pub mod text_file;
 pub mod token_bucket;

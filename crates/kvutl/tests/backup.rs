@@ -13,6 +13,7 @@ use std::process::{Command, Output};
 
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::LeaseRecord;
+use kvd_base::seed::seed;
 use kvd_mvcc::{EngineKind, Options, Position, Store, Table, Writer};
 use kvd_raft::Member;
 use kvd_server::datadir::snapshot;
@@ -21,16 +22,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 const OPERATIONS: u64 = 10_000;
-
-/// Prints the seed of a random test; `KVD_SEED` replays it.
-fn seed() -> u64 {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().unwrap(),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
-    seed
-}
 
 fn members() -> Vec<Member> {
     let member = |id: u64| Member {

@@ -262,8 +262,7 @@ async fn eventually(member: &Member, line: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_agree_on_usage_after_crashes_and_a_transfer_of_the_store() -> Result<()> {
-    let seed = std::env::var("KVD_SEED").map_or(Ok(1), |seed| seed.parse())?;
-    println!("KVD_SEED={seed}");
+    let seed = kvd_base::seed::seed();
     let mut random = StdRng::seed_from_u64(seed);
     let short_log = ["--snapshot-count=10", "--snapshot-catchup-entries=5"];
     let mut cluster = Cluster::start(3, &short_log).await?;

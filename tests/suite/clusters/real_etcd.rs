@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::{AuthenticateRequest, HashKvRequest};
+use kvd_base::seed::seed;
 use kvd_client::{
     Client, Compare, DeleteOptions, GetOptions, KeyValue, Op, PermissionType, PutOptions, Span, Txn,
 };
@@ -312,22 +313,13 @@ fn restore(mut command: Command, file: &Path, data: &Path) -> Result<()> {
     succeed(command.output()).map(drop)
 }
 
-fn seed() -> Result<u64> {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse()?,
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
-    Ok(seed)
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd"]
 async fn a_snapshot_of_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     let etcd = &etcd()?;
     let folder = tempfile::tempdir()?;
     let theirs = Server::of_etcd(etcd, folder.path(), "theirs").await?;
-    fill(&theirs, seed()?).await?;
+    fill(&theirs, seed()).await?;
     let expected = content(&theirs).await?;
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     let file = folder.path().join("theirs.db");
@@ -379,7 +371,7 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     let mut command = Command::new(etcd);
     command.arg("--backend-batch-interval=10m");
     let mut killed = Server::start(command, folder.path(), "killed").await?;
-    fill(&killed, seed()?).await?;
+    fill(&killed, seed()).await?;
     write_last(&killed).await?;
     killed.process.signal(rustix::process::Signal::KILL)?;
     killed.process.wait_exit(SOON).await?;
@@ -437,7 +429,7 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     let etcd = etcd()?;
     let folder = tempfile::tempdir()?;
     let ours = Server::of_kvd(folder.path(), "ours").await?;
-    fill(&ours, seed()?).await?;
+    fill(&ours, seed()).await?;
     let expected = content(&ours).await?;
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     // The manual's way back: etcd 3.6 refuses a newer storage version.
@@ -484,7 +476,7 @@ async fn databases_of_older_storage_versions_become_clusters_of_kvd() -> Result<
     let etcd = programs::folder("KVD_ETCD_BIN")?;
     let folder = tempfile::tempdir()?;
     let theirs = Server::of_etcd(&etcd.join("etcd"), folder.path(), "theirs").await?;
-    fill(&theirs, seed()?).await?;
+    fill(&theirs, seed()).await?;
     let expected = content(&theirs).await?;
     theirs.stop().await?;
     let data = folder.path().join("theirs");

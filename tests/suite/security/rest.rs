@@ -262,8 +262,7 @@ fn bytes_in(pair: &Value, name: &str) -> Result<Vec<u8>> {
 
 #[tokio::test]
 async fn random_keys_and_values_are_the_same_by_grpc() -> Result<()> {
-    let seed = std::env::var("SEED").map_or(Ok(rand::random()), |seed| seed.parse())?;
-    println!("replay with: SEED={seed} cargo test --workspace --test security random_keys");
+    let seed = kvd_base::seed::seed();
     let mut random = StdRng::seed_from_u64(seed);
     let production = Production::start(&[]).await?;
     let root = Client::new(&production, 0, "root")?;

@@ -150,7 +150,7 @@ fn number(variable: &str) -> Result<Option<u64>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes an hour: make elections"]
 async fn a_bad_network_causes_no_more_elections_than_in_the_release() -> Result<()> {
-    let seed = number("KVD_SEED")?.unwrap_or_else(rand::random);
+    let seed = kvd_base::seed::seed();
     println!("seed {seed}: repeat the faults with make elections SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let released = programs::released()?.join("kvd");

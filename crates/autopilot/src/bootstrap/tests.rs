@@ -449,7 +449,7 @@ impl Model {
 }
 
 fn never_two(ordinals: bool, scales: bool, runs: u64) {
-    let first: u64 = rand::rng().random();
+    let first: u64 = kvd_base::seed::seed();
     let mut begun = 0;
     for seed in first..first.saturating_add(runs) {
         let mut model = Model::new(seed, ordinals);
@@ -490,7 +490,7 @@ fn never_two_clusters_among_hosts_that_find_one_another() {
 /// which promises exist. It takes one round each for the proposal, the promises, and the start.
 #[test]
 fn a_name_server_that_recovers_lets_the_cluster_begin() {
-    let mut random = StdRng::seed_from_u64(rand::rng().random());
+    let mut random = StdRng::seed_from_u64(kvd_base::seed::seed());
     for _ in 0..300 {
         let mut model = Model::new(random.random(), true);
         for _ in 0..*[0, 50, 200, 400].choose(&mut random).expect("some") {

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::thread;
 
+use kvd_base::seed::seed;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::storage::records::tests::seed;
 
 /// An index with `keys` keys of revision 2, of which the first one changes in revision 3.
 fn index(keys: usize) -> Index {

@@ -457,8 +457,7 @@ fn a_stopped_store_ends_its_streams() {
 fn ranges_are_found_as_by_looking_at_all_of_them() {
     use super::intervals::Intervals;
     use super::watcher::End;
-    let seed = rand::random();
-    println!("seed {seed}");
+    let seed = kvd_base::seed::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let key = |rng: &mut StdRng| Bytes::from(vec![rng.random_range(0..40u8)]);
     let mut ranges = Intervals::default();

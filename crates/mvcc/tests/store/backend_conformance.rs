@@ -13,6 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_base::seed::seed;
 use kvd_mvcc::backend::redb::Redb;
 use kvd_mvcc::backend::{self, Backend, Batch, Page};
 use kvd_mvcc::{EngineKind, Error};
@@ -24,15 +25,6 @@ const DURABLE: [EngineKind; 2] = [EngineKind::Redb, EngineKind::Sled];
 const CACHE: usize = 1 << 20;
 
 type Model = BTreeMap<Bytes, Bytes>;
-
-fn seed() -> u64 {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().expect("KVD_SEED is a number"),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
-    seed
-}
 
 fn open(kind: EngineKind, dir: &Path) -> Box<dyn Backend> {
     backend::open(kind, dir, CACHE).expect("open")

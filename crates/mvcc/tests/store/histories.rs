@@ -510,10 +510,7 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 fn random_histories_read_as_the_model_does() -> Outcome {
-    if let Some(seed) = number("KVD_SEED") {
-        return run(seed);
-    }
-    let first = rand::rng().random_range(0..1 << 48);
+    let first = kvd_base::seed::seed();
     let histories = number("KVD_HISTORIES").unwrap_or(HISTORIES);
     println!("seeds {first} to {}", first + histories - 1);
     for seed in first..first + histories {

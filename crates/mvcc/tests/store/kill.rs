@@ -156,11 +156,7 @@ fn child() {
 }
 
 fn kill_rounds(engine: EngineKind) {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().expect("KVD_SEED is a number"),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
+    let seed = kvd_base::seed::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().expect("tempdir");
     let mut before = 0;

@@ -265,11 +265,7 @@ fn position_of(engine: &Redb) -> u32 {
 /// until the power is cut. Everything that it flushed must be there.
 #[test]
 fn data_lost_by_a_failed_sync_is_written_again() {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().expect("KVD_SEED is a number"),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
+    let seed = kvd_base::seed::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let mut unused = BTreeMap::new();
     for round in 0..60 {
@@ -323,11 +319,7 @@ fn data_lost_by_a_failed_sync_is_written_again() {
 
 #[test]
 fn a_power_cut_leaves_whole_batches_up_to_the_last_flush_or_later() {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().expect("KVD_SEED is a number"),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
+    let seed = kvd_base::seed::seed();
     let mut rng = StdRng::seed_from_u64(seed);
     let recorder = Recorder::default();
     let engine = Redb::open_storage(recorder.clone(), CACHE).expect("open");

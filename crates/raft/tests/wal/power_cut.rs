@@ -274,11 +274,7 @@ fn run(seed: u64) {
 
 #[test]
 fn nothing_acknowledged_is_lost_in_a_power_cut() {
-    if let Ok(seed) = std::env::var("KVD_SEED") {
-        return run(seed.parse().expect("KVD_SEED is a number"));
-    }
-    let start: u64 = rand::random::<u32>().into();
-    println!("seeds {start}..{}", start + SEEDS);
+    let start = kvd_base::seed::seed();
     for seed in start..start + SEEDS {
         run(seed);
     }

@@ -14,7 +14,7 @@ const STEPS: u64 = 2;
 pub fn steps(release: &mut Release) -> Result<()> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let steps = number("KVD_KUBERNETES_STEPS").unwrap_or(STEPS);
-    let seed = number("KVD_SEED").unwrap_or_else(|| rand::rng().random());
+    let seed = kvd_base::seed::seed();
     println!("random steps: make kubernetes STEPS={steps} SEED={seed}");
     let mut random = StdRng::seed_from_u64(seed);
     for number in 1..=steps {

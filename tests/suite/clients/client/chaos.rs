@@ -55,7 +55,7 @@ fn owner(endpoint: &str, seed: u64, folder: &std::path::Path) -> Result<Process>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn owners_that_give_up_stand_still_and_die_never_write_at_once() -> Result<()> {
-    let seed = number("KVD_SEED").unwrap_or_else(|| rand::rng().random_range(0..1 << 32));
+    let seed = kvd_base::seed::seed();
     println!(
         "seed {seed}: replay with KVD_SEED={seed} cargo test -p kvd-tests --test clients chaos"
     );

@@ -41,7 +41,7 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
 async fn a_raced_bootstrap_always_makes_one_cluster() -> Result<()> {
     let number = |variable: &str| -> Option<u64> { std::env::var(variable).ok()?.parse().ok() };
     let runs: u64 = number("KVD_BOOTSTRAP_RUNS").unwrap_or(5);
-    let seed: u64 = number("KVD_SEED").unwrap_or_else(|| rand::rng().random());
+    let seed = kvd_base::seed::seed();
     println!("seed {seed}: replay with KVD_SEED={seed} KVD_BOOTSTRAP_RUNS={runs}");
     let mut random = StdRng::seed_from_u64(seed);
     // A member of another cluster answers under the same name.

@@ -151,11 +151,7 @@ fn compare(moment: &Moment, url: &str, point: &[&str], cluster: &Cluster) -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
-    let seed = std::env::var("KVD_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed: u64 = seed.unwrap_or_else(rand::random);
-    println!("KVD_SEED={seed}");
+    let seed = kvd_base::seed::seed();
     let mut random = StdRng::seed_from_u64(seed);
     let destination = tempfile::tempdir()?;
     let url = format!("file://{}", destination.path().display());

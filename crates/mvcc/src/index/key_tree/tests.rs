@@ -1,5 +1,6 @@
 //! The shape of the tree. `index/tests.rs` tests what it finds and counts.
 
+use kvd_base::seed::seed;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -7,7 +8,6 @@ use rand::seq::SliceRandom;
 use super::*;
 use crate::index::key_index::KeyState;
 use crate::revision::Revision;
-use crate::storage::records::tests::seed;
 
 /// The size of a tree.
 #[derive(Debug, Default)]

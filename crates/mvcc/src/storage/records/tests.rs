@@ -3,6 +3,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::seed::seed;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::rngs::StdRng;
@@ -15,16 +16,6 @@ use crate::backend::schema::Table;
 use crate::options::EngineKind;
 
 const LAST: Revision = Revision::LAST;
-
-/// Returns a random seed and prints it. `KVD_SEED` replays it.
-pub(crate) fn seed() -> u64 {
-    let seed = match std::env::var("KVD_SEED") {
-        Ok(seed) => seed.parse().expect("KVD_SEED is a number"),
-        Err(_) => rand::random(),
-    };
-    println!("KVD_SEED={seed}");
-    seed
-}
 
 impl Records {
     /// Returns up to `limit` records with `from <= revision <= to`, in order.

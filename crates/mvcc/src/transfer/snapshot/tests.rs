@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
+use kvd_base::seed::seed;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -13,7 +14,7 @@ use crate::error::Error;
 use crate::options::{EngineKind, Options};
 use crate::revision::{RevKey, Revision};
 use crate::storage::ledger::Entries;
-use crate::storage::records::tests::{pair, seed};
+use crate::storage::records::tests::pair;
 use crate::storage::records::{CompactionChanges, Records, TableChange};
 
 fn open(dir: &Path, engine: EngineKind) -> Records {

@@ -214,8 +214,7 @@ fn reconnect(store: &Store, (stream, followers): &mut Client) {
 /// lost its history to a compaction, must have got a prefix of them.
 #[test]
 fn any_history_gives_each_watcher_the_models_events() {
-    for _ in 0..20 {
-        let seed = rand::random();
+    for seed in (kvd_base::seed::seed()..).take(20) {
         println!("seed {seed}");
         one_history(seed, EngineKind::Memory);
     }
@@ -224,8 +223,7 @@ fn any_history_gives_each_watcher_the_models_events() {
 /// The same with members that restart.
 #[test]
 fn any_history_with_restarts_gives_each_watcher_the_models_events() {
-    for _ in 0..4 {
-        let seed = rand::random();
+    for seed in (kvd_base::seed::seed()..).take(4) {
         println!("seed {seed}");
         one_history(seed, EngineKind::Redb);
     }

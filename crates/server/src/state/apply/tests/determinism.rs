@@ -154,9 +154,8 @@ fn state(harness: &Harness) -> String {
 
 #[test]
 fn members_agree_however_entries_are_batched() {
-    for round in 0..20 {
-        let seed = rand::rng().random::<u64>();
-        println!("round {round}: seed {seed}");
+    for seed in (kvd_base::seed::seed()..).take(20) {
+        println!("seed {seed}");
         let mut random = StdRng::seed_from_u64(seed);
         let entries: Vec<Payload> = (0..60).map(|n| payload(&mut random, n * 10 + 1)).collect();
         let mut all_at_once = Harness::new();

@@ -204,7 +204,7 @@ fn random_request(random: &mut StdRng) -> Request {
 /// Random histories: the attached keys equal those of the pairs, also after a restart.
 #[test]
 fn attached_keys_are_those_whose_pairs_name_the_lease() {
-    let seed: u64 = rand::rng().random();
+    let seed = kvd_base::seed::seed();
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let mut harness = Harness::new();

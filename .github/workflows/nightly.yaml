@@ -1,0 +1,21 @@
+# Runs the random tests with fresh seeds. A failure prints the seed that replays it.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
+      - run: make nightly
