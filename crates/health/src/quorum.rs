@@ -168,7 +168,7 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
         ),
         Presence::Down(reason) => (
             format!("member {name} at {urls} does not answer: {reason}"),
-            format!("Start it again. If it runs, check the network to {peer_urls}."),
+            format!("Start it again. If it runs, check the network to {peer_urls}. If it exits, its log says why."),
             format!(" If its disk is lost, replace it: {}.", replacement(member)),
         ),
         Presence::Unknown(reason) => (
