@@ -11,8 +11,10 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{
     Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
+use kvd_api::wire::WatchResponse;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
+use tonic::Streaming;
 
 use crate::secure::Connection;
 use crate::servers::Cluster;
@@ -33,6 +35,19 @@ pub async fn watch(
     number: usize,
     prefix: &str,
 ) -> Result<impl Future<Output = ()> + Send + use<>> {
+    let mut responses = open_watch(cluster, number, prefix).await?;
+    Ok(async move { while let Ok(Some(_)) = responses.message().await {} })
+}
+
+/// Returns the events of a prefix from member `number`, each with the value before.
+///
+/// # Errors
+/// When the watcher is not made.
+pub async fn open_watch(
+    cluster: &Cluster,
+    number: usize,
+    prefix: &str,
+) -> Result<Streaming<WatchResponse>> {
     let mut range_end = prefix.as_bytes().to_vec();
     *range_end.last_mut().context("a prefix")? += 1;
     let create = WatchRequest {
@@ -48,7 +63,7 @@ pub async fn watch(
         WatchClient::new(cluster.connect(number).await?).max_decoding_message_size(usize::MAX);
     let mut responses = client.watch(requests).await?.into_inner();
     responses.message().await?.context("the stream ended")?;
-    Ok(async move { while let Ok(Some(_)) = responses.message().await {} })
+    Ok(responses)
 }
 
 /// Watches all objects until the result is dropped.

@@ -13,6 +13,7 @@ mod growth;
 mod kubernetes;
 mod load;
 mod neighbours;
+mod nodes;
 mod noop;
 mod report;
 mod scale;
@@ -38,7 +39,7 @@ use crate::watch::Audience;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const WORKLOADS: [&str; 19] = [
+const WORKLOADS: [&str; 20] = [
     "put",
     "range",
     "range1000",
@@ -57,6 +58,7 @@ const WORKLOADS: [&str; 19] = [
     "take-over",
     "failover",
     "neighbours",
+    "nodes",
     "scale",
 ];
 
@@ -88,6 +90,9 @@ struct Arguments {
     /// Clients of the loads, comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 100, 1000])]
     clients: Vec<usize>,
+    /// Sizes of the Kubernetes cluster in the workload `nodes`, ascending and comma-separated.
+    #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 10_000, 20_000])]
+    nodes: Vec<usize>,
     /// Workloads to run, comma-separated.
     #[arg(long, value_delimiter = ',', value_parser = WORKLOADS, default_values = WORKLOADS)]
     workloads: Vec<String>,
@@ -174,7 +179,7 @@ async fn one_workload(
     let plain = !start.security.tls() && start.security.auth == Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => {}
-        "failover" if start.members < 3 => {}
+        "failover" | "nodes" if start.members < 3 => {}
         // The tables of these workloads have no column for security, and a restart logs users out.
         "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
         | "scale"
@@ -220,6 +225,7 @@ async fn one_workload(
                 .take_overs
                 .push(follow::measure(&old, &kvd, start, arguments.size.keys, length).await?);
         }
+        "nodes" => node_loads(arguments, start, report).await?,
         "failover" => failovers(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
@@ -237,6 +243,25 @@ async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report)
             let failover = failover::measure(&kind, start, fault, arguments.rounds).await?;
             report.failovers.push(failover);
         }
+    }
+    Ok(())
+}
+
+/// Raises the number of nodes for each server, until it has carried the load in no round.
+async fn node_loads(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
+    let length = Duration::from_secs(arguments.seconds);
+    let mut kinds = kinds(arguments, false);
+    for &count in &arguments.nodes {
+        let mut carriers = Vec::new();
+        for _ in 0..arguments.rounds {
+            for kind in &kinds {
+                let load = nodes::measure(kind, start, count, length).await?;
+                eprintln!("{load:?}");
+                carriers.extend(load.is_carried().then(|| kind.name()));
+                report.nodes.push(load);
+            }
+        }
+        kinds.retain(|kind| carriers.contains(&kind.name()));
     }
     Ok(())
 }

@@ -13,6 +13,7 @@ use crate::failover::Failover;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::neighbours::{self, Neighbour};
+use crate::nodes::{self, NodeLoad};
 use crate::scale::Step;
 use crate::usage::Measured;
 
@@ -59,6 +60,8 @@ pub struct Report {
     pub failovers: Vec<Failover>,
     /// The effects of neighbours on a quiet client.
     pub neighbours: Vec<Neighbour>,
+    /// The loads of large Kubernetes clusters.
+    pub nodes: Vec<NodeLoad>,
     /// The costs of maintaining large stores.
     pub scale: Vec<Step>,
 }
@@ -101,6 +104,7 @@ impl Report {
             take_overs: Vec::new(),
             failovers: Vec::new(),
             neighbours: Vec::new(),
+            nodes: Vec::new(),
             scale: Vec::new(),
         })
     }
@@ -187,6 +191,7 @@ impl Report {
         }
         self.growth_markdown(&mut text);
         text.push_str(&neighbours::markdown(&self.neighbours));
+        text.push_str(&nodes::markdown(&self.nodes));
         text.extend(self.disks.iter().map(|disk| format!("\n{disk}\n")));
         text.extend(
             self.take_overs
