@@ -98,7 +98,7 @@ sim:
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
 sim-disk:
-	KVD_SEED=$(RUN_SEED) $(CARGO) test --release -p kvd-raft --test wal power_cut::
+	KVD_SEED=$(RUN_SEED) $(CARGO) test --release -p kvd-wal --test wal power_cut::
 	KVD_SEED=$(RUN_SEED) $(CARGO) test --release -p kvd-mvcc --test store -- power_cut:: kill::
 
 # Random damage to the files of real members, and of stores alone, so many times for each engine.

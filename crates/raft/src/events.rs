@@ -1,16 +1,10 @@
-//! Hooks for metrics: events of the log and the transport.
+//! Hooks for metrics: events of consensus and the transport.
 
 use std::time::Duration;
 
 /// Receives events. Every method does nothing by default. Implementations must be quick, because
 /// they run on the threads that write the log and talk to peers.
-pub trait Events: Send + Sync + 'static {
-    /// A batch of `bytes` was written to the log.
-    fn wal_write(&self, _took: Duration, _bytes: usize) {}
-    /// The batch was synced to the disk.
-    fn wal_fsync(&self, _took: Duration) {}
-    /// The log cannot be written any more, so the node stops.
-    fn wal_failed(&self, _why: &str) {}
+pub trait Events: kvd_wal::Events {
     /// A message left for a peer.
     fn peer_sent(&self, _to: u64, _bytes: u64) {}
     /// A message came from a peer.
@@ -51,4 +45,5 @@ pub trait Events: Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoEvents;
 
+impl kvd_wal::Events for NoEvents {}
 impl Events for NoEvents {}

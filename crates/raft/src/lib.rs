@@ -61,7 +61,6 @@
 
 mod adapter;
 mod context;
-pub mod disk;
 mod election;
 mod error;
 mod events;
@@ -82,11 +81,11 @@ mod state_machine;
 mod status;
 pub mod ticks;
 mod transport;
-pub mod wal;
 mod watcher;
 
 pub use error::{Error, Result};
 pub use events::{Events, NoEvents};
+pub use kvd_wal::{self as wal, disk};
 pub use log_store::seed::{StoredPosition, is_seeded, read_entry, read_position, seed_log};
 pub use membership::Member;
 pub use membership::change::{Basis, Change};

@@ -8,7 +8,7 @@ use prometheus::IntGaugeVec;
 use super::{Metrics, NOT_RECEIVING, clamped};
 
 /// Failed proposals are not counted here, because the caller of a proposal counts them once.
-impl kvd_raft::Events for Metrics {
+impl kvd_raft::wal::Events for Metrics {
     fn wal_write(&self, took: Duration, bytes: usize) {
         self.table.wal_write.observe(took.as_secs_f64());
         self.table.wal_write_bytes.add(clamped(bytes as u64));
@@ -17,7 +17,9 @@ impl kvd_raft::Events for Metrics {
     fn wal_fsync(&self, took: Duration) {
         self.table.wal_fsync.observe(took.as_secs_f64());
     }
+}
 
+impl kvd_raft::Events for Metrics {
     fn peer_sent(&self, to: u64, bytes: u64) {
         self.peer(to).sent_bytes.inc_by(bytes);
         self.v2.sent();

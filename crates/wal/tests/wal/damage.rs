@@ -7,8 +7,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_raft::disk::{Disk, Fault, FaultPoint, SimDisk};
-use kvd_raft::wal::{Entry, Error, LogId, Options, Vote, Wal};
+use kvd_wal::disk::{Disk, Fault, FaultPoint, SimDisk};
+use kvd_wal::{Entry, Error, LogId, Options, Vote, Wal};
 
 /// Length of a frame with an entry of 60 bytes.
 const FRAME_BYTES: usize = 60 + 22 + 60;

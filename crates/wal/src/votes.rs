@@ -19,12 +19,12 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::error::{Error, Finding, Result};
-use super::mark::Mark;
-use super::options::Options;
-use super::record::{LogId, Vote, decode_flag, decode_optional_id, encode_optional_id};
-use super::segment::Identity;
 use crate::disk::{Disk, DiskFile};
+use crate::error::{Error, Finding, Result};
+use crate::mark::Mark;
+use crate::options::Options;
+use crate::record::{LogId, Vote, decode_flag, decode_optional_id, encode_optional_id};
+use crate::segment::Identity;
 
 /// Name of the vote file in the log's directory.
 pub const VOTE_FILE: &str = "vote";
@@ -51,10 +51,10 @@ pub struct Doubt {
 
 impl Doubt {
     /// The bound of a log that has lost its vote, too.
-    pub(crate) const ANY_TERM: LogId = Doubt::any_entry_of(u64::MAX);
+    pub const ANY_TERM: LogId = Doubt::any_entry_of(u64::MAX);
 
     /// Returns the bound above all entries of `term`.
-    pub(crate) const fn any_entry_of(term: u64) -> LogId {
+    pub const fn any_entry_of(term: u64) -> LogId {
         let index = u64::MAX;
         LogId { term, index }
     }
@@ -257,7 +257,7 @@ impl SavedVotes {
 
 /// Returns the bytes of the last [`Wal::save_memberships`](super::Wal::save_memberships), or none if they are
 /// lost or void. Changes nothing.
-pub(crate) fn saved_memberships(options: &Options) -> Result<Bytes> {
+pub fn saved_memberships(options: &Options) -> Result<Bytes> {
     Ok(SavedVotes::read(options)?.memberships)
 }
 

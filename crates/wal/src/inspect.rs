@@ -5,13 +5,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::error::{ADVICE_DAMAGED, Error, Finding, Result};
-use super::options::Options;
-use super::record::{LogId, Record, Vote};
-use super::scan::Scan;
-use super::segment::segment_number;
-use super::votes::{Doubt, SavedVotes};
 use crate::disk::{Disk, DiskFile, DiskLock, RealDisk, read_up_to};
+use crate::error::{ADVICE_DAMAGED, Error, Finding, Result};
+use crate::options::Options;
+use crate::record::{LogId, Record, Vote};
+use crate::scan::Scan;
+use crate::segment::segment_number;
+use crate::votes::{Doubt, SavedVotes};
 
 /// The content of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,15 +8,15 @@
 //! contain every change that was acknowledged before the cut. The vote may be a later one, because it has
 //! files of its own.
 //!
-//! A failure prints its seed. `KVD_SEED=<seed> cargo test -p kvd-raft --test wal power_cut` replays
+//! A failure prints its seed. `KVD_SEED=<seed> cargo test -p kvd-wal --test wal power_cut` replays
 //! it. The threads decide which changes share a frame, so a replay may need a few runs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
-use kvd_raft::wal::{Entry, LogId, Options, Result, Vote, Wal};
+use kvd_wal::disk::{Fault, FaultPoint, SimDisk};
+use kvd_wal::{Entry, LogId, Options, Result, Vote, Wal};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

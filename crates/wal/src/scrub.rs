@@ -1,11 +1,11 @@
 //! Reads the files of an open log back from the disk, and checks them.
 
-use super::context::LogContext;
-use super::error::{ADVICE_DAMAGED, Error, Result};
-use super::frames::{FrameReader, Next};
-use super::scan::open_segment;
-use super::segment::{SEGMENT_HEADER_BYTES, Segment};
-use super::votes::SavedVotes;
+use crate::context::LogContext;
+use crate::error::{ADVICE_DAMAGED, Error, Result};
+use crate::frames::{FrameReader, Next};
+use crate::scan::open_segment;
+use crate::segment::{SEGMENT_HEADER_BYTES, Segment};
+use crate::votes::SavedVotes;
 
 /// Number of bytes between two calls of the caller's function.
 const PIECE_BYTES: u64 = 1 << 20;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use kvd_raft::disk::{Disk, SimDisk};
-use kvd_raft::wal::{Done, Entry, Error, LogId, Options, Vote, Wal};
+use kvd_wal::disk::{Disk, SimDisk};
+use kvd_wal::{Done, Entry, Error, LogId, Options, Vote, Wal};
 
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -46,7 +46,7 @@ fn options(disk: &SimDisk) -> Options {
     options
 }
 
-fn durably(change: impl FnOnce(Done) -> kvd_raft::wal::Result<()>) {
+fn durably(change: impl FnOnce(Done) -> kvd_wal::Result<()>) {
     let (done, outcome) = mpsc::channel();
     change(Box::new(move |result| {
         done.send(result).expect("a listener")

@@ -31,7 +31,7 @@ use bytes::{Buf, Bytes};
 pub(crate) const FRAME_MAGIC: [u8; 4] = *b"KVDf";
 
 /// Bytes before a frame's records.
-pub(crate) const FRAME_HEADER_BYTES: usize = 24;
+pub const FRAME_HEADER_BYTES: usize = 24;
 
 /// Position of an entry: the term of the leader that wrote it, and its log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,7 +55,7 @@ pub struct Vote {
 
 impl Vote {
     /// Returns a vote that is granted to no member. The member can vote in later terms only.
-    pub(crate) fn spent(term: u64) -> Vote {
+    pub fn spent(term: u64) -> Vote {
         Vote {
             term,
             node: 0,
@@ -109,7 +109,7 @@ const REPEAT_TERM: u64 = u64::MAX;
 
 impl Record {
     /// Appends the record's bytes.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Record::Entry(entry) => encode_entry(entry, out),
             Record::Vote(vote) => {
@@ -141,7 +141,7 @@ impl Record {
 
     /// Reads the next record and removes it from the front of `bytes`. Returns `None` if the bytes
     /// are not a record. An entry's data is a slice of `bytes`.
-    pub(crate) fn decode(bytes: &mut Bytes) -> Option<Record> {
+    pub fn decode(bytes: &mut Bytes) -> Option<Record> {
         if bytes.is_empty() {
             return None;
         }
@@ -223,7 +223,7 @@ pub(crate) fn decode_flag(bytes: &mut Bytes) -> Option<bool> {
 
 /// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FrameHeader {
+pub struct FrameHeader {
     pub(crate) sequence: u64,
     /// Length of the records after the header, in bytes.
     pub(crate) length: u32,
@@ -232,7 +232,7 @@ pub(crate) struct FrameHeader {
 
 impl FrameHeader {
     /// Reads a header. Returns `None` if it was not written with this segment's seed.
-    pub(crate) fn decode(bytes: &[u8], seed: u32) -> Option<FrameHeader> {
+    pub fn decode(bytes: &[u8], seed: u32) -> Option<FrameHeader> {
         let bytes = bytes.get(..FRAME_HEADER_BYTES)?;
         if bytes[..4] != FRAME_MAGIC {
             return None;
@@ -251,7 +251,7 @@ impl FrameHeader {
     }
 
     /// Returns true if the header belongs to these records.
-    pub(crate) fn matches(&self, payload: &[u8], seed: u32) -> bool {
+    pub fn matches(&self, payload: &[u8], seed: u32) -> bool {
         payload.len() == self.length as usize
             && crc32c::crc32c_append(seed, payload) == self.payload_crc
     }

@@ -16,7 +16,7 @@
 
 use bytes::{Buf, Bytes};
 
-use super::record::{LogId, decode_optional_id};
+use crate::record::{LogId, decode_optional_id};
 
 /// First bytes of a mark. They differ from those of a frame in the last one.
 pub(crate) const MARK_MAGIC: [u8; 4] = *b"KVDe";

@@ -23,16 +23,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::error::{ADVICE_LOST, Error, Finding, Result};
-use super::frames::Frame;
-use super::log::Log;
-use super::mark::{MARK_BYTES, Mark};
-use super::options::Options;
-use super::rebuild::{Salvage, rebuild};
-use super::record::{FRAME_HEADER_BYTES, LogId, Vote, seal_frame};
-use super::scan::Scan;
-use super::segment::{Segment, is_spare, segment_name};
-use super::votes::{Doubt, SavedVotes, VoteFiles, VoteRecord};
+use crate::error::{ADVICE_LOST, Error, Finding, Result};
+use crate::frames::Frame;
+use crate::log::Log;
+use crate::mark::{MARK_BYTES, Mark};
+use crate::options::Options;
+use crate::rebuild::{Salvage, rebuild};
+use crate::record::{FRAME_HEADER_BYTES, LogId, Vote, seal_frame};
+use crate::scan::Scan;
+use crate::segment::{Segment, is_spare, segment_name};
+use crate::votes::{Doubt, SavedVotes, VoteFiles, VoteRecord};
 
 /// A log after recovery, and the place where writing continues.
 #[derive(Debug)]

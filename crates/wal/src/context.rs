@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::error::Finding;
-use super::log::Log;
-use super::options::Options;
+use crate::error::Finding;
+use crate::log::Log;
+use crate::options::Options;
 
 /// The state that the handles, the writer and the watchdog share.
 pub(crate) struct LogContext {
@@ -48,7 +48,6 @@ impl LogContext {
     pub(crate) fn fail(&self, why: &str) {
         if self.failed.set(why.to_owned()).is_ok() {
             tracing::error!(why, "the write-ahead log has failed: this member stops");
-            self.options.events.wal_failed(why);
         }
     }
 }

@@ -205,7 +205,7 @@ impl Error {
     }
 
     /// Converts the error to an `io::Error`, which openraft expects.
-    pub(crate) fn into_io(self) -> io::Error {
+    pub fn into_io(self) -> io::Error {
         match self {
             Error::NoSpace { .. } => io::Error::new(io::ErrorKind::StorageFull, self),
             Error::Corrupt { .. } => io::Error::new(io::ErrorKind::InvalidData, self),

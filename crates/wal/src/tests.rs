@@ -1,5 +1,5 @@
 //! Golden scripts for the log: `testscripts/*`. To update them after a change, run
-//! `UPDATE_GOLDENFILES=1 cargo test -p kvd-raft scripts` and read the diff.
+//! `UPDATE_GOLDENFILES=1 cargo test -p kvd-wal scripts` and read the diff.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,10 +11,10 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use goldenscript::{ArgumentConsumer, Command};
 
-use super::record::{FRAME_HEADER_BYTES, FrameHeader};
-use super::segment::{Identity, SEGMENT_HEADER_BYTES, SegmentHeader, segment_number};
-use super::*;
 use crate::disk::SimDisk;
+use crate::record::{FRAME_HEADER_BYTES, FrameHeader};
+use crate::segment::{Identity, SEGMENT_HEADER_BYTES, SegmentHeader, segment_number};
+use crate::*;
 
 const DIR: &str = "/wal";
 
@@ -32,7 +32,7 @@ macro_rules! scripts {
                 #[test]
                 fn $name() {
                     let mut runner = super::Runner { disk: super::SimDisk::new(), wal: None };
-                    let path = concat!("src/wal/testscripts/", stringify!($name));
+                    let path = concat!("src/testscripts/", stringify!($name));
                     goldenscript::run(&mut runner, path).expect("the script's output");
                 }
             )*

@@ -8,15 +8,15 @@
 
 use std::ops::Range;
 
-use super::error::{Error, Result};
-use super::handle::load;
-use super::log::Log;
-use super::mark::Mark;
-use super::options::Options;
-use super::record::{FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
-use super::scan::Scan;
-use super::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, activate, segment_name, spare_name};
-use super::writer::reserve;
+use crate::error::{Error, Result};
+use crate::handle::load;
+use crate::log::Log;
+use crate::mark::Mark;
+use crate::options::Options;
+use crate::record::{FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
+use crate::scan::Scan;
+use crate::segment::{SEGMENT_HEADER_BYTES, SegmentHeader, activate, segment_name, spare_name};
+use crate::writer::reserve;
 
 /// Distance between the old and the new sequences. If a log comes back that was only out of reach, the mark
 /// in the vote's copy is then beyond its end.

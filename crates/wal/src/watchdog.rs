@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use super::context::LogContext;
-use super::error::{Error, Result};
-use super::options::StallLimits;
+use crate::context::LogContext;
+use crate::error::{Error, Result};
+use crate::options::StallLimits;
 
 /// Starts the thread. It ends when the log is closed and all handles are dropped.
 pub(crate) fn spawn(

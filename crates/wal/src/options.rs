@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::record::LogId;
-use super::segment::Identity;
 use crate::disk::{Disk, RealDisk};
-use crate::events::{Events, NoEvents};
+use crate::record::LogId;
+use crate::segment::Identity;
 
 /// Settings of a log.
 #[derive(Clone)]
@@ -72,7 +71,7 @@ impl Options {
             read_bytes_max: 1 << 20,
             queue_bytes_max: 64 << 20,
             disk: Arc::new(RealDisk::default()),
-            events: Arc::new(NoEvents),
+            events: Arc::new(()),
             stall: StallLimits::default(),
             stalled: Arc::new(watch::Sender::new(false)),
             space_is_tight: Arc::default(),
@@ -104,3 +103,14 @@ impl Default for StallLimits {
         }
     }
 }
+
+/// Hooks for metrics. They must be quick, because they run on the thread that writes the log.
+pub trait Events: Send + Sync + 'static {
+    /// A batch of `bytes` was written to the log.
+    fn wal_write(&self, _took: Duration, _bytes: usize) {}
+    /// The batch was synced to the disk.
+    fn wal_fsync(&self, _took: Duration) {}
+}
+
+/// Ignores every event.
+impl Events for () {}

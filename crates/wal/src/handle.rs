@@ -11,17 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::context::LogContext;
-use super::error::{Error, Finding, Result};
-use super::log::{EntryPlace, Location, Log};
-use super::options::Options;
-use super::record::{Entry, LogId, Record, Vote};
-use super::recovery::recover;
-use super::scrub::scrub;
-use super::segment::Segment;
-use super::votes::Doubt;
-use super::watchdog;
-use super::writer::{self, Done, Op, Writer};
+use crate::context::LogContext;
+use crate::error::{Error, Finding, Result};
+use crate::log::{EntryPlace, Location, Log};
+use crate::options::Options;
+use crate::record::{Entry, LogId, Record, Vote};
+use crate::recovery::recover;
+use crate::scrub::scrub;
+use crate::segment::Segment;
+use crate::votes::Doubt;
+use crate::watchdog;
+use crate::writer::{self, Done, Op, Writer};
 
 /// Maximum number of bytes read from a segment at once.
 const READ_BYTES: u64 = 1 << 20;
@@ -322,7 +322,7 @@ impl Wal {
     }
 
     /// Keeps `error` for [`Wal::damage`] if it reports damage.
-    pub(crate) fn note_damage(&self, error: &Error) {
+    pub fn note_damage(&self, error: &Error) {
         if let Error::Corrupt { .. } = error {
             self.writer
                 .context
@@ -340,7 +340,7 @@ impl Wal {
     }
 
     /// See [`Log::contradiction`].
-    pub(crate) fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
+    pub fn contradiction(&self, ids: impl Iterator<Item = LogId>) -> Option<(LogId, LogId)> {
         self.writer.context.log.lock().contradiction(ids)
     }
 
@@ -372,7 +372,7 @@ impl Wal {
     }
 
     /// Returns the index of the last entry before the newest `segments` files, or `None` if there is none.
-    pub(crate) fn last_before(&self, segments: usize) -> Option<u64> {
+    pub fn last_before(&self, segments: usize) -> Option<u64> {
         self.writer.context.log.lock().last_before(segments)
     }
 
@@ -401,7 +401,7 @@ impl Wal {
 
     /// The first half of [`Wal::read`]: finds entries in memory. The second half, [`load`], reads
     /// the rest.
-    pub(crate) fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {
+    pub fn find(&self, range: Range<u64>, bytes_max: usize) -> Vec<EntryPlace> {
         self.writer.context.log.lock().find(range, bytes_max)
     }
 
@@ -411,7 +411,7 @@ impl Wal {
 }
 
 /// Reads the entries that were not in memory. Reads neighbours together and checks each record.
-pub(crate) fn load(places: Vec<EntryPlace>) -> Result<Vec<Entry>> {
+pub fn load(places: Vec<EntryPlace>) -> Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(places.len());
     let mut piece: Option<Piece> = None;
     let mut left = places.into_iter().peekable();

@@ -16,10 +16,10 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::error::{Error, Result};
-use super::options::Options;
-use super::segment::{Segment, Spare, is_spare, reserve_spare, spare_name};
 use crate::disk::{Disk, RealDisk};
+use crate::error::{Error, Result};
+use crate::options::Options;
+use crate::segment::{Segment, Spare, is_spare, reserve_spare, spare_name};
 
 /// Bytes of zeros that are written and synced at once. A sync of the writer waits behind them.
 const ZERO_BYTES: u64 = 256 << 10;

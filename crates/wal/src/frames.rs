@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::error::{Error, Result};
-use super::extent::{self, EXTENT_BYTES, Owner};
-use super::log::Log;
-use super::mark::{MARK_BYTES, Mark};
-use super::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record};
 use crate::disk::DiskFile;
+use crate::error::{Error, Result};
+use crate::extent::{self, EXTENT_BYTES, Owner};
+use crate::log::Log;
+use crate::mark::{MARK_BYTES, Mark};
+use crate::record::{FRAME_HEADER_BYTES, FRAME_MAGIC, FrameHeader, LogId, Record};
 
 /// Number of bytes read from a file at once.
 const WINDOW_BYTES: u64 = 1 << 20;

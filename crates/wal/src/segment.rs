@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use bytes::Buf;
 
-use super::error::{Error, Result};
 use crate::disk::{Disk, DiskFile};
+use crate::error::{Error, Result};
 
 /// Length of the header. The first frame follows it.
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = 64;
@@ -136,7 +136,7 @@ impl SegmentHeader {
 
 /// An open segment.
 #[derive(Debug)]
-pub(crate) struct Segment {
+pub struct Segment {
     pub(crate) number: u64,
     /// Sequence of the first frame.
     pub(crate) sequence: u64,

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvd_raft::wal::{Entry, Error, LogId, Options, Wal};
+use kvd_wal::{Entry, Error, LogId, Options, Wal};
 
 fn append(wal: &Wal, index: u64, size: usize) {
     let (done, outcome) = mpsc::channel();

@@ -18,15 +18,15 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::error::{Error, Finding, Result};
-use super::extent;
-use super::frames::{Frame, FrameReader, Next};
-use super::log::{Location, Log};
-use super::mark::Mark;
-use super::options::Options;
-use super::record::{FRAME_HEADER_BYTES, LogId, Record};
-use super::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, segment_name, segment_number};
-use super::votes::VoteRecord;
+use crate::error::{Error, Finding, Result};
+use crate::extent;
+use crate::frames::{Frame, FrameReader, Next};
+use crate::log::{Location, Log};
+use crate::mark::Mark;
+use crate::options::Options;
+use crate::record::{FRAME_HEADER_BYTES, LogId, Record};
+use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentHeader, segment_name, segment_number};
+use crate::votes::VoteRecord;
 
 /// Receives each record with its file and its offset, before the record takes effect.
 pub(crate) type Visit<'a> = &'a mut dyn FnMut(&Path, u64, &Record);

@@ -23,20 +23,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::context::LogContext;
-use super::error::{Error, Result};
-use super::extent::{self, EXTENT_BYTES, Owner};
-use super::log::Location;
-use super::mark::{MARK_BYTES, Mark};
-use super::options::Options;
-use super::record::{Entry, FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
-use super::recovery::Recovered;
-use super::segment::{
+use crate::context::LogContext;
+use crate::disk::DiskLock;
+use crate::error::{Error, Result};
+use crate::extent::{self, EXTENT_BYTES, Owner};
+use crate::log::Location;
+use crate::mark::{MARK_BYTES, Mark};
+use crate::options::Options;
+use crate::record::{Entry, FRAME_HEADER_BYTES, LogId, Record, Vote, encode_entry, seal_frame};
+use crate::recovery::Recovered;
+use crate::segment::{
     SEGMENT_HEADER_BYTES, Segment, SegmentHeader, Spare, activate, reserve_spare, spare_name,
 };
-use super::spares::Spares;
-use super::votes::{Doubt, VoteFiles, VoteRecord};
-use crate::disk::DiskLock;
+use crate::spares::Spares;
+use crate::votes::{Doubt, VoteFiles, VoteRecord};
 
 /// Maximum size of a segment's first frame, which repeats the positions, and of an end mark.
 const STATE_BYTES_MAX: u64 = 128 + MARK_BYTES as u64;

@@ -26,8 +26,11 @@
 //! - A frame is begun only after the previous one is durable.
 //! - A file gets its final name only when its content is durable.
 //! - Nothing is written after a failure.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+#![allow(rustdoc::private_intra_doc_links)] // Contributors read this page, too.
 
 mod context;
+pub mod disk;
 mod error;
 mod extent;
 mod frames;
@@ -37,7 +40,7 @@ mod log;
 mod mark;
 mod options;
 mod rebuild;
-pub(crate) mod record;
+pub mod record;
 mod recovery;
 mod scan;
 mod scrub;
@@ -51,12 +54,12 @@ mod writer;
 
 pub use error::{Error, Finding, Result};
 pub use handle::Wal;
-pub(crate) use handle::load;
+pub use handle::load;
 pub use inspect::{Inspection, examine, exists, inspect};
-pub(crate) use log::EntryPlace;
-pub use options::{Options, StallLimits};
+pub use log::EntryPlace;
+pub use options::{Events, Options, StallLimits};
 pub use record::{Entry, LogId, Record, Vote};
 pub use spares::remove_spares;
-pub(crate) use votes::saved_memberships;
+pub use votes::saved_memberships;
 pub use votes::{Doubt, VOTE_FILE};
 pub use writer::Done;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::error::{Error, Result};
-use super::record::{Entry, LogId, Vote};
-use super::segment::Segment;
-use super::votes::Doubt;
+use crate::error::{Error, Result};
+use crate::record::{Entry, LogId, Vote};
+use crate::segment::Segment;
+use crate::votes::Doubt;
 
 /// The location of an entry's record, and the checksum that it must have when it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Location {
+pub struct Location {
     pub(crate) segment: u64,
     pub(crate) offset: u64,
     /// Length of the whole record in bytes.
@@ -29,7 +29,7 @@ struct Slot {
 
 /// An entry found by [`Log::find`].
 #[derive(Debug)]
-pub(crate) enum EntryPlace {
+pub enum EntryPlace {
     /// The entry is in memory.
     Here(Entry),
     /// The entry must be read from the segment. Holding the segment keeps its file.

@@ -8,7 +8,7 @@
 
 use bytes::Buf;
 
-use super::record::{LogId, TRUNCATE};
+use crate::record::{LogId, TRUNCATE};
 
 /// Length of an extent.
 pub(crate) const EXTENT_BYTES: usize = 36;
