@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_flag_that_sounds_like_a_secret_has_a_secret_kind() {
-        let public = ["auth-token", "initial-cluster-token"];
+        let public = ["auth-token", "initial-cluster-token", "max-leases-per-user"];
         let endings = ["password", "token", "secret", "user", "credentials"];
         for flag in all().filter(|flag| !public.contains(&flag.name)) {
             let sounds_secret = endings.iter().any(|ending| flag.name.ends_with(ending));
