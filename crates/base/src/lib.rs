@@ -1,6 +1,7 @@
-//! Helpers that know nothing of gRPC or the store: files, escaping, amounts, rates, URLs and Go's formats.
+//! Helpers that know nothing of gRPC or the store: files, the clock, escaping, rates, URLs and Go's formats.
 
 pub mod amounts;
+pub mod clock;
 pub mod directory;
 pub mod escape;
 pub mod go;

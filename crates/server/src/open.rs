@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use kvd_base::clock::unix_seconds;
 use kvd_raft::{Node, wal};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,7 +18,6 @@ use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
 use crate::limits;
-use crate::replica::clock::unix_seconds;
 use crate::replica::context::{MemberContext, Requests};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;

@@ -14,6 +14,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use kvd_base::clock::unix_time;
 use kvd_tls::Certificate;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair,
@@ -71,8 +72,7 @@ fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
     };
     let cert_pem = read(cert_path)?;
     let key_pem = read(key_path)?;
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let now = since.unwrap_or_default().as_secs();
+    let now = unix_time().as_secs();
     let is_usable = expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);
     if !is_usable {
         warn!(path = %cert_path.display(), "the generated certificate has expired or is damaged; creating a new one");

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use kvd_base::clock::unix_seconds;
 use kvd_base::settings_file;
 use kvd_server::telemetry::metrics::Metrics;
 use parking_lot::Mutex;
@@ -256,8 +257,7 @@ impl Live {
 
     fn sweep(&self, all: bool, grace: Duration) {
         let material = self.material.load_full();
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let now = i64::try_from(since.unwrap_or_default().as_secs()).unwrap_or(i64::MAX);
+        let now = unix_seconds();
         let verify = |open: &Open| match &open.end {
             End::Client => match &material.client_verifier {
                 Some(verifier) => verifier.verify_again(&open.chain),

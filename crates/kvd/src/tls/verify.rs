@@ -9,8 +9,8 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::SystemTime;
 
+use kvd_base::clock::unix_time;
 use kvd_tls::{Certificate, Purpose, Roots, ServerTrust, names, signature};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
@@ -129,8 +129,7 @@ impl ClientVerifier {
 
 /// Returns the system's time, or 1970 if the clock is before it.
 fn now() -> UnixTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    UnixTime::since_unix_epoch(since.unwrap_or_default())
+    UnixTime::since_unix_epoch(unix_time())
 }
 
 impl ClientCertVerifier for ClientVerifier {

@@ -1,9 +1,9 @@
 //! backup list, backup delete: the histories in the destination of a continuous backup.
 
 use std::io::Write;
-use std::time::SystemTime;
 
 use kvd_backup::{Catalog, IN_USE, Keyring, Location, Repository, describe, time};
+use kvd_base::clock::unix_seconds;
 
 use super::from_backup::runtime;
 use crate::args::BackupCommand;
@@ -38,7 +38,7 @@ async fn delete(
     out: &mut dyn Write,
 ) -> Outcome {
     let catalog = Catalog::read(repository, history).await?;
-    let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
+    let now = unix_seconds();
     if let Some(written) = catalog
         .last_written()
         .filter(|written| !force && now - written < IN_USE)

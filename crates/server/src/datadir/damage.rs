@@ -7,8 +7,8 @@
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
+use kvd_base::clock::unix_seconds;
 use kvd_mvcc::EngineKind;
 use kvd_raft::wal;
 use serde::{Deserialize, Serialize};
@@ -154,8 +154,7 @@ impl Checks {
         // Several tasks change the file.
         let _lock = File::open(config.member_dir()).and_then(|dir| dir.lock().map(|()| dir));
         let mut checks = Checks::load(config);
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        change(&mut checks, now.as_secs().cast_signed());
+        change(&mut checks, unix_seconds());
         if let Err(error) = sealed::save(&Checks::path(config), &checks) {
             tracing::warn!(%error, "cannot record the result of a check");
         }

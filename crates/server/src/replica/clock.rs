@@ -1,7 +1,6 @@
 //! The member's clock in the commands that it proposes, so that the store knows the times of revisions.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, SystemTime};
 
 /// Tells the time with the first write of each second. A put needs six bytes for it in the log.
 #[derive(Debug, Default)]
@@ -25,16 +24,6 @@ impl Clock {
             0
         }
     }
-}
-
-/// Returns the time since 1970, or 0 if the clock is before that.
-pub(crate) fn unix_time() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
-}
-
-/// Returns the whole seconds of [`unix_time`].
-pub(crate) fn unix_seconds() -> i64 {
-    i64::try_from(unix_time().as_secs()).unwrap_or(0)
 }
 
 #[cfg(test)]

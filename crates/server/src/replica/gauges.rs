@@ -1,6 +1,6 @@
 //! Sets the gauges that are read from the member's state when its metrics are requested.
 
-use std::time::SystemTime;
+use kvd_base::clock::unix_time;
 
 use super::context::MemberContext;
 use crate::state::apply;
@@ -49,9 +49,7 @@ impl MemberContext {
             metrics.log_last_index.set(gauge(last.index));
             metrics.log_last_term.set(gauge(last.term));
         }
-        // A clock before 1970 is shown as 0.
-        let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let clock = clock.unwrap_or_default().as_millis();
+        let clock = unix_time().as_millis();
         metrics.clock.set(i64::try_from(clock).unwrap_or(i64::MAX));
         metrics.quota_backend_bytes.set(self.config.quota());
         for (metric, time) in [

@@ -9,10 +9,10 @@ use std::sync::{Arc, Weak};
 use kvd_api::health::{Condition, check_remedy};
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
+use kvd_base::clock::unix_seconds;
 use kvd_health::{Figures, WATCH_LAG};
 use parking_lot::RwLock;
 
-use super::clock::unix_seconds;
 use super::context::MemberContext;
 use super::status::status;
 use crate::error::Result;

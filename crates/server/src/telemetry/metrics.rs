@@ -25,9 +25,10 @@ pub mod v2;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
+use kvd_base::clock::unix_seconds;
 use kvd_mvcc::CompactionStep;
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
@@ -342,11 +343,7 @@ impl Metrics {
             CompactionStep::Finished { took, removed } => {
                 table.debugging_mvcc_compaction_total.observe(millis(took));
                 table.debugging_mvcc_compaction_keys.inc_by(removed as u64);
-                let now = SystemTime::now()
-                    .duration_since(SystemTime::UNIX_EPOCH)
-                    .unwrap_or_default()
-                    .as_secs();
-                table.debugging_mvcc_compaction_last.set(clamped(now));
+                table.debugging_mvcc_compaction_last.set(unix_seconds());
             }
         }
     }

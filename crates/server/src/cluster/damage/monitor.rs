@@ -5,13 +5,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
+use kvd_base::clock::unix_seconds;
 use parking_lot::Mutex;
 
 use super::compare::DigestVerdict;
 use crate::datadir::damage::Checks;
 use crate::datadir::spare::{self, Peer};
 use crate::error::Result;
-use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
 use crate::replica::off_thread::blocking;

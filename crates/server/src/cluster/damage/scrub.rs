@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvd_base::clock::unix_seconds;
 use kvd_raft::wal;
 use tokio_util::sync::CancellationToken;
 
@@ -10,7 +11,6 @@ use super::monitor::{Monitor, save_spare};
 use crate::datadir::damage::{self, Damage, DamageKind};
 use crate::datadir::log_location;
 use crate::error::{Error, Result};
-use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 

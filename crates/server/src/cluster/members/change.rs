@@ -1,10 +1,10 @@
 //! Sends a change of the membership from the member that a client asked to the leader.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::clock::unix_seconds;
 use kvd_raft::Change;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -19,9 +19,7 @@ use crate::state::apply;
 
 /// Returns the record of a member to add. As in etcd, its ID is a hash of the URLs and the time.
 pub fn added(peer_urls: Vec<String>, voter: bool) -> kvd_raft::Member {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    // Any number of seconds makes a good ID, also that of a clock before 1970.
-    let seconds = now.unwrap_or_default().as_secs();
+    let seconds = unix_seconds();
     kvd_raft::Member {
         id: identity::member_id(&peer_urls, &seconds.to_string()),
         name: String::new(),

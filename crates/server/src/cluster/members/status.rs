@@ -12,12 +12,12 @@ use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
 use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
+use kvd_base::clock::unix_time;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
 use crate::error::Result;
 use crate::limits;
-use crate::replica::clock::unix_time;
 use crate::replica::context::MemberContext;
 use crate::replica::status::status;
 use crate::state::apply;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::{AlarmMember, Member};
 use kvd_api::pb::kvdcommandpb::{LeaseRecord, QuotaRecord};
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::clock::unix_seconds;
 use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_mvcc::{Builder, EngineKind, Position, RevKey, Revision, Table};
 use prost::Message;
@@ -257,7 +257,7 @@ impl Import {
 
 /// Returns the entry that gives a bumped revision the current time, if it would have an earlier one.
 fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
-    let now = UNIX_EPOCH.elapsed().ok()?.as_secs().to_be_bytes();
+    let now = unix_seconds().to_be_bytes();
     let (.., last) = entries
         .iter()
         .rfind(|(table, key, _)| *table == Table::Meta && key.starts_with(TIME))?;

@@ -4,6 +4,7 @@
 
 use kvd_api::health::Condition;
 use kvd_backup::Catalog;
+use kvd_base::clock::unix_seconds;
 use kvd_base::escape::shell_word;
 
 use super::feature::{Backup, Settings};
@@ -11,7 +12,6 @@ use super::succession::{self, Summary};
 use super::uploader::Uploader;
 use crate::datadir::remedies;
 use crate::error::Result;
-use crate::replica::clock::unix_seconds;
 use crate::state::apply;
 
 /// Seconds for which a cluster with keys counts as new.

@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{KeyId, RestorableRange};
+use kvd_base::clock::unix_seconds;
 use serde_json::{Value, json};
 
 use super::feature::Backup;
 use super::status::{EndState, Restorability};
-use crate::replica::clock::unix_seconds;
 use crate::state::apply;
 
 fn seconds_since(since: Instant) -> i64 {

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Audit, RestorableRange};
+use kvd_base::clock::unix_seconds;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 
 /// Time between two warnings about the same fault.

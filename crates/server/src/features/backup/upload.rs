@@ -5,12 +5,12 @@ use std::fs::File;
 use bytes::Bytes;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Entry, Hash, KeyId, Kind, Repository, Segment, SegmentWriter};
+use kvd_base::clock::unix_seconds;
 use kvd_mvcc::{Content, HashKv, Store};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
-use crate::replica::clock::unix_seconds;
 
 /// Number of tries to read a content and its hash without a compaction in between.
 const ATTEMPTS: usize = 10;

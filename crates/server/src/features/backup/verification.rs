@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
+use kvd_base::clock::unix_seconds;
 use kvd_mvcc::{HashKv, Store, Table};
 
 use super::point::Point;
@@ -18,7 +19,6 @@ use super::upload;
 use super::uploader::{LISTED_LATE, Uploader, head};
 use crate::datadir::directories::remove;
 use crate::error::{Error, Result};
-use crate::replica::clock::unix_seconds;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::blocking;
 

@@ -1,12 +1,12 @@
 //! Writes, reads and statistics of the v2 tree.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Reply, V2Request, command};
+use kvd_base::clock::unix_time;
 use kvd_mvcc::Store;
 
 use super::watch::{self, Watch, Wish};
@@ -187,8 +187,5 @@ fn read(store: &Store, path: &Bytes, recursive: bool) -> Result<V2Reply> {
 
 /// Returns the wall time in nanoseconds since 1970.
 fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| {
-        i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
-    })
+    i64::try_from(unix_time().as_nanos()).unwrap_or(i64::MAX)
 }

@@ -9,10 +9,11 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kvd_base::clock::unix_time;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -161,6 +162,5 @@ fn decode(part: &str) -> Option<Value> {
 }
 
 fn seconds_since_1970() -> f64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.map_or(0.0, |now| now.as_secs_f64())
+    unix_time().as_secs_f64()
 }

@@ -18,13 +18,13 @@
 mod export;
 
 use std::future::Future;
-use std::time::SystemTime;
 
 use aws_lc_rs::rand;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use kvd_api::pb::otlppb::span::Kind;
 use kvd_api::pb::otlppb::{self, Status, status};
+use kvd_base::clock::unix_time;
 use tokio::sync::mpsc;
 use tonic::Code;
 
@@ -190,8 +190,7 @@ impl Drop for Span {
 }
 
 fn now() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    u64::try_from(since.unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
+    u64::try_from(unix_time().as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
