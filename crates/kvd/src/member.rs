@@ -145,7 +145,7 @@ impl Member for ServedMember {
     }
 
     fn silence(&self, id: u64) -> Option<Duration> {
-        self.member.metrics.silence(id)
+        self.member.node.silence(id)
     }
 
     fn history(&self) -> serde_json::Value {

@@ -282,7 +282,7 @@ impl Run<'_> {
             status.voters.is_empty() && status.learners.is_empty()
         };
         let dialer = self.security.dialer();
-        let is_receiving = || self.metrics.received_percent().is_some();
+        let is_receiving = || server.node().received_percent().is_some();
         join::removal::learned(
             dialer.as_ref(),
             &urls,

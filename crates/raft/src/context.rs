@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -61,6 +62,8 @@ pub(crate) struct NodeContext {
     pub(crate) is_silent: AtomicBool,
     /// True while the disk under the log stalls. The log's watchdog writes it.
     pub(crate) stalled: watch::Receiver<bool>,
+    /// The part of a snapshot that has arrived, in percent. The peer service writes it.
+    pub(crate) received_percent: Mutex<Option<u32>>,
     /// Limits log lines about refused peers.
     pub(crate) refusals: LogLimit,
     pub(crate) log: LogStore,

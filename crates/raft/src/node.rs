@@ -138,6 +138,7 @@ impl Node {
             verdicts,
             peers,
             contact: Arc::new(Contact::new()),
+            received_percent: None.into(),
             failover: Failover::default(),
             refusals: LogLimit::one_a_minute(),
             is_silent: AtomicBool::new(false),
@@ -262,6 +263,16 @@ impl Node {
     /// Returns the time since which a peer has been reachable, or `None` if it is unreachable.
     pub fn connected_since(&self, id: u64) -> Option<std::time::Instant> {
         self.parts.context.peers.connected_since(id)
+    }
+
+    /// Returns the time since a peer has last answered, or `None` if it never has.
+    pub fn silence(&self, id: u64) -> Option<std::time::Duration> {
+        self.parts.context.peers.silence(id)
+    }
+
+    /// Returns the part of a snapshot that has arrived, in percent, or `None` unless this member receives one.
+    pub fn received_percent(&self) -> Option<u32> {
+        *self.parts.context.received_percent.lock()
     }
 
     /// Offers a snapshot to the member `to`, which [repairs](crate::repair) itself. Does nothing for others.

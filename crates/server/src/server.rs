@@ -137,7 +137,7 @@ impl Server {
                     return std::future::pending().await;
                 }
                 // The log has the progress, and nothing is wrong.
-                Err(_) if self.member.metrics.received_percent().is_some() => {
+                Err(_) if self.member.node.received_percent().is_some() => {
                     last_logged = Instant::now();
                 }
                 Err(error) if last_logged.elapsed() >= WAITING_LOG_INTERVAL => {

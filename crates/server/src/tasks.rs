@@ -146,7 +146,7 @@ async fn watch_status(member: Arc<MemberContext>, supervisor: Arc<Supervisor>) {
             return supervisor.end(Ending::Failed(why));
         }
         // While a member installs the store of its leader, it does not hear the leader.
-        let is_deaf = now.leader.is_none() && member.metrics.received_percent().is_some();
+        let is_deaf = now.leader.is_none() && member.node.received_percent().is_some();
         if now.leader != leader && !is_deaf {
             member.metrics.v2.leads(now.leader.unwrap_or(0));
             tracing::info!(

@@ -154,6 +154,9 @@ impl Receiver {
             pace.advance(bytes);
             let events = &context.options.events;
             events.snapshot_received_bytes(from, pace.bytes(), pace.total());
+            // The size is an estimate. The store is complete only when it is installed.
+            let percent = pace.bytes().saturating_mul(100) / pace.total().max(1);
+            *context.received_percent.lock() = Some(percent.min(99) as u32);
         };
         pace.complete();
         drop(pace);

@@ -146,6 +146,12 @@ impl Peers {
         *self.by_id.lock().get(&id)?.connected_since.lock()
     }
 
+    /// Returns the time since a peer has last answered.
+    pub(crate) fn silence(&self, id: u64) -> Option<Duration> {
+        let last_answer = *self.by_id.lock().get(&id)?.last_answer.lock();
+        last_answer.map(|time| time.elapsed())
+    }
+
     /// Returns true if a peer does not take this member for one of its cluster.
     pub(crate) fn any_refuses(&self) -> bool {
         self.by_id

@@ -81,6 +81,7 @@ struct Receiving {
 impl Receiving {
     fn begin(context: Arc<NodeContext>, from: u64) -> Receiving {
         context.options.events.snapshot_receiving(from);
+        *context.received_percent.lock() = Some(0);
         Receiving {
             context,
             from,
@@ -96,6 +97,7 @@ impl Receiving {
 
 impl Drop for Receiving {
     fn drop(&mut self) {
+        *self.context.received_percent.lock() = None;
         let events = &self.context.options.events;
         events.snapshot_received(self.from, self.started.elapsed(), self.ok);
     }

@@ -23,7 +23,6 @@ mod table;
 pub mod v2;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -50,9 +49,6 @@ const API_VERSIONS_MAX: usize = 64;
 /// Longest client API version with a counter of its own, in bytes.
 const API_VERSION_BYTES_MAX: usize = 32;
 
-/// No snapshot is being received.
-const NOT_RECEIVING: u32 = u32::MAX;
-
 /// The amount of metrics (`--metrics`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Level {
@@ -72,8 +68,6 @@ pub struct Metrics {
     peers: RwLock<HashMap<u64, Arc<Peer>>>,
     api_versions: RwLock<HashMap<String, ApiVersion>>,
     local_id: OnceLock<String>,
-    /// The part of a snapshot that this member has received, in percent, or [`NOT_RECEIVING`].
-    received_percent: AtomicU32,
     recent_syncs: Mutex<conditions::RecentBuckets>,
     recent_round_trips: Mutex<conditions::RecentBuckets>,
     history: Mutex<history::History>,
@@ -111,8 +105,6 @@ struct Peer {
     sent_bytes: IntCounter,
     received_bytes: IntCounter,
     round_trip: Histogram,
-    /// The time of its last answer to a probe.
-    last_answer: Mutex<Option<Instant>>,
 }
 
 /// The requests of clients with one API version.
@@ -154,7 +146,6 @@ impl Metrics {
             peers: RwLock::default(),
             api_versions: RwLock::default(),
             local_id: OnceLock::new(),
-            received_percent: AtomicU32::new(NOT_RECEIVING),
             recent_syncs: Mutex::default(),
             recent_round_trips: Mutex::default(),
             history: Mutex::default(),
@@ -171,12 +162,6 @@ impl Metrics {
             self.table.slow_apply.inc();
             self.slow_apply.apply(name, log_index, took);
         }
-    }
-
-    /// The part of the store that this member has received, in percent, while it receives one.
-    pub fn received_percent(&self) -> Option<u32> {
-        let percent = self.received_percent.load(Ordering::Relaxed);
-        (percent != NOT_RECEIVING).then_some(percent)
     }
 
     /// Returns the counters of the RPC at `path`: `/pkg.Service/Method`.
@@ -385,12 +370,6 @@ impl Metrics {
         Outcomes::new(&self.table.request_duration, vec![kind])
     }
 
-    /// Returns the time since a peer has last answered a probe, or `None` if it has answered none.
-    pub fn silence(&self, id: u64) -> Option<Duration> {
-        let last_answer = *self.peers.read().get(&id)?.last_answer.lock();
-        last_answer.map(|time| time.elapsed())
-    }
-
     fn peer(&self, id: u64) -> Arc<Peer> {
         if let Some(peer) = self.peers.read().get(&id) {
             return Arc::clone(peer);
@@ -400,7 +379,6 @@ impl Metrics {
             sent_bytes: self.table.peer_sent_bytes.with_label_values(&[&name]),
             received_bytes: self.table.peer_received_bytes.with_label_values(&[&name]),
             round_trip: self.table.peer_round_trip.with_label_values(&[&name]),
-            last_answer: Mutex::default(),
         });
         Arc::clone(self.peers.write().entry(id).or_insert(peer))
     }

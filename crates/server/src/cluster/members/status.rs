@@ -123,7 +123,7 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
     let mut reply = StandingReply {
         status: Some(status(member)?),
         kvd_version: member.config.version.to_owned(),
-        received_percent: member.metrics.received_percent(),
+        received_percent: member.node.received_percent(),
         protocol_level: PROTOCOL_LEVEL,
         finalizes_in_seconds: member.finalizes_in().map(|time| time.as_secs()),
         conditions: member.conditions(),

@@ -1,11 +1,10 @@
 //! Counts the events of consensus.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prometheus::IntGaugeVec;
 
-use super::{Metrics, NOT_RECEIVING, clamped};
+use super::{Metrics, clamped};
 
 /// Failed proposals are not counted here, because the caller of a proposal counts them once.
 impl kvd_raft::wal::Events for Metrics {
@@ -31,9 +30,7 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn peer_round_trip(&self, to: u64, took: Duration) {
-        let peer = self.peer(to);
-        peer.round_trip.observe(took.as_secs_f64());
-        *peer.last_answer.lock() = Some(Instant::now());
+        self.peer(to).round_trip.observe(took.as_secs_f64());
         self.v2.answered(to, took);
     }
 
@@ -83,17 +80,12 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn snapshot_received_bytes(&self, from: u64, bytes: u64, of_about: u64) {
-        // The size is an estimate. The store is complete only when it is installed.
-        let hundredths = bytes.saturating_mul(100) / of_about.max(1);
-        let percent = u32::try_from(hundredths).unwrap_or(u32::MAX).min(99);
-        self.received_percent.store(percent, Ordering::Relaxed);
         let from = format!("{from:x}");
         set(&self.table.snapshot_receive_bytes, &from, bytes);
         set(&self.table.snapshot_receive_size, &from, of_about);
     }
 
     fn snapshot_receiving(&self, from: u64) {
-        self.received_percent.store(0, Ordering::Relaxed);
         self.table
             .snapshot_receive_inflights
             .with_label_values(&[&format!("{from:x}")])
@@ -128,8 +120,6 @@ impl kvd_raft::Events for Metrics {
     }
 
     fn snapshot_received(&self, from: u64, took: Duration, ok: bool) {
-        self.received_percent
-            .store(NOT_RECEIVING, Ordering::Relaxed);
         let from = format!("{from:x}");
         self.table
             .snapshot_receive_inflights

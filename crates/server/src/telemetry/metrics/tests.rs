@@ -3,21 +3,6 @@ use tonic::Code;
 
 use super::*;
 
-#[test]
-fn a_member_knows_which_part_of_the_store_it_has_received() {
-    let metrics = Metrics::new(Level::Basic, "3.7.4");
-    assert_eq!(metrics.received_percent(), None);
-    metrics.snapshot_receiving(7);
-    assert_eq!(metrics.received_percent(), Some(0));
-    metrics.snapshot_received_bytes(7, 43, 100);
-    assert_eq!(metrics.received_percent(), Some(43));
-    // The size is an estimate, and the store is not installed yet.
-    metrics.snapshot_received_bytes(7, 120, 100);
-    assert_eq!(metrics.received_percent(), Some(99));
-    metrics.snapshot_received(7, Duration::from_secs(1), true);
-    assert_eq!(metrics.received_percent(), None);
-}
-
 /// Names that etcd's own alerts and dashboards ask for, with those of Prometheus that they use.
 const MIXIN: [&str; 25] = [
     "etcd_server_has_leader",
