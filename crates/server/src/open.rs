@@ -25,6 +25,7 @@ use crate::replica::lease_link::LeaseLink;
 use crate::replica::off_thread::off_thread;
 use crate::replica::protocol::LevelRequests;
 use crate::replica::standings::Standings;
+use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
 use crate::state::apply::{self, Alarms, Applier};
@@ -164,8 +165,7 @@ async fn assemble(
             level_requests: LevelRequests::new(is_founder),
             leaderless: Leaderless::new(),
             changes: tokio::sync::Mutex::default(),
-            is_tied: watch::Sender::new(false),
-            is_checked_in_tie: false.into(),
+            tie: Tie::default(),
             config,
             store,
             node,

@@ -92,7 +92,7 @@ async fn back_up_while_complete(features: Arc<Features>) {
         following.wait_for_complete(true).await;
         store.set_backup_paused(false);
         // The member has the sender, so these waits cannot fail.
-        let mut is_tied = features.member.is_tied.subscribe();
+        let mut is_tied = features.member.tie.is_on.subscribe();
         drop(is_tied.wait_for(|is_tied| !is_tied).await);
         tokio::select! {
             () = Arc::clone(&features.backup).run() => return,

@@ -30,6 +30,7 @@ use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::protocol::LevelRequests;
 use crate::replica::standings::Standings;
+use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
 use crate::state::apply::commands::{self, Durations, Row, Scope};
@@ -86,10 +87,7 @@ pub struct MemberContext {
     pub(crate) leaderless: Leaderless,
     /// Locked during a change of the membership that this member makes as leader.
     pub(crate) changes: tokio::sync::Mutex<()>,
-    /// True while this member's data differs from that of others, and none has a majority.
-    pub(crate) is_tied: watch::Sender<bool>,
-    /// True if this member has checked its files since it noticed that the data of members differs.
-    pub(crate) is_checked_in_tie: AtomicBool,
+    pub(crate) tie: Tie,
     pub(crate) requests: Requests,
 }
 
@@ -433,17 +431,6 @@ impl MemberContext {
             Some(address) if *address == self.address(self.member_id) => Ok(()),
             Some(_) => Err(peer_refused("a question for another member")),
             None => Err(peer_malformed("a question that names no receiver")),
-        }
-    }
-
-    /// Refuses a request for keys while the members' data differs and no majority decides.
-    ///
-    /// Errors: [`WireError::CorruptCluster`].
-    pub(crate) fn check_not_tied(&self) -> std::result::Result<(), WireError> {
-        if *self.is_tied.borrow() {
-            Err(WireError::CorruptCluster)
-        } else {
-            Ok(())
         }
     }
 

@@ -9,7 +9,7 @@
 //! Features plug in through two traits, [`upstream::Upstream`] and [`health::Reporter`].
 
 mod admit;
-pub(crate) mod clock;
+mod clock;
 pub mod context;
 pub mod folders;
 pub(crate) mod full;
@@ -24,5 +24,6 @@ pub mod rate_limiter;
 pub(crate) mod shortage;
 pub(crate) mod standings;
 pub(crate) mod status;
+pub(crate) mod tie;
 pub(crate) mod upstream;
 pub mod waiters;

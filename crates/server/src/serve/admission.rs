@@ -20,20 +20,11 @@ use kvd_api::error::WireError;
 use tonic::Status;
 
 use super::count::Count;
-use super::head::{Head, Host, On};
+use super::head::{Head, Host, On, When};
 use crate::limits;
 use crate::services::call::Call;
 use crate::services::leader_check;
 use crate::state::auth::{Credentials, Rule};
-
-/// The beginnings of the paths of all RPCs whose answer depends on keys.
-const KEY_RPCS: [&str; 5] = [
-    "/etcdserverpb.KV/",
-    "/etcdserverpb.Watch/",
-    "/etcdserverpb.Maintenance/Snapshot",
-    "/v3lockpb.",
-    "/v3electionpb.",
-];
 
 /// The RPCs that the last known root of a locked copy may call while the source cluster does not answer.
 const RESCUE_RPCS: [&str; 3] = [
@@ -57,10 +48,8 @@ impl Head {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
-        if let Err(tie) = member.check_not_tied()
-            && KEY_RPCS.iter().any(|it| self.rpc.path.starts_with(it))
-        {
-            return Err(tie.into());
+        if self.rpc.when == When::Agreed {
+            member.tie.check()?;
         }
         if let Some(id) = self.migration_id {
             host.features.migration.refuse_loop(id)?;

@@ -36,12 +36,22 @@ pub(super) enum On {
     Voters,
 }
 
+/// The state of the data in which members answer an RPC.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum When {
+    /// Also during a tie, in which the data of members differs and none has a majority.
+    Always,
+    /// Not during a tie, because the answer depends on keys.
+    Agreed,
+}
+
 /// The facts about an RPC.
 pub(super) struct Rpc {
     /// `/pkg.Service/Method`.
     pub(super) path: &'static str,
     pub(super) rule: Rule,
     pub(super) on: On,
+    pub(super) when: When,
     pub(super) counters: Arc<Method>,
 }
 

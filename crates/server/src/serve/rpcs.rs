@@ -1,9 +1,9 @@
-//! One row for each RPC: who may call it, if learners answer it, and the function that does.
+//! One row for each RPC: who may call it, which members answer it and when, and the function that does.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::head::{On, Rpc};
+use super::head::{On, Rpc, When};
 use super::{streams, unary};
 use crate::services::concurrency::{election, lock};
 use crate::services::{
@@ -24,7 +24,7 @@ pub(super) struct Rpcs {
 
 macro_rules! rpcs {
     ($($service:literal {
-        $($table:ident::$kind:ident $method:literal $rule:ident $on:ident $function:path;)*
+        $($table:ident::$kind:ident $method:literal $rule:ident $on:ident $when:ident $function:path;)*
     })*) => {
         impl Rpcs {
             /// Makes the rows. `metrics` has the counters of each RPC.
@@ -37,6 +37,7 @@ macro_rules! rpcs {
                         path,
                         rule: Rule::$rule,
                         on: On::$on,
+                        when: When::$when,
                         counters: Arc::clone(counters),
                     };
                     rpcs.$table.insert(path, (Arc::new(rpc), Arc::new($table::$kind($function))));
@@ -50,101 +51,101 @@ macro_rules! rpcs {
 rpcs! {
     "etcdserverpb.KV" {
         // The handler refuses linearizable ranges on a learner.
-        unary::handler "Range" User All kv::range;
-        streams::of_one "RangeStream" User Voters kv::range_stream;
-        unary::handler "Put" User Voters kv::put;
-        unary::handler "DeleteRange" User Voters kv::delete_range;
-        unary::handler "Txn" User Voters kv::txn;
-        unary::handler "Compact" Admin Voters kv::compact;
+        unary::handler "Range" User All Agreed kv::range;
+        streams::of_one "RangeStream" User Voters Agreed kv::range_stream;
+        unary::handler "Put" User Voters Agreed kv::put;
+        unary::handler "DeleteRange" User Voters Agreed kv::delete_range;
+        unary::handler "Txn" User Voters Agreed kv::txn;
+        unary::handler "Compact" Admin Voters Agreed kv::compact;
     }
     "etcdserverpb.Watch" {
-        streams::of_many "Watch" Messages Voters watch::watch;
+        streams::of_many "Watch" Messages Voters Agreed watch::watch;
     }
     "etcdserverpb.Lease" {
-        unary::handler "LeaseGrant" User Voters lease::grant;
-        unary::handler "LeaseRevoke" User Voters lease::revoke;
-        streams::of_many "LeaseKeepAlive" Messages Voters lease::keep_alive;
-        unary::handler "LeaseTimeToLive" User Voters lease::time_to_live;
-        unary::handler "LeaseLeases" User Voters lease::leases;
+        unary::handler "LeaseGrant" User Voters Always lease::grant;
+        unary::handler "LeaseRevoke" User Voters Always lease::revoke;
+        streams::of_many "LeaseKeepAlive" Messages Voters Always lease::keep_alive;
+        unary::handler "LeaseTimeToLive" User Voters Always lease::time_to_live;
+        unary::handler "LeaseLeases" User Voters Always lease::leases;
     }
     "etcdserverpb.Cluster" {
-        unary::handler "MemberList" User Voters cluster::list;
-        unary::handler "MemberAdd" Admin Voters cluster::add;
-        unary::handler "MemberRemove" Admin Voters cluster::remove;
-        unary::handler "MemberUpdate" Admin Voters cluster::update;
-        unary::handler "MemberPromote" Admin Voters cluster::promote;
+        unary::handler "MemberList" User Voters Always cluster::list;
+        unary::handler "MemberAdd" Admin Voters Always cluster::add;
+        unary::handler "MemberRemove" Admin Voters Always cluster::remove;
+        unary::handler "MemberUpdate" Admin Voters Always cluster::update;
+        unary::handler "MemberPromote" Admin Voters Always cluster::promote;
     }
     "etcdserverpb.Maintenance" {
         // Users may list alarms. The handler lets only administrators change them.
-        unary::handler "Alarm" User Voters maintenance::alarm;
-        unary::handler "Status" User All maintenance::status;
-        unary::handler "Defragment" Admin Voters maintenance::defragment;
-        unary::handler "Hash" Admin Voters maintenance::hash;
-        unary::handler "HashKV" Admin Voters maintenance::hash_kv;
-        streams::of_one "Snapshot" Admin All snapshot::snapshot;
-        unary::handler "MoveLeader" Admin Voters maintenance::move_leader;
-        unary::handler "Downgrade" Admin Voters downgrade::downgrade;
+        unary::handler "Alarm" User Voters Always maintenance::alarm;
+        unary::handler "Status" User All Always maintenance::status;
+        unary::handler "Defragment" Admin Voters Always maintenance::defragment;
+        unary::handler "Hash" Admin Voters Always maintenance::hash;
+        unary::handler "HashKV" Admin Voters Always maintenance::hash_kv;
+        streams::of_one "Snapshot" Admin All Agreed snapshot::snapshot;
+        unary::handler "MoveLeader" Admin Voters Always maintenance::move_leader;
+        unary::handler "Downgrade" Admin Voters Always downgrade::downgrade;
     }
     "etcdserverpb.Auth" {
-        unary::handler "AuthEnable" Admin Voters auth::enable;
-        unary::handler "AuthDisable" Admin Voters auth::disable;
-        unary::handler "AuthStatus" Anyone Voters auth::status;
-        unary::handler "Authenticate" Open Voters auth::authenticate;
-        unary::handler "UserAdd" Admin Voters auth::user_add;
+        unary::handler "AuthEnable" Admin Voters Always auth::enable;
+        unary::handler "AuthDisable" Admin Voters Always auth::disable;
+        unary::handler "AuthStatus" Anyone Voters Always auth::status;
+        unary::handler "Authenticate" Open Voters Always auth::authenticate;
+        unary::handler "UserAdd" Admin Voters Always auth::user_add;
         // Users may read their own record and roles.
-        unary::handler "UserGet" User Voters auth::user_get;
-        unary::handler "UserList" Admin Voters auth::user_list;
-        unary::handler "UserDelete" Admin Voters auth::user_delete;
-        unary::handler "UserChangePassword" Admin Voters auth::user_change_password;
-        unary::handler "UserGrantRole" Admin Voters auth::user_grant_role;
-        unary::handler "UserRevokeRole" Admin Voters auth::user_revoke_role;
-        unary::handler "RoleAdd" Admin Voters auth::role_add;
-        unary::handler "RoleGet" User Voters auth::role_get;
-        unary::handler "RoleList" Admin Voters auth::role_list;
-        unary::handler "RoleDelete" Admin Voters auth::role_delete;
-        unary::handler "RoleGrantPermission" Admin Voters auth::role_grant_permission;
-        unary::handler "RoleRevokePermission" Admin Voters auth::role_revoke_permission;
+        unary::handler "UserGet" User Voters Always auth::user_get;
+        unary::handler "UserList" Admin Voters Always auth::user_list;
+        unary::handler "UserDelete" Admin Voters Always auth::user_delete;
+        unary::handler "UserChangePassword" Admin Voters Always auth::user_change_password;
+        unary::handler "UserGrantRole" Admin Voters Always auth::user_grant_role;
+        unary::handler "UserRevokeRole" Admin Voters Always auth::user_revoke_role;
+        unary::handler "RoleAdd" Admin Voters Always auth::role_add;
+        unary::handler "RoleGet" User Voters Always auth::role_get;
+        unary::handler "RoleList" Admin Voters Always auth::role_list;
+        unary::handler "RoleDelete" Admin Voters Always auth::role_delete;
+        unary::handler "RoleGrantPermission" Admin Voters Always auth::role_grant_permission;
+        unary::handler "RoleRevokePermission" Admin Voters Always auth::role_revoke_permission;
     }
     "v3lockpb.Lock" {
-        unary::handler "Lock" User Voters lock::lock;
-        unary::handler "Unlock" User Voters lock::unlock;
+        unary::handler "Lock" User Voters Agreed lock::lock;
+        unary::handler "Unlock" User Voters Agreed lock::unlock;
     }
     "v3electionpb.Election" {
-        unary::handler "Campaign" User Voters election::campaign;
-        unary::handler "Proclaim" User Voters election::proclaim;
-        unary::handler "Leader" User Voters election::leader;
-        streams::of_one "Observe" User Voters election::observe;
-        unary::handler "Resign" User Voters election::resign;
+        unary::handler "Campaign" User Voters Agreed election::campaign;
+        unary::handler "Proclaim" User Voters Agreed election::proclaim;
+        unary::handler "Leader" User Voters Agreed election::leader;
+        streams::of_one "Observe" User Voters Agreed election::observe;
+        unary::handler "Resign" User Voters Agreed election::resign;
     }
     "kvdpb.Operations" {
-        unary::handler "Times" User All operations::times;
-        unary::handler "Busiest" Admin All operations::busiest;
-        unary::handler "Metrics" User All operations::metrics;
-        unary::handler "Conditions" User All operations::conditions;
-        unary::handler "Inspect" User All relay::inspect;
-        unary::handler "Relay" Admin All relay::relay;
-        unary::handler "Backup" User All operations::backup;
-        unary::handler "Follow" AdminIfKnown Voters operations::follow;
-        unary::handler "BackupNow" Admin Voters operations::backup_now;
-        unary::handler "VerifyBackup" Admin Voters operations::verify_backup;
-        unary::handler "CheckFollow" Admin Voters operations::check_follow;
-        unary::handler "TakeOver" Admin Voters operations::take_over;
-        unary::handler "GiveBack" Admin Voters operations::give_back;
-        unary::handler "FinishFollow" Admin Voters operations::finish_follow;
-        unary::handler "SetQuota" Admin Voters quota::set;
-        unary::handler "DeleteQuota" Admin Voters quota::delete;
-        unary::handler "ListQuotas" User All quota::list;
-        unary::handler "SetRateLimit" Admin Voters rate_limit::set;
-        unary::handler "DeleteRateLimit" Admin Voters rate_limit::delete;
-        unary::handler "ListRateLimits" Admin All rate_limit::list;
-        unary::handler "Upgrade" User Voters operations::upgrade;
-        unary::handler "FinalizeUpgrade" Admin Voters operations::finalize_upgrade;
+        unary::handler "Times" User All Always operations::times;
+        unary::handler "Busiest" Admin All Always operations::busiest;
+        unary::handler "Metrics" User All Always operations::metrics;
+        unary::handler "Conditions" User All Always operations::conditions;
+        unary::handler "Inspect" User All Always relay::inspect;
+        unary::handler "Relay" Admin All Always relay::relay;
+        unary::handler "Backup" User All Always operations::backup;
+        unary::handler "Follow" AdminIfKnown Voters Always operations::follow;
+        unary::handler "BackupNow" Admin Voters Always operations::backup_now;
+        unary::handler "VerifyBackup" Admin Voters Always operations::verify_backup;
+        unary::handler "CheckFollow" Admin Voters Always operations::check_follow;
+        unary::handler "TakeOver" Admin Voters Always operations::take_over;
+        unary::handler "GiveBack" Admin Voters Always operations::give_back;
+        unary::handler "FinishFollow" Admin Voters Always operations::finish_follow;
+        unary::handler "SetQuota" Admin Voters Always quota::set;
+        unary::handler "DeleteQuota" Admin Voters Always quota::delete;
+        unary::handler "ListQuotas" User All Always quota::list;
+        unary::handler "SetRateLimit" Admin Voters Always rate_limit::set;
+        unary::handler "DeleteRateLimit" Admin Voters Always rate_limit::delete;
+        unary::handler "ListRateLimits" Admin All Always rate_limit::list;
+        unary::handler "Upgrade" User Voters Always operations::upgrade;
+        unary::handler "FinalizeUpgrade" Admin Voters Always operations::finalize_upgrade;
     }
     // It tells no secrets, and probes have no user.
     "grpc.health.v1.Health" {
-        unary::handler "Check" Public All health::check;
-        unary::handler "List" Public All health::list;
-        streams::of_one "Watch" Public All health::watch;
+        unary::handler "Check" Public All Always health::check;
+        unary::handler "List" Public All Always health::list;
+        streams::of_one "Watch" Public All Always health::watch;
     }
 }
 

@@ -144,7 +144,7 @@ impl Session {
             Some((Happened::Progress, ticks))
         });
         rare.push(ticks.boxed());
-        let ties = wrappers::WatchStream::from_changes(member.is_tied.subscribe());
+        let ties = wrappers::WatchStream::from_changes(member.tie.is_on.subscribe());
         rare.push(ties.map(|_| Happened::Tie).boxed());
         if let Some(leader) = LeaderCheck::wanted(&call) {
             let lost = leader.lost().map(|()| Happened::LeaderLost);

@@ -98,7 +98,8 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
             (_, DigestVerdict::Tie { .. }) | (DigestVerdict::Tie { .. }, DigestVerdict::Unknown)
         );
         member
-            .is_tied
+            .tie
+            .is_on
             .send_if_modified(|was_tied| std::mem::replace(was_tied, is_tied) != is_tied);
         ties = match verdict {
             DigestVerdict::Tie { is_checked: true } => ties + 1,
@@ -127,7 +128,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
             verdict,
             DigestVerdict::Same { .. } | DigestVerdict::Majority
         ) {
-            member.is_checked_in_tie.store(false, Ordering::Relaxed);
+            member.tie.is_checked.store(false, Ordering::Relaxed);
             monitor.confirm_repairs().await;
         }
     }
@@ -135,12 +136,12 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
 
 async fn handle_tie(monitor: &Arc<Monitor>, ties: u32) -> Result<()> {
     let member = &monitor.member;
-    if !member.is_checked_in_tie.load(Ordering::Relaxed) {
+    if !member.tie.is_checked.load(Ordering::Relaxed) {
         tracing::warn!(
             "the data of members differs, and none has a majority: checking the own files"
         );
         scrub(monitor, Speed::Full).await?;
-        member.is_checked_in_tie.store(true, Ordering::Relaxed);
+        member.tie.is_checked.store(true, Ordering::Relaxed);
     }
     if ties >= TIES_MAX {
         let what = "the digests of members differ, and none has a majority";
@@ -225,7 +226,7 @@ pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestR
     };
     Ok(DigestReply {
         digest: digest.map(encode),
-        is_checked: member.is_checked_in_tie.load(Ordering::Relaxed),
+        is_checked: member.tie.is_checked.load(Ordering::Relaxed),
         has_kept_replaced_key: Some(member.store.has_kept_replaced_key()),
     })
 }

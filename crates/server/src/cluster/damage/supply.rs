@@ -99,7 +99,7 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
             Some(STRANGER)
         } else if member.store.failure().is_some() {
             Some("its own store has failed")
-        } else if *member.is_tied.borrow() {
+        } else if *member.tie.is_on.borrow() {
             Some("its data differs from that of other members")
         } else if member.applied_index() < request.purged_index {
             Some("it is too far behind")

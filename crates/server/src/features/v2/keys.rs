@@ -51,7 +51,7 @@ impl V2Keys {
         mut request: V2Request,
         as_root: bool,
     ) -> Result<V2Reply> {
-        self.member.check_not_tied()?;
+        self.member.tie.check()?;
         let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
         request.path = v2::clean(&request.path);
         if v2::depth(&request.path) > v2::DEPTH_MAX {
@@ -113,7 +113,7 @@ impl V2Keys {
         recursive: bool,
         quorum: bool,
     ) -> Result<V2Reply> {
-        self.member.check_not_tied()?;
+        self.member.tie.check()?;
         let path = v2::clean(path);
         if quorum {
             if self.member.is_learner() {
@@ -133,7 +133,7 @@ impl V2Keys {
     ///
     /// Errors: faults of the store.
     pub async fn watch(&self, wish: Wish) -> Result<(Result<Watch, V2Error>, u64)> {
-        self.member.check_not_tied()?;
+        self.member.tie.check()?;
         watch::start(Arc::clone(&self.member), wish).await
     }
 
