@@ -153,7 +153,7 @@ async fn assemble(
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext {
-            requests: Requests::new(&node, applied, waiters, &metrics),
+            requests: Requests::new(&node, applied, waiters, &metrics, config.auth.bcrypt_cost),
             budget: budget(&config),
             upstream_link: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
             cluster_id: identity.cluster_id,

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | memory for a long request | [`budget`] | `serve/incoming.rs` |
 //! | the client's rate limit | `state/rate_limits.rs` | `serve/rate_limits.rs` |
-//! | a turn to check a password | [`Turns`] | `state/auth/password.rs` |
+//! | a turn to check a password | [`Turns`] | `passwords` |
 //! | memory for a long answer | [`budget`] | `services/answers/reads.rs` |
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
 //! | a turn to write | [`Turns`], sized by `window` | `replica/admit.rs` |
@@ -24,6 +24,7 @@
 pub mod budget;
 mod client;
 pub mod loans;
+pub(crate) mod passwords;
 mod queue;
 pub mod refusal;
 mod turns;

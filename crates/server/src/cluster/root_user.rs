@@ -66,7 +66,7 @@ async fn take_step(member: &MemberContext, password: &Secret) -> Result<bool> {
     };
     let request = match step {
         Step::AddUser => {
-            let passwords = member.auth.passwords();
+            let passwords = &member.requests.passwords;
             Request::AuthUserAdd(AuthUserAddRequest {
                 name: ROOT_USER.to_owned(),
                 hashed_password: passwords

@@ -17,6 +17,7 @@ use prost::Message;
 use tokio::sync::watch;
 
 use crate::admission::budget::Budget;
+use crate::admission::passwords::Passwords;
 use crate::admission::refusal::Overload;
 use crate::admission::window::WriteWindow;
 use crate::admission::{Turn, Turns};
@@ -109,6 +110,7 @@ pub(crate) struct Requests {
     /// The turns of hashes, and of the layouts of snapshots.
     pub(crate) scans: Arc<Turns>,
     pub(crate) defragmentations: Arc<Turns>,
+    pub(crate) passwords: Passwords,
     clock: Clock,
     durations: Durations,
     /// True when new requests are refused.
@@ -123,6 +125,7 @@ impl Requests {
         applied: watch::Receiver<u64>,
         waiters: Arc<Waiters>,
         metrics: &Metrics,
+        bcrypt_cost: u32,
     ) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
@@ -134,6 +137,7 @@ impl Requests {
             window: WriteWindow::new(),
             scans: Turns::new(limits::HASHES_AT_ONCE),
             defragmentations: Turns::new(1),
+            passwords: Passwords::new(bcrypt_cost),
             clock: Clock::default(),
             durations: Durations::new(|name| metrics.request_outcomes(name)),
             is_stopped: AtomicBool::new(false),

@@ -102,8 +102,8 @@ async fn hash_password(
         _ => return Ok(()),
     };
     *hash = member
-        .auth
-        .passwords()
+        .requests
+        .passwords
         .hash(client, std::mem::take(password))
         .await?;
     Ok(())

@@ -12,7 +12,6 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::compacted::CompactedRecords;
-use super::upload::Sink;
 use crate::datadir::snapshot::{
     Copied, Entries, Restore, SCHEDULED, Source, TIME, check, decode_pair,
 };
@@ -105,7 +104,7 @@ pub(super) struct Point {
 
 impl Point {
     /// Reads the segments of `plan`. `runtime` does the requests.
-    fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
+    pub fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
         Point {
             history: history.to_owned(),
             choice: String::new(),
@@ -121,15 +120,17 @@ impl Point {
 
     /// As [`Point::new`], within the memory of a serving member.
     pub(super) fn in_member(
-        sink: Sink,
+        repository: &Repository,
+        history: &str,
         plan: &Plan,
+        runtime: Handle,
         check_memory: Box<dyn Fn() -> Result<()>>,
     ) -> Point {
         Point {
-            preview: Pages::in_member(&sink.repository, &sink.history, &plan.segments),
-            pages: Pages::in_member(&sink.repository, &sink.history, &plan.segments),
+            preview: Pages::in_member(repository, history, &plan.segments),
+            pages: Pages::in_member(repository, history, &plan.segments),
             check_memory,
-            ..Point::new(&sink.repository, &sink.history, plan, sink.runtime)
+            ..Point::new(repository, history, plan, runtime)
         }
     }
 

@@ -262,7 +262,13 @@ async fn rebuild(
     let sink = uploader.sink(&state.history);
     let checkpoint = checkpoint.clone();
     blocking(move || {
-        let point = Point::in_member(sink, &plan, Box::new(move || check_memory(&member)));
+        let point = Point::in_member(
+            &sink.repository,
+            &sink.history,
+            &plan,
+            sink.runtime,
+            Box::new(move || check_memory(&member)),
+        );
         Ok(compare(point, &checkpoint)?.then_some(plan))
     })
     .await

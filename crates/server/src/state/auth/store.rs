@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::caller::{Caller, Credentials};
 use super::jwt::{self, Jwt, JwtSettings};
-use super::password::{self, Passwords};
+use super::password;
 use super::simple::{Digest, SentToken, SimpleTokens, digest_of};
 use super::view::View;
 use crate::error::{Error, Result};
@@ -84,7 +84,6 @@ pub struct Auth {
     /// Tokens of any kind that the cluster that this one follows has made. Unset in most clusters.
     adopted: OnceLock<SimpleTokens>,
     token_lifetime: Duration,
-    passwords: Passwords,
     by_certificate: bool,
 }
 
@@ -106,7 +105,6 @@ impl Auth {
             tokens,
             adopted: OnceLock::new(),
             token_lifetime: settings.token_lifetime,
-            passwords: Passwords::new(settings.bcrypt_cost),
             by_certificate: settings.by_certificate,
         };
         auth.reload(store)?;
@@ -223,11 +221,6 @@ impl Auth {
     /// Returns true if the common name of a certificate counts as a user.
     pub fn by_certificate(&self) -> bool {
         self.by_certificate
-    }
-
-    /// Hashes and compares passwords.
-    pub fn passwords(&self) -> &Passwords {
-        &self.passwords
     }
 
     /// Returns true if a new token must be replicated before it is valid.
