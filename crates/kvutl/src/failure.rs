@@ -71,7 +71,7 @@ mod tests {
         let failed: Result<(), _> = Err(missing()).context("a/b");
         let failure = Failure::from(failed.unwrap_err());
         assert_eq!(failure.to_string(), "a/b: entity not found");
-        let failure = Failure::from(kvd_server::Error::Io {
+        let failure = Failure::from(kvd_state::Error::Io {
             path: "a/b".into(),
             source: missing(),
         });

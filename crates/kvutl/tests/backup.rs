@@ -16,7 +16,7 @@ use kvd_api::pb::kvdcommandpb::LeaseRecord;
 use kvd_base::seed::seed;
 use kvd_mvcc::{EngineKind, Options, Position, Store, Table, Writer};
 use kvd_raft::Member;
-use kvd_server::datadir::snapshot;
+use kvd_state::datadir::snapshot;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

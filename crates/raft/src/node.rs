@@ -270,7 +270,7 @@ impl Node {
         self.parts.context.peers.silence(id)
     }
 
-    /// Returns the part of a snapshot that has arrived, in percent, or `None` unless this member receives one.
+    /// Returns the part of a snapshot that has arrived, in percent, or `None` if none is arriving.
     pub fn received_percent(&self) -> Option<u32> {
         *self.parts.context.received_percent.lock()
     }

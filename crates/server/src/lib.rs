@@ -7,11 +7,8 @@
 //! features    migration, backup, autopilot, API version 2
 //! cluster     members, leases, compaction, corruption, space, the protocol level
 //! replica     admission, proposals, the read barrier, health conditions
-//! datadir     identity, location of the log, free space, snapshot files
-//! config      the settings of the core
-//! state       the replicated state: the table of commands, users, leases
-//! telemetry   metrics, audit log, traces, the busiest clients
-//! error, limits
+//! admission   fair queues, the memory budget, taking back from slow clients
+//! limits
 //! ```
 //!
 //! A module uses only what stands below it; `.ci/tidy` rejects other imports.
@@ -36,9 +33,6 @@
 
 pub mod admission;
 pub mod cluster;
-pub mod config;
-pub mod datadir;
-pub mod error;
 pub mod features;
 pub mod limits;
 mod open;
@@ -46,11 +40,11 @@ pub mod replica;
 pub mod serve;
 pub mod server;
 pub mod services;
-pub mod state;
 mod supervisor;
 mod tasks;
-pub mod telemetry;
 pub use kvd_base::urls;
+pub use kvd_state::{self as state, config, datadir, error};
+pub use kvd_telemetry as telemetry;
 
 pub use config::Config;
 pub use error::{Error, Result};

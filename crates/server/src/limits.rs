@@ -2,20 +2,15 @@
 
 use std::time::Duration;
 
+pub use kvd_state::limits::*;
+
 /// Largest encoded request that is replicated, in bytes. etcd: `--max-request-bytes`.
 pub const REQUEST_BYTES_MAX: usize = 1_572_864;
-/// Bytes by which a gRPC message may exceed the largest request, for its framing.
-pub const REQUEST_OVERHEAD_BYTES: usize = 512 * 1024;
-/// Default quota of the store in bytes. Above it, writes are refused. etcd:
-/// `--quota-backend-bytes`.
-pub const QUOTA_BYTES: i64 = 2 * 1024 * 1024 * 1024;
 /// Most entries that are committed and not applied. Above it, writes are refused with
 /// `too many requests`. etcd: `maxGapBetweenApplyAndCommitIndex`.
 pub const APPLY_GAP_MAX: u64 = 5_000;
 /// Most proposals that wait for the log on a member. Above it, writes are refused.
 pub const PROPOSALS_MAX: usize = 65_536;
-/// Size of one file of the write-ahead log, in bytes.
-pub const WAL_SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
 /// Number of those files above which the log is purged, however few entries they have.
 pub const WAL_SEGMENTS_MAX: usize = 8;
 /// Bytes of its store for which a peer gets another second to answer with their hash.
@@ -28,13 +23,6 @@ pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 pub const INFLIGHT_ENTRIES_MAX: usize = 16;
 /// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
 pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);
-/// Most keys that a request visits on the thread that it arrives on, deleted ones included. A larger request
-/// leaves the thread.
-pub const INLINE_RANGE_KEYS: usize = 2_000;
-/// Most bytes of pairs that a request reads on that thread.
-pub const INLINE_RANGE_BYTES: usize = 1024 * 1024;
-/// Most events for watchers that a command may cause on the thread of consensus.
-pub const INLINE_DELIVERIES: usize = 100_000;
 /// Largest request that needs no share of the memory, in bytes. It is also the most that a connection's
 /// thread compresses at once.
 pub const SHORT_REQUEST_BYTES: usize = 16 * 1024;
@@ -47,8 +35,6 @@ pub const TXN_OPS_FACTOR: usize = 256;
 pub const TXN_OP_BYTES: u64 = 512;
 /// Size of the pieces in which a long response to a watcher is sent, in bytes.
 pub const EVENTS_PIECE_BYTES: usize = 256 * 1024;
-/// Size of the pieces in which a long answer is sent, in bytes.
-pub const PIECE_BYTES: usize = 4 * 1024 * 1024;
 /// Memory that a long range takes for each pair, in bytes.
 pub const LONG_ANSWER_KEY_BYTES: u64 = 32;
 /// Memory that a range in another order than that of its keys takes for each pair, in bytes, besides the
@@ -60,32 +46,18 @@ pub const JSON_ANSWER_FACTOR: u64 = 4;
 pub const MEMORY_WAIT: Duration = Duration::from_secs(30);
 /// Part of the memory of the machine or the container that a member uses by default, in percent.
 pub const MEMORY_PERCENT: u64 = 80;
-/// Memory of a busy member besides its index, in bytes.
-pub const MEMORY_WITHOUT_INDEX: u64 = 128 << 20;
 /// Most hashes of the store that are computed at once.
 pub const HASHES_AT_ONCE: u64 = 2;
 /// Most times that a request is repeated because users or roles have changed under it.
 pub const AUTH_RETRIES_MAX: u8 = 64;
-/// Longest TTL of a lease, in seconds. etcd: `MaxLeaseTTL`.
-pub const LEASE_TTL_MAX_SECONDS: u64 = 9_000_000_000;
 /// Time between two looks of the leader for expired leases. etcd: 500 ms.
 pub const LEASE_TICK: Duration = Duration::from_millis(500);
 /// Time between two windings of the clock of leases.
 pub const LEASE_CLOCK_TICK: Duration = Duration::from_millis(100);
-/// Time for which the clock of leases runs after a winding. The rest of a stall does not count.
-pub const LEASE_CLOCK_RUN: Duration = Duration::from_millis(250);
-/// Shortest stall that is logged, and that the TTLs of the v2 tree make up for.
-pub const LEASE_STALL_LONG: Duration = Duration::from_secs(1);
 /// Most expired leases that the leader revokes at each look. etcd: 1,000 a second.
 pub const LEASE_EXPIRIES_PER_TICK: usize = 500;
 /// Most revokes of expired leases at once. etcd: `maxPendingRevokes`.
 pub const LEASE_EXPIRIES_IN_FLIGHT: usize = 16;
-/// Time after which the leader tries again to revoke an expired lease. etcd: 3 s.
-pub const LEASE_EXPIRY_RETRY: Duration = Duration::from_secs(3);
-/// Most leases that expire in one second under a new leader. etcd: three quarters of the rate.
-pub const LEASE_EXPIRIES_AFTER_ELECTION: usize = 750;
-/// Time between two checkpoints of a lease. etcd: 5 minutes.
-pub const LEASE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// Most leases in one checkpoint. etcd: `maxLeaseCheckpointBatchSize`.
 pub const LEASE_CHECKPOINT_BATCH: usize = 1_000;
 /// Most checkpoints at each look of the leader.
@@ -104,8 +76,6 @@ pub const LEASE_REPLY_BYTES_MAX: usize = 1 << 30;
 pub const STANDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the status of all members is reused.
 pub const STANDING_FRESH: Duration = Duration::from_millis(900);
-/// Most learners in the cluster. etcd: `--max-learners`.
-pub const LEARNERS_MAX: usize = 1;
 /// Time for which the connection to a member must have been open before the member counts as
 /// healthy in a change of the membership. etcd: `HealthInterval`.
 pub const HEALTH_INTERVAL: Duration = Duration::from_secs(5);
@@ -116,17 +86,6 @@ pub const HEALTH_SLACK: Duration = Duration::from_millis(500);
 pub const LEARNER_READY: f64 = 0.9;
 /// Time between two tries of a change of the membership that must wait.
 pub const CHANGE_PAUSE: Duration = Duration::from_millis(20);
-/// Duration above which a unary request is slow. Source: etcd `embed/config.go`,
-/// `DefaultWarningUnaryRequestDuration`.
-pub const SLOW_REQUEST: Duration = Duration::from_millis(300);
-/// Duration above which applying a command is slow. Source: etcd `embed/config.go`,
-/// `DefaultWarningApplyDuration`.
-pub const SLOW_APPLY: Duration = Duration::from_millis(100);
-/// Most watchers of one stream (`--max-watches-per-stream`). etcd has no limit.
-pub const WATCHERS_PER_STREAM_MAX: usize = 250_000;
-/// Time between the progress notifications of a watcher. etcd:
-/// `--watch-progress-notify-interval`.
-pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// Shortest time between the progress notifications of a watcher.
 pub const WATCH_PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Time between two removals of expired tokens. etcd: 1 s.
@@ -139,7 +98,5 @@ pub const DRAIN_DEADLINE: Duration = Duration::from_millis(1_500);
 pub const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// Longest delay of a request by a rate limit.
 pub const RATE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Time for which a client may save up its rate, and then use it at once.
-pub const RATE_BURST: Duration = Duration::from_secs(1);
 /// Longest prefix of a quota, and longest user name of a rate limit, in bytes.
 pub const LIMIT_NAME_BYTES_MAX: usize = 1_024;

@@ -33,7 +33,7 @@ use crate::state::auth::Auth;
 use crate::state::leases::Leases;
 use crate::state::rate_limits::RateLimits;
 use crate::supervisor::{Ending, Supervisor};
-use crate::telemetry::audit::Audit;
+use crate::telemetry::audit::{self, Audit};
 use crate::telemetry::metrics::{self, Metrics};
 
 /// Opens the store and starts consensus. Returns the migration with the member in it, because each refers to
@@ -129,7 +129,7 @@ async fn assemble(
     let alarms = Arc::new(Alarms::restore(&store)?);
     let following = migration::restore_state(settings.source.is_some(), &store)?;
     let leases = Arc::new(Leases::restore(&store)?);
-    let audit = Audit::open(&config.audit, Box::new(space.room_for_logs()))?;
+    let audit = open_audit(&config.audit, &space)?;
     let auth = Arc::new(Auth::restore(&store, &config.auth)?);
     let rate_limits = Arc::new(RateLimits::restore(&store)?);
     let mut applier = Applier::new(apply::ApplierParts {
@@ -179,6 +179,16 @@ async fn assemble(
         };
         Migration::new(Arc::new(member), following, settings.source.clone())
     }))
+}
+
+fn open_audit(settings: &audit::Settings, space: &Space) -> Result<Audit> {
+    let audit::Settings::Metadata(path) = settings else {
+        return Ok(Audit::default());
+    };
+    Audit::open(path, Box::new(space.room_for_logs())).map_err(|source| Error::Io {
+        path: path.clone(),
+        source,
+    })
 }
 
 fn budget(config: &Config) -> Arc<Budget> {

@@ -11,8 +11,8 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use kvd_raft::wal::{self, Inspection};
-use kvd_server::datadir::identity::{self, Identity};
-use kvd_server::datadir::{damage, log_location, spare};
+use kvd_state::datadir::identity::{self, Identity};
+use kvd_state::datadir::{damage, log_location, spare};
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 
 use super::scratch::Scratch;

@@ -8,7 +8,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Access, RevKey};
 use kvd_raft::Payload;
 use kvd_raft::wal::{self, Record};
-use kvd_server::datadir::identity;
+use kvd_state::datadir::identity;
 use prost::Message;
 
 use super::store::{NO_WAIT, ReadStore};

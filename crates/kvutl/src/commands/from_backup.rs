@@ -11,8 +11,8 @@ use kvd_backup::{
     Choice, History, Keyring, Location, Repository, Restored, Segment, TIME_FORMS, Tables, Target,
     read_time, time,
 };
-use kvd_server::datadir::snapshot::Restore;
-use kvd_server::features::backup;
+use kvd_state::backup::{point, succession};
+use kvd_state::datadir::snapshot::Restore;
 use tokio::runtime::Runtime;
 
 use super::restore::{bump, cluster, new_member};
@@ -40,7 +40,7 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
     let destination = Location::parse(&args.url)?;
     let repository = Repository::new(destination.open()?, keys);
     let successor = if args.history.is_none() && target == Target::Newest {
-        runtime.block_on(backup::forced_successor(&destination, &repository))?
+        runtime.block_on(succession::forced_successor(&destination, &repository))?
     } else {
         None
     };
@@ -59,7 +59,7 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
             bump_revision: bump(&args.bump)?,
             ..new_member(Path::new(&args.url), member)?
         };
-        Ok(backup::restore(
+        Ok(point::restore(
             &history,
             target,
             &restore,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kvd_bbolt::SnapshotFile;
 use kvd_mvcc::{Access, EngineKind, Error, Position, Store};
-use kvd_server::datadir::snapshot::Import;
+use kvd_state::datadir::snapshot::Import;
 use serde::Serialize;
 
 use super::store;

@@ -13,8 +13,8 @@ use std::io::Write;
 use std::time::Duration;
 
 use kvd_mvcc::{Store, Table};
-use kvd_server::Error;
-use kvd_server::datadir::snapshot;
+use kvd_state::Error;
+use kvd_state::datadir::snapshot;
 
 use super::restore::{data_dir, new_member};
 use crate::args::Migrate;

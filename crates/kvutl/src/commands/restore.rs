@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use kvd_server::datadir::snapshot;
-use kvd_server::urls;
+use kvd_base::urls;
+use kvd_state::datadir::snapshot;
 
 use crate::args::{Bump, NewMember, Restore};
 use crate::failure::{BAD_ARGS, Failure, Outcome};

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::Context;
 use kvd_base::directory::{NameSync, PART, replace_with};
 use kvd_raft::wal;
-use kvd_server::datadir::identity;
-use kvd_server::datadir::snapshot;
+use kvd_state::datadir::identity;
+use kvd_state::datadir::snapshot;
 
 use super::store;
 use crate::args::Save;

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvd_mvcc::{Access, Error, Options, Store};
-use kvd_server::datadir::damage::{self, Damage, DamageKind};
+use kvd_state::datadir::damage::{self, Damage, DamageKind};
 
 use super::scratch::Scratch;
 use crate::failure::{Failure, Outcome};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use kvd_mvcc::{EngineKind, Position, Store, Table, Writer};
 use kvd_raft::{Commands, Committed, Payload, StateMachine};
-use kvd_server::state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
-use kvd_server::state::auth::{Auth, Settings};
-use kvd_server::state::leases::Leases;
-use kvd_server::telemetry::metrics::{Level, Metrics};
+use kvd_state::apply::{Alarms, Answers, Applier, ApplierParts, Following, Reply};
+use kvd_state::auth::{Auth, Settings};
+use kvd_state::leases::Leases;
+use kvd_telemetry::metrics::{Level, Metrics};
 use prost::Message;
 
 use super::cluster::Cluster;
@@ -24,7 +24,7 @@ const BATCH: usize = 1_000;
 struct Unanswered;
 
 impl Answers for Unanswered {
-    fn answer(&self, _results: &mut Vec<(u64, Result<Reply, kvd_server::Error>)>) {}
+    fn answer(&self, _results: &mut Vec<(u64, Result<Reply, kvd_state::Error>)>) {}
 
     fn is_awaited(&self, _request_id: u64) -> bool {
         false

@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command::Request as Theirs;
 use kvd_api::pb::kvdcommandpb::{Caller, Command, LeaseCheckpoint, LeaseRemaining, Renewals};
-use kvd_server::state::auth::password::hash_salted;
+use kvd_state::auth::password::hash_salted;
 use prost::Message;
 use sha2::{Digest, Sha256};
 

@@ -195,11 +195,9 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         let revision = view.revision();
         drop(view);
         if hash.is_none() || hash != checked {
-            if !auth
-                .passwords()
-                .verify(client, password.clone(), hash.clone())
-                .await?
-            {
+            let passwords = &member.requests.passwords;
+            let matches = passwords.verify(client, password.clone(), hash.clone());
+            if !matches.await? {
                 tracing::warn!(user = name, "invalid authentication was requested");
                 return Err(WireError::AuthFailed.into());
             }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Head, Planner};
+use kvd_state::backup::succession::Summary;
 
 use super::status::{End, EndState};
-use super::succession::Summary;
 use super::uploader::Uploader;
 use crate::error::Result;
 

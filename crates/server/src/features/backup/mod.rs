@@ -3,10 +3,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `feature` | holds the settings and the status, and starts the task |
-//! | `point` | reads a point of the backup for a restore |
-//! | `compacted` | finds the records that it does not need |
 //! | `recovery` | restores a point at the first start of a cluster |
-//! | `succession` | chooses its history, and refuses flags that an earlier recovery has left |
 //! | `predecessor` | notices an empty or forced cluster that lacks the writes of an earlier history |
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | uploads it, and notes that in the log |
@@ -16,25 +13,22 @@
 //! | `ends` | tells how far the destination goes after a quorum loss |
 //! | `verification` | replays the backup up to the current state and compares it |
 //! | `requests` | uploads or verifies at once, for an operator or a stop |
-//! | `throttle` | limits the rate of uploads |
+//! | `upload_rate` | limits the rate of uploads |
 //! | `threads` | runs all of this at a low priority |
 //! | `status` | keeps the last audit and the last failure |
 //! | `report` | tells the state, as JSON and metrics |
 //! | `conditions` | judges it for the list of health conditions |
 
-mod compacted;
 mod conditions;
 mod ends;
 mod feature;
 mod monitor;
-mod point;
 mod predecessor;
 mod recovery;
 mod report;
 mod requests;
 mod schedule;
 mod status;
-mod succession;
 mod threads;
 mod turns;
 mod upload;
@@ -43,6 +37,4 @@ mod uploader;
 mod verification;
 
 pub use feature::{Backup, Settings};
-pub use point::restore;
 pub use recovery::Recovery;
-pub use succession::forced_successor;

@@ -6,9 +6,9 @@ use kvd_api::health::Condition;
 use kvd_backup::Catalog;
 use kvd_base::clock::unix_seconds;
 use kvd_base::escape::shell_word;
+use kvd_state::backup::succession::{self, Summary};
 
 use super::feature::{Backup, Settings};
-use super::succession::{self, Summary};
 use super::uploader::Uploader;
 use crate::datadir::remedies;
 use crate::error::Result;

@@ -7,10 +7,10 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_backup::{Choice, Fork, History, Keyring, Location, Repository, Tables, Target};
 use kvd_mvcc::Table;
+use kvd_state::backup::point;
+use kvd_state::backup::succession::{self, Summary};
 use prost::Message;
 
-use super::point;
-use super::succession::{self, Summary};
 use crate::config::Config;
 use crate::datadir::directories::{self, remove};
 use crate::datadir::log_location;

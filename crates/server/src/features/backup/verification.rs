@@ -13,8 +13,8 @@ use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
 use kvd_base::clock::unix_seconds;
 use kvd_mvcc::{HashKv, Store, Table};
+use kvd_state::backup::point::Point;
 
-use super::point::Point;
 use super::upload;
 use super::uploader::{LISTED_LATE, Uploader, head};
 use crate::datadir::directories::remove;

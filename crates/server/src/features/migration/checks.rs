@@ -27,7 +27,7 @@ use tokio::time::sleep;
 use super::compare::compare;
 use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
 use super::status::reaches_soon;
-use super::steps::{failed, last_copied};
+use super::steps::{failed, last_copied, source_error};
 use super::{Migration, direct_leases, direct_writes, divergence, fence};
 use crate::cluster::members;
 use crate::error::{Error, Result};
@@ -116,7 +116,7 @@ async fn run_essential(
         let floor = divergence::floor(migration);
         let answer = source.nearest_member().await;
         is_refused = answer.as_ref().is_err_and(refuses_account);
-        let (client, header) = answer?;
+        let (client, header) = answer.map_err(source_error)?;
         divergence::check_answer(migration, &header, floor).await?;
         Ok::<_, Error>((client, header.revision))
     };
@@ -242,7 +242,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
     const NAME: &str = "old_alarms";
     let alarms = match client.alarm_list().await {
         Ok(answer) => answer.alarms,
-        Err(error) => return judge(NAME, Err(error.into()), ""),
+        Err(error) => return judge(NAME, Err(source_error(error)), ""),
     };
     if let Some(alarm) = alarms.iter().find(|alarm| !fence::is_own(migration, alarm)) {
         let cause = format!(
@@ -272,7 +272,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
 /// Fails if the cutover would take long.
 async fn lag(migration: &Migration, client: &Client) -> Condition {
     let measuring = async {
-        let revision = revision_of(client).await?;
+        let revision = revision_of(client).await.map_err(source_error)?;
         let is_close = reaches_soon(migration, revision).await;
         let behind = revision - migration.member.store.current_revision();
         Ok((!is_close).then(|| format!("the copy is {behind} revisions behind")))

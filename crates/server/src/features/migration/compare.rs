@@ -21,7 +21,7 @@ use super::divergence;
 use super::forwarding::notes::Notes;
 use super::histories::{self, History, HistoryMatch};
 use super::source::{SourceCluster, header_of, revision_of};
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use crate::error::Result;
 use crate::state::apply::key_prefix;
 
@@ -55,7 +55,12 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
     let client = follower(source).await?;
     // A snapshot of another cluster would differ, but prove nothing.
-    divergence::check_answer(migration, &header_of(client).await?, 0).await?;
+    divergence::check_answer(
+        migration,
+        &header_of(client).await.map_err(source_error)?,
+        0,
+    )
+    .await?;
     for _ in 0..TRIES {
         let store = migration.member.store.clone();
         let notes = Arc::clone(&migration.notes);

@@ -30,7 +30,7 @@ use self::batches::Batches;
 use self::compaction::{follow_compaction, is_compacted};
 use super::Migration;
 use super::source::{SourceCluster, header_of};
-use super::steps::{advance_phase, failed, give_up, propose_copy};
+use super::steps::{advance_phase, failed, give_up, propose_copy, source_error};
 use super::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
 use crate::cluster::members;
 use crate::datadir;
@@ -193,7 +193,7 @@ async fn abort_stalled_cutovers(migration: &Migration, source: &SourceCluster) -
                 }
             }
             Phase::Lifting => {
-                let (client, _) = source.nearest_member().await?;
+                let (client, _) = source.nearest_member().await.map_err(source_error)?;
                 fence::lift(migration, client, state.number).await?;
                 advance_phase(migration, state, Phase::Following).await?;
             }
@@ -217,7 +217,7 @@ async fn run_phase(migration: &Migration, source: &SourceCluster) -> Result<()> 
     if state.phase() == Phase::None {
         return begin(migration, source, state).await;
     }
-    let (client, header) = source.nearest_member().await?;
+    let (client, header) = source.nearest_member().await.map_err(source_error)?;
     divergence::check_answer(migration, &header, floor).await?;
     if state.phase() == Phase::Copying {
         snapshot::copy(migration, client, false).await?;
@@ -290,7 +290,7 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
     let mut watch = tokio::select! {
         watch = client.watch("", options) => match watch {
             Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
-            watch => watch?,
+            watch => watch.map_err(source_error)?,
         },
         silent = &mut monitoring => return silent,
     };
@@ -316,10 +316,10 @@ async fn copy_changes(migration: &Migration, client: &Client) -> Result<()> {
                     add(&mut waiting, response)?;
                 }
                 // The next connection could lead to another cluster, so it begins with the checks.
-                Ok(WatchUpdate::Interrupted(error)) => return Err(error.into()),
+                Ok(WatchUpdate::Interrupted(error)) => return Err(source_error(error)),
                 Ok(_) => {}
                 Err(error) if error.is_compacted() => return copy_snapshot(migration, client).await,
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(source_error(error)),
             },
             Some(is_next) = OptionFuture::from(proposing.as_mut()) => {
                 proposing = None;
@@ -337,7 +337,7 @@ async fn monitor(migration: &Migration, client: &Client) -> Result<()> {
     loop {
         sleep(MONITOR_INTERVAL).await;
         let floor = divergence::floor(migration);
-        let header = header_of(client).await?;
+        let header = header_of(client).await.map_err(source_error)?;
         divergence::check_answer(migration, &header, floor).await?;
         let behind = header.revision - migration.member.store.current_revision();
         migration.member.metrics.follow_behind.set(behind.max(0));

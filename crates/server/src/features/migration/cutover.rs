@@ -27,7 +27,7 @@ use super::copy::lease_copy::{self, LEASES_AT_ONCE};
 use super::copy::users;
 use super::forwarding::reads::wait_for_revision;
 use super::source::{ANSWER_WAIT, SourceCluster, refuses_account, revision_of};
-use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole};
+use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole, source_error};
 use super::{checks, direct_leases, divergence, fence};
 use crate::cluster::members;
 use crate::error::{Error, Result};
@@ -100,7 +100,7 @@ async fn prepare(migration: &Migration, request: TakeOverRequest) -> Result<Hash
     let source = migration.source()?;
     let first = checks::require(migration, source, request.force, request.quiet_for_ms).await?;
     // The checks may have taken minutes.
-    let (client, _) = source.nearest_member().await?;
+    let (client, _) = source.nearest_member().await.map_err(source_error)?;
     fence::lift_stale(migration, client).await?;
     if users::are_current(migration, client).await? != Some(true) {
         users::copy(migration, client).await?;
@@ -117,7 +117,11 @@ async fn fence_and_open(
     state: FollowState,
     ttls: &HashMap<i64, i64>,
 ) -> Result<i64> {
-    let (client, _) = migration.source()?.nearest_member().await?;
+    let (client, _) = migration
+        .source()?
+        .nearest_member()
+        .await
+        .map_err(source_error)?;
     let state = FollowState {
         failure: String::new(),
         ..state
@@ -161,14 +165,17 @@ async fn open(
     let started = Instant::now();
     fence::raise(migration, client, fencing.number).await?;
     let copying = async {
-        let revision = revision_of(client).await?;
+        let revision = revision_of(client).await.map_err(source_error)?;
         wait_for_revision(migration, revision)
             .await
             .map(|()| revision)
     };
     // Of two clusters that raise their fences at once, at least one sees that of the other.
     let alone = async {
-        if fence::has_foreign(migration, client).await? {
+        if fence::has_foreign(migration, client)
+            .await
+            .map_err(source_error)?
+        {
             Err(failed(
                 "the source cluster has a second alarm CORRUPT: another cluster is taking over from it",
             ))
@@ -286,7 +293,7 @@ async fn open_alone(migration: &Migration, state: FollowState) -> Result<i64> {
 async fn leases(client: &Client, ttls: &HashMap<i64, i64>) -> Result<Vec<LeaseRecord>> {
     let mut records = Vec::new();
     let mut unknown = Vec::new();
-    for lease in client.leases().await?.leases {
+    for lease in client.leases().await.map_err(source_error)?.leases {
         match ttls.get(&lease.id) {
             Some(ttl) => records.push(lease_copy::record(lease.id, *ttl)),
             None => unknown.push(lease.id),

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Migration;
 use super::copy::lease_copy::{LEVEL, Sample, sample};
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use crate::cluster::members;
 use crate::error::Result;
 use crate::state::apply::{key_prefix, stored_leases};
@@ -48,7 +48,8 @@ pub(crate) async fn wait_quiet(
     let clock = |time: Instant| (time - started).as_secs_f64();
     let mut suspects: Vec<i64> = client
         .leases()
-        .await?
+        .await
+        .map_err(source_error)?
         .leases
         .iter()
         .map(|it| it.id)
@@ -113,7 +114,7 @@ pub(crate) async fn renewed_since(
     client: &Client,
     since: Instant,
 ) -> Result<Vec<Sample>> {
-    let listed = client.leases().await?.leases;
+    let listed = client.leases().await.map_err(source_error)?.leases;
     let mut ids: Vec<i64> = listed.iter().map(|it| it.id).collect();
     ids.retain(|id| migration.member.leases.contains(*id));
     let mut samples = sample(client, ids).await?;
@@ -169,7 +170,11 @@ fn forwarded_age(standings: &[Standing], id: i64) -> Option<f64> {
 
 /// Names a lease by its ID and the prefix of its first key.
 pub(crate) async fn name(client: &Client, id: i64) -> Result<String> {
-    let keys = client.lease_time_to_live(id, true).await?.keys;
+    let keys = client
+        .lease_time_to_live(id, true)
+        .await
+        .map_err(source_error)?
+        .keys;
     let of_keys = keys.first().map_or_else(String::new, |key| {
         format!(" of {}", escape::line(&key_prefix(key)))
     });

@@ -22,7 +22,7 @@ use super::Migration;
 use super::copy::lease_copy::sample;
 use super::forwarding::notes::FORWARDED_AGE_MAX;
 use super::source::{ANSWER_WAIT, SourceCluster, revision_of};
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use crate::cluster::members;
 use crate::error::Result;
 use crate::limits;
@@ -303,7 +303,11 @@ pub(crate) async fn wait_quiet(
     loop {
         let was_quiet = is_quiet();
         if was_quiet {
-            wait_classified(migration, revision_of(&source.client).await?).await?
+            wait_classified(
+                migration,
+                revision_of(&source.client).await.map_err(source_error)?,
+            )
+            .await?
         } else {
             sleep(INTERVAL / 4).await
         }

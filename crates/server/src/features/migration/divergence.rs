@@ -22,7 +22,7 @@ use prost::Message;
 use super::Migration;
 use super::copy::compaction::is_compacted;
 use super::source::header_of;
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use crate::error::{Error, Result};
 
 /// The end of the text of each divergence.
@@ -90,7 +90,7 @@ pub(crate) async fn check_answer(
 /// Errors: those of [`check_answer`]; a gap is not bridged, so the history may be another one.
 pub(crate) async fn confirm(migration: &Migration, client: &Client) -> Result<i64> {
     let floor = floor(migration);
-    let header = header_of(client).await?;
+    let header = header_of(client).await.map_err(source_error)?;
     check_answer(migration, &header, floor).await?;
     let copied = migration.member.store.current_revision();
     if migration.check_has_copy().is_ok()

@@ -17,7 +17,7 @@ use kvd_client::Client;
 
 use super::Migration;
 use super::source::ANSWER_WAIT;
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use crate::error::Result;
 
 /// Time after which a cutover is given up. Writes wait that long, and most clients give them 5 s.
@@ -106,7 +106,10 @@ pub(crate) fn check_no_foreign(migration: &Migration) -> Result<()> {
 ///
 /// Errors: the member has not confirmed it. The fence may be there.
 pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -> Result<()> {
-    client.alarm_raise(&alarm(migration, number)).await?;
+    client
+        .alarm_raise(&alarm(migration, number))
+        .await
+        .map_err(source_error)?;
     // Without a fence, revoking a lease that does not exist fails with another error.
     let refused = client
         .lease_revoke(migration.member.new_lease_id())
@@ -122,12 +125,12 @@ pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -
 
 /// Lifts the fences of all cutovers before `number`.
 pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
-    let active = client.alarm_list().await?;
+    let active = client.alarm_list().await.map_err(source_error)?;
     let is_over = |alarm: &&AlarmMember| {
         is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER
     };
     for alarm in active.alarms.iter().filter(is_over) {
-        client.alarm_disarm(alarm).await?;
+        client.alarm_disarm(alarm).await.map_err(source_error)?;
     }
     Ok(())
 }
@@ -140,7 +143,7 @@ pub(crate) async fn lift_stale(migration: &Migration, client: &Client) -> Result
     if state.phase() != Phase::Following {
         return Ok(());
     }
-    if has_foreign(migration, client).await? {
+    if has_foreign(migration, client).await.map_err(source_error)? {
         return Err(WireError::CorruptCluster.into());
     }
     lift(migration, client, state.number).await

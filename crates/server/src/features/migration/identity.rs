@@ -28,7 +28,7 @@ use tonic::{Code, Request, Status};
 
 use super::Migration;
 use super::source::{ANSWER_WAIT, header_of};
-use super::steps::failed;
+use super::steps::{failed, source_error};
 use super::twins::{self, Kin};
 use crate::error::Result;
 
@@ -222,7 +222,9 @@ pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     // A refusal says more than an endpoint that is down.
     let errors = answers.into_iter().filter_map(Result::err);
     let error = errors.min_by_key(kvd_client::Error::is_temporary);
-    Err(error.unwrap_or(kvd_client::Error::NoEndpoints).into())
+    Err(source_error(
+        error.unwrap_or(kvd_client::Error::NoEndpoints),
+    ))
 }
 
 /// Returns true if the server behind `client` is a kvd that waits for its own source cluster.

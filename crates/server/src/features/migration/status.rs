@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::copy::users;
 use super::forwarding::reads::wait_for_revision;
 use super::source::revision_of;
-use super::steps::last_copied;
+use super::steps::{last_copied, source_error};
 use super::{Migration, direct_writes, divergence, held_leases};
 use crate::cluster::members;
 use crate::error::Result;
@@ -94,9 +94,9 @@ pub(crate) async fn reaches_soon(migration: &Migration, revision: i64) -> bool {
 
 /// Counts the new revisions of the source cluster, and those that did not come through this one.
 async fn count_writes(migration: &Migration, client: &Client) -> Result<(i64, i64)> {
-    let first = revision_of(client).await?;
+    let first = revision_of(client).await.map_err(source_error)?;
     sleep(COUNTED_TIME).await;
-    let last = revision_of(client).await?;
+    let last = revision_of(client).await.map_err(source_error)?;
     // A copy that has stopped has its reason in the status.
     if let Err(error) = direct_writes::wait_classified(migration, last).await {
         tracing::debug!(%error, "the count of direct writes is incomplete");

@@ -22,17 +22,15 @@ pub(crate) fn failed(reason: impl Into<String>) -> Error {
     Error::Refused(reason.into())
 }
 
-/// A member is a client of no other cluster than the one that it follows.
-impl From<kvd_client::Error> for Error {
-    fn from(error: kvd_client::Error) -> Error {
-        if error.is_permission_denied() {
-            return failed(
-                "the source cluster has authentication on: give this one an account with the role root \
-                 there (--follow-user and --follow-password-file, or the certificate of such a user)",
-            );
-        }
-        failed(format!("the source cluster: {error}"))
+/// Converts the error of a request to the source cluster.
+pub(crate) fn source_error(error: kvd_client::Error) -> Error {
+    if error.is_permission_denied() {
+        return failed(
+            "the source cluster has authentication on: give this one an account with the role root \
+             there (--follow-user and --follow-password-file, or the certificate of such a user)",
+        );
     }
+    failed(format!("the source cluster: {error}"))
 }
 
 /// Returns the last revision of the source cluster in a cluster that has taken over.

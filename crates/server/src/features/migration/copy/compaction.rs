@@ -4,7 +4,7 @@ use kvd_client::{Client, GetOptions};
 
 use crate::error::Result;
 use crate::features::migration::Migration;
-use crate::features::migration::steps::compact;
+use crate::features::migration::steps::{compact, source_error};
 
 /// Compacts the copy if the source cluster was compacted. Only a read at a revision tells if that is
 /// compacted, so this looks for the first one that is not.
@@ -31,7 +31,7 @@ pub(crate) async fn is_compacted(client: &Client, revision: i64) -> Result<bool>
     let options = GetOptions::new().keys_only().revision(revision);
     match client.get(b"\0", options).await {
         Err(error) if error.is_compacted() => Ok(true),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(source_error(error)),
         Ok(_) => Ok(false),
     }
 }

@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::error::{Error, Result};
 use crate::features::migration::Migration;
-use crate::features::migration::steps::failed;
+use crate::features::migration::steps::{failed, source_error};
 
 /// The beginning of the files' names. A cutover may download one while the leader does.
 const PREFIX: &str = "followed.";
@@ -30,7 +30,7 @@ pub(crate) async fn read<T: Send + 'static>(
     client: &Client,
     reader: impl FnOnce(&Reader) -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let mut snapshot = client.snapshot().await?;
+    let mut snapshot = client.snapshot().await.map_err(source_error)?;
     let bytes = snapshot.size();
     if let Some(room) = migration.member.space.lacks_for_copy(bytes) {
         let disk = room.path.display();
@@ -49,7 +49,7 @@ pub(crate) async fn read<T: Send + 'static>(
     let created = tempfile::NamedTempFile::with_prefix_in(PREFIX, &folder);
     let (file, path) = created.map_err(in_folder)?.into_parts();
     let mut file = tokio::fs::File::from_std(file);
-    while let Some(piece) = snapshot.next().await? {
+    while let Some(piece) = snapshot.next().await.map_err(source_error)? {
         file.write_all(&piece).await.map_err(in_folder)?;
     }
     file.flush().await.map_err(in_folder)?;

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::Result;
 use crate::features::migration::forwarding::reads::wait_for_revision;
 use crate::features::migration::source::SourceCluster;
+use crate::features::migration::steps::source_error;
 use crate::features::migration::{Migration, divergence};
 use crate::state::apply::{self, stored_leases};
 
@@ -47,7 +48,10 @@ pub(crate) struct Sample {
 pub(crate) async fn sample(client: &Client, ids: Vec<i64>) -> Result<Vec<Sample>> {
     let samples = stream::iter(ids).map(|id| async move {
         let asked_at = Instant::now();
-        let answer = client.lease_time_to_live(id, false).await?;
+        let answer = client
+            .lease_time_to_live(id, false)
+            .await
+            .map_err(source_error)?;
         Ok(Sample {
             answer: LeaseTimeToLiveResponse { id, ..answer },
             asked_at,
@@ -78,7 +82,13 @@ pub(crate) async fn records(client: &Client, ids: Vec<i64>) -> Result<Vec<LeaseR
 pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
     loop {
         let is_following = migration.following.state().phase() == Phase::Following;
-        let syncing = async { sync(migration, source.nearest_member().await?.0).await };
+        let syncing = async {
+            sync(
+                migration,
+                source.nearest_member().await.map_err(source_error)?.0,
+            )
+            .await
+        };
         let mut count = 0;
         if is_following {
             match syncing.await {
@@ -100,7 +110,8 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
     divergence::confirm(migration, client).await?;
     let listed: HashSet<i64> = client
         .leases()
-        .await?
+        .await
+        .map_err(source_error)?
         .leases
         .iter()
         .map(|it| it.id)

@@ -30,7 +30,7 @@ use super::download;
 use crate::error::{Error, Result};
 use crate::features::migration::Migration;
 use crate::features::migration::source::{ANSWER_WAIT, SourceCluster, header_of, refusal};
-use crate::features::migration::steps::{failed, propose_step};
+use crate::features::migration::steps::{failed, propose_step, source_error};
 use crate::features::migration::{account, divergence};
 use crate::state::apply::commands;
 use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
@@ -131,7 +131,7 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
         }
     }
     if is_locked(migration) || is_current? == Some(false) {
-        let (client, _) = source.nearest_member().await?;
+        let (client, _) = source.nearest_member().await.map_err(source_error)?;
         copy(migration, client).await?;
     }
     Ok(())
@@ -141,14 +141,14 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
 /// see a changed password.
 async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool> {
     let view = Arc::clone(&migration.member.auth.view());
-    let users = client.user_list().await?.users;
-    let roles = client.role_list().await?.roles;
+    let users = client.user_list().await.map_err(source_error)?.users;
+    let roles = client.role_list().await.map_err(source_error)?.roles;
     if users != view.user_names() || roles != view.role_names() {
         return Ok(false);
     }
     for name in &users {
         sleep(LISTING_PAUSE).await;
-        let granted = client.user_get(name).await?.roles;
+        let granted = client.user_get(name).await.map_err(source_error)?.roles;
         if view
             .user(name)
             .is_none_or(|user| user.record().roles != granted)
@@ -159,7 +159,7 @@ async fn have_same_rights(migration: &Migration, client: &Client) -> Result<bool
     // The answer about root has permissions that are not stored.
     for name in roles.iter().filter(|name| *name != ROOT_ROLE) {
         sleep(LISTING_PAUSE).await;
-        let permissions = client.role_get(name).await?.perm;
+        let permissions = client.role_get(name).await.map_err(source_error)?.perm;
         if view
             .role(name)
             .is_none_or(|role| role.key_permission != permissions)
@@ -188,7 +188,7 @@ async fn has_authentication(source: &SourceCluster) -> Result<bool> {
         Some(WireError::AuthenticationIsNotEnabled) => Ok(false),
         Some(WireError::AuthFailed | WireError::UserNameIsEmpty) => Ok(true),
         _ if refusal.is_permission_denied() => Ok(true),
-        _ => Err(refusal.into()),
+        _ => Err(source_error(refusal)),
     }
 }
 
@@ -229,7 +229,7 @@ pub(crate) async fn are_current(migration: &Migration, client: &Client) -> Resul
             ))
         }
         Err(error) if error.code() == Some(Code::Unimplemented) => Ok(None),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(source_error(error)),
     }
 }
 

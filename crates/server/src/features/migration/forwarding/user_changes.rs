@@ -17,6 +17,7 @@ use crate::error::Result;
 use crate::features::migration::Migration;
 use crate::features::migration::copy::users;
 use crate::features::migration::source::{ANSWER_WAIT, SourceCluster, refusal};
+use crate::features::migration::steps::source_error;
 use crate::features::migration::{account, divergence};
 use crate::replica::upstream::ChangedBy;
 use crate::state::auth::Caller;
@@ -76,7 +77,7 @@ async fn is_following(migration: &Migration) -> Result<bool> {
 
 /// Copies users and roles after a change. Returns false if this cluster has taken over before.
 async fn copy_change(migration: &Migration, source: &SourceCluster) -> Result<bool> {
-    let (client, _) = source.nearest_member().await?;
+    let (client, _) = source.nearest_member().await.map_err(source_error)?;
     let copying = users::copy(migration, client);
     if users::are_current(migration, client).await?.is_none() {
         // With etcd 3.4, neither the leader nor a cutover would notice the change.

@@ -1,0 +1,373 @@
+//! The state machine: applies committed entries and answers the callers that wait.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::ResponseOp;
+use kvd_api::pb::etcdserverpb::response_op::Response;
+use kvd_api::pb::kvdcommandpb::Command;
+use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_mvcc::{SnapshotReader, Store, Writer};
+use kvd_raft::{Committed, Fault, Loaded, Loader, Payload, Position, SnapshotSource, StateMachine};
+use kvd_telemetry::metrics::{Metrics, Stopwatch};
+use prost::Message;
+
+use super::alarm::Alarms;
+use super::commands::{self, Durations};
+use super::deferred::Reads;
+use super::follow::Following;
+use super::outcome::{Applied, Failure, Outcome, Reply};
+use super::size::Work;
+use super::{auth, cluster, fork, protocol};
+use crate::auth::{Auth, Verdict};
+use crate::error::Error;
+use crate::leases::Leases;
+use crate::rate_limits::{self, RateLimits};
+
+/// Receives the results of commands.
+pub trait Answers: Send + Sync {
+    /// Takes all results out of `results` and passes each to the caller with its request ID.
+    ///
+    /// [`StateMachine::apply`] calls this once if it has results, after readers can see the
+    /// changes.
+    fn answer(&self, results: &mut Vec<(u64, Result<Reply, Error>)>);
+
+    /// Returns false if no caller on this member waits for the request. Its result is then
+    /// incomplete: the reads of a transaction are left out.
+    fn is_awaited(&self, request_id: u64) -> bool {
+        let _ = request_id;
+        true
+    }
+}
+
+/// The parts of an [`Applier`].
+pub struct ApplierParts {
+    /// The only writer of the store.
+    pub writer: Writer,
+    /// The read side of the same store.
+    pub store: Store,
+    /// The active alarms. Only the applier changes them.
+    pub alarms: Arc<Alarms>,
+    /// The state of following another cluster.
+    pub following: Arc<Following>,
+    /// The leases. Only the applier adds and removes them.
+    pub leases: Arc<Leases>,
+    /// Users and roles. Only the applier changes them.
+    pub auth: Arc<Auth>,
+    /// The rate limits. Only the applier changes them.
+    pub rate_limits: Arc<RateLimits>,
+    /// The receiver of the results.
+    pub answers: Arc<dyn Answers>,
+    /// Called with the last applied log index, once readers can see everything up to it.
+    pub on_applied: Arc<dyn Fn(u64) + Send + Sync>,
+    /// Measures durations. No result depends on them.
+    pub metrics: Arc<Metrics>,
+}
+
+/// Makes all changes of the replicated state, in the order of the log.
+pub struct Applier {
+    pub(super) parts: ApplierParts,
+    /// The number by which a forced cluster raises its revision, and the time of that revision.
+    forced_bump: u64,
+    forced_seconds: i64,
+    durations: Durations,
+    /// The work of the commands in one call of [`StateMachine::apply`].
+    work: Work,
+    /// Results of one call of [`StateMachine::apply`]. Reused to save allocations.
+    results: Vec<(u64, Result<Reply, Error>)>,
+}
+
+impl Applier {
+    /// Makes an applier that continues at the position of the store.
+    pub fn new(parts: ApplierParts) -> Applier {
+        if let Some(position) = parts.store.applied() {
+            (parts.on_applied)(position.index);
+        }
+        let durations = Durations::new(|name| parts.metrics.apply_outcomes(name));
+        Applier {
+            parts,
+            forced_bump: 0,
+            forced_seconds: 0,
+            durations,
+            work: Work::new(false),
+            results: Vec::new(),
+        }
+    }
+
+    /// Applies one command and keeps its result for the caller.
+    fn command(&mut self, entry: &Committed, request_id: u64, command: Bytes) -> Result<(), Fault> {
+        let index = entry.index;
+        let command = Command::decode(command).map_err(|error| {
+            Fault::with_source(
+                format!("log entry {index} holds a command that cannot be decoded"),
+                error,
+            )
+        })?;
+        let Some(request) = command.request else {
+            return Err(Fault::new(format!(
+                "log entry {index} holds a command that this version does not know: update this member"
+            )));
+        };
+        let time = command.time;
+        let before = self.parts.store.current_revision();
+        let is_awaited = request_id != 0 && self.parts.answers.is_awaited(request_id);
+        let started = Stopwatch::start();
+        let row = commands::row(&request);
+        let ApplierParts { auth, leases, .. } = &self.parts;
+        let admitted = auth::admit(auth, leases, &request, command.caller);
+        let (reads, is_brief) = self.plan(&request, is_awaited);
+        let apply = || self.request(request, admitted, entry, reads);
+        let result = if is_brief {
+            apply()
+        } else {
+            kvd_raft::let_others_run(apply)
+        };
+        let result = match result {
+            Ok(applied) => Ok(applied),
+            Err(Failure::Answer(error)) => Err(error),
+            Err(Failure::Fault(fault)) => return Err(fault),
+        };
+        if time > 0 {
+            self.parts.writer.tell_time(time);
+        }
+        if time > 0 && self.parts.store.current_revision() > before {
+            self.parts.writer.note_time(time);
+        }
+        self.parts.writer.end_command(index);
+        let took = started.elapsed();
+        let compacted = matches!(result, Err(Error::Store(kvd_mvcc::Error::Compacted { .. })));
+        // As in etcd, a compaction below the compacted revision counts as success.
+        self.durations
+            .observe(row, result.is_ok() || compacted, took);
+        self.parts.metrics.applied(row.name, index, took);
+        if let Ok(applied) = &result {
+            count(&self.parts.metrics, applied);
+        }
+        if is_awaited {
+            let revision = self.parts.store.current_revision();
+            let reply = result.map(|applied| Reply { revision, applied });
+            self.results.push((request_id, reply));
+        }
+        Ok(())
+    }
+
+    /// Returns when a command reads for its caller, and true if it may stay on the thread of consensus.
+    fn plan(&mut self, request: &Request, is_awaited: bool) -> (Reads, bool) {
+        let ApplierParts { store, leases, .. } = &self.parts;
+        let mut work = Work::new(is_awaited);
+        let is_small = commands::is_small(store, leases, request, &mut work);
+        let reads = match (is_awaited, is_small) {
+            (false, _) => Reads::Never,
+            (true, true) => Reads::Now,
+            (true, false) => Reads::Later,
+        };
+        self.work.add(work.keys, work.bytes);
+        (reads, is_small && work.is_brief(store))
+    }
+
+    fn request(
+        &mut self,
+        request: Request,
+        admitted: Verdict,
+        entry: &Committed,
+        reads: Reads,
+    ) -> Outcome<Applied> {
+        let parts = &mut self.parts;
+        parts.alarms.admit(&request)?;
+        admitted?;
+        parts.following.admit(&mut parts.writer, &request)?;
+        commands::apply(parts, request, entry, reads)
+    }
+
+    fn entry(&mut self, entry: &Committed) -> Result<(), Fault> {
+        self.parts.leases.enter(entry.term);
+        match &entry.payload {
+            Payload::Blank => Ok(()),
+            Payload::Commands(commands) => {
+                let mut commands = commands.into_iter();
+                while let Some((request_id, command)) = commands.next() {
+                    // Many small commands add up.
+                    if !self.work.is_brief(&self.parts.store) {
+                        let mut rest = [(request_id, command)].into_iter().chain(commands);
+                        let apply = |(id, command)| self.command(entry, id, command);
+                        return kvd_raft::let_others_run(|| rest.try_for_each(apply));
+                    }
+                    self.command(entry, request_id, command)?;
+                }
+                Ok(())
+            }
+            Payload::Membership(members) => {
+                self.parts.leases.members_changed();
+                cluster::set_members(&mut self.parts.writer, &self.parts.store, members)
+                    .map_err(|error| Fault::with_source("setting the members failed", error))
+            }
+        }
+    }
+
+    /// Makes a forced cluster raise its revision by `bump`, at the time `seconds`.
+    pub fn set_forced_bump(&mut self, bump: u64, seconds: i64) {
+        self.forced_bump = bump;
+        self.forced_seconds = seconds;
+    }
+}
+
+impl StateMachine for Applier {
+    fn position(&self) -> Option<Bytes> {
+        self.parts.store.applied().map(|position| position.bytes)
+    }
+
+    fn apply(&mut self, entries: &[Committed], position: Position) -> Result<(), Fault> {
+        let before = self.parts.store.current_revision();
+        self.work = Work::new(false);
+        for entry in entries {
+            kvd_mvcc::patiently(|| self.entry(entry))?;
+            self.parts.writer.end_entry(entry.index);
+        }
+        let after = self.parts.store.current_revision();
+        assert!(
+            after >= before,
+            "the revision went back from {before} to {after}"
+        );
+        let Position { index, bytes } = position;
+        self.parts
+            .writer
+            .commit(kvd_mvcc::Position { index, bytes });
+        (self.parts.on_applied)(index);
+        if !self.results.is_empty() {
+            self.parts.answers.answer(&mut self.results);
+            self.results.clear();
+        }
+        Ok(())
+    }
+
+    fn is_behind(&self) -> bool {
+        self.parts.store.is_behind()
+    }
+
+    fn fork(&mut self, Position { index, bytes }: Position) -> Result<bool, Fault> {
+        let position = kvd_mvcc::Position { index, bytes };
+        fork::fork(
+            &mut self.parts,
+            self.forced_bump,
+            self.forced_seconds,
+            position,
+        )
+        .map_err(|error| Fault::new(error.to_string()))
+    }
+
+    fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, Fault> {
+        let reader = self.parts.store.snapshot();
+        let reader =
+            reader.map_err(|error| Fault::with_source("reading a snapshot failed", error))?;
+        Ok(Box::new(Snapshot(reader)))
+    }
+
+    fn loader(&self) -> Loader {
+        let store = self.parts.store.clone();
+        Arc::new(move |chunks, Position { index, bytes }| {
+            let prepared = store.prepare(chunks, kvd_mvcc::Position { index, bytes });
+            Ok(Box::new(prepared.map_err(|error| {
+                Fault::with_source("writing a snapshot failed", error)
+            })?))
+        })
+    }
+
+    fn install(&mut self, loaded: Loaded, Position { index, .. }: Position) -> Result<(), Fault> {
+        let ApplierParts {
+            writer,
+            store,
+            alarms,
+            following,
+            leases,
+            auth,
+            rate_limits,
+            on_applied,
+            ..
+        } = &mut self.parts;
+        writer
+            .switch_to(*loaded.downcast().expect("a result of the loader"))
+            .map_err(|error| Fault::with_source("installing a snapshot failed", error))?;
+        // Users and roles come first, because reads that do not wait for the position see the new
+        // content at once. The leases come last, because they read all keys.
+        auth.reload(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        following
+            .reload(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        alarms
+            .reload(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        leases
+            .reload(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        protocol::check_supported(store)
+            .map_err(|error| Fault::with_source("an installed snapshot cannot be used", error))?;
+        let limits = rate_limits::stored(store)
+            .map_err(|error| Fault::with_source("reading an installed snapshot failed", error))?;
+        rate_limits.replace(&limits);
+        on_applied(index);
+        Ok(())
+    }
+}
+
+/// Counts the operations of a command. As in etcd, a transaction counts by its operations, and once
+/// more if it has several.
+fn count(metrics: &Metrics, applied: &Applied) {
+    match applied {
+        Applied::Put(_) => metrics.mvcc_put.inc(),
+        Applied::DeleteRange(_) => metrics.mvcc_delete.inc(),
+        Applied::Txn(txn) => {
+            if txn.responses.len() > 1 {
+                metrics.mvcc_txn.inc();
+            }
+            count_operations(metrics, &txn.responses);
+        }
+        Applied::Unread(applied, _) => count(metrics, applied),
+        Applied::LeaseGranted { ttl, .. } => {
+            metrics.lease_granted.inc();
+            // A histogram needs no exact seconds.
+            metrics.lease_ttl.observe(*ttl as f64);
+        }
+        Applied::LeaseRevoked => metrics.lease_revoked.inc(),
+        Applied::Compacted { .. }
+        | Applied::LeasesCheckpointed
+        | Applied::Alarm(_)
+        | Applied::AuthChanged
+        | Applied::TokenAssigned { .. }
+        | Applied::Published
+        | Applied::ClusterVersionSet
+        | Applied::BackupNoted { .. }
+        | Applied::DowngradeSet
+        | Applied::PrefixCounted
+        | Applied::LimitChanged { .. }
+        | Applied::Followed { .. }
+        | Applied::V2(_) => {}
+    }
+}
+
+fn count_operations(metrics: &Metrics, responses: &[ResponseOp]) {
+    for response in responses {
+        match &response.response {
+            Some(Response::ResponsePut(_)) => metrics.mvcc_put.inc(),
+            Some(Response::ResponseDeleteRange(_)) => metrics.mvcc_delete.inc(),
+            Some(Response::ResponseRange(_)) => metrics.mvcc_range.inc(),
+            Some(Response::ResponseTxn(txn)) => count_operations(metrics, &txn.responses),
+            None => {}
+        }
+    }
+}
+
+/// Reads a snapshot of the store for Raft.
+pub struct Snapshot(pub SnapshotReader);
+
+impl SnapshotSource for Snapshot {
+    fn next_chunk(&mut self) -> Result<Option<Bytes>, Fault> {
+        self.0
+            .next_chunk()
+            .map_err(|error| Fault::with_source("reading a snapshot failed", error))
+    }
+
+    fn size_hint(&self) -> u64 {
+        self.0.size_hint()
+    }
+}

@@ -1,0 +1,151 @@
+//! Leases: grant, revoke, expiry and checkpoints.
+//!
+//! | Table | Key | Value |
+//! |---|---|---|
+//! | [`Table::Lease`] | lease ID, 8 bytes, big endian | encoded `LeaseRecord` |
+//!
+//! The record holds no keys, because every pair names its lease.
+//!
+//! Source: etcd `server/lease/lessor.go`.
+
+use bytes::Bytes;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::LeaseGrantRequest;
+use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRecord};
+use kvd_mvcc::{Table, Writer};
+use kvd_telemetry::metrics::Metrics;
+use prost::Message;
+
+use super::outcome::{Applied, Outcome};
+use super::v2;
+use crate::leases::Leases;
+use crate::limits;
+
+/// Grants a lease. The proposer has chosen the ID and raised the TTL to the minimum.
+///
+/// Answers: [`WireError::TooLargeLeaseTtl`], [`WireError::LeaseAlreadyExists`].
+pub(super) fn grant(
+    writer: &mut Writer,
+    leases: &Leases,
+    request: &LeaseGrantRequest,
+) -> Outcome<Applied> {
+    let LeaseGrantRequest { id, ttl } = *request;
+    if id == 0 {
+        return Err(WireError::RequestedLeaseNotFound.into());
+    }
+    if u64::try_from(ttl).is_ok_and(|ttl| ttl > limits::LEASE_TTL_MAX_SECONDS) {
+        return Err(WireError::TooLargeLeaseTtl.into());
+    }
+    if leases.contains(id) {
+        return Err(WireError::LeaseAlreadyExists.into());
+    }
+    store(
+        writer,
+        &LeaseRecord {
+            id,
+            ttl,
+            remaining_ttl: 0,
+        },
+    );
+    leases.grant(id, ttl);
+    Ok(Applied::LeaseGranted { id, ttl })
+}
+
+/// Revokes a lease for a client of the v3 API. Leases of the v2 tree count as missing.
+///
+/// Answers: [`WireError::RequestedLeaseNotFound`].
+pub(super) fn revoke(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
+    if leases.is_v2(id) {
+        Err(WireError::RequestedLeaseNotFound.into())
+    } else {
+        end(writer, leases, id)
+    }
+}
+
+/// Deletes a lease and its keys, in order, at one revision. A node of the v2 tree expires with all
+/// nodes below it.
+///
+/// A lease with very many keys delays later writes, but neither reads nor renewals.
+fn end(writer: &mut Writer, leases: &Leases, id: i64) -> Outcome<Applied> {
+    let Some(keys) = leases.take_keys(id) else {
+        return Err(WireError::RequestedLeaseNotFound.into());
+    };
+    // Keys of the v2 tree sort after all others.
+    let has_v2 = keys.last().is_some_and(|key| v2::is_reserved(key));
+    let mut txn = writer.txn();
+    txn.delete_keys(
+        keys.iter()
+            .map(AsRef::as_ref)
+            .filter(|key| !v2::is_reserved(key)),
+    );
+    let mut gone = vec![id];
+    if has_v2 {
+        for key in keys.iter().filter(|key| v2::is_reserved(key)) {
+            v2::expire(&mut txn, &Bytes::copy_from_slice(key))?;
+        }
+        let detached = v2::detach(&txn, leases);
+        gone.extend(detached.into_iter().filter(|other| *other != id));
+    }
+    // As in etcd, the lease is gone before a watcher sees the deletions.
+    for lease in &gone {
+        leases.revoke(*lease);
+    }
+    txn.end();
+    for lease in gone {
+        forget(writer, leases, lease);
+    }
+    Ok(Applied::LeaseRevoked)
+}
+
+/// Removes the record of a lease whose keys are deleted.
+pub(super) fn forget(writer: &mut Writer, leases: &Leases, id: i64) {
+    writer.table_delete(Table::Lease, &id.to_be_bytes());
+    leases.revoke(id);
+}
+
+/// Revokes a lease that expired by the clock of the leader of `term`.
+///
+/// Answers: [`WireError::RequestedLeaseNotFound`]; [`WireError::LeaderChanged`] if the leader of
+/// another term proposed the expiry.
+pub(super) fn expire(
+    writer: &mut Writer,
+    leases: &Leases,
+    metrics: &Metrics,
+    request: &LeaseExpire,
+    term: u64,
+) -> Outcome<Applied> {
+    if request.term != term {
+        return Err(WireError::LeaderChanged.into());
+    }
+    if leases.is_v2(request.id) {
+        metrics.v2.expire();
+    }
+    end(writer, leases, request.id)
+}
+
+/// Stores the remaining times of leases. Skips leases that no longer exist.
+///
+/// Answers: [`WireError::LeaderChanged`] if the leader of another term proposed the checkpoint.
+pub(super) fn checkpoint(
+    writer: &mut Writer,
+    leases: &Leases,
+    request: &LeaseCheckpoint,
+    term: u64,
+) -> Outcome<Applied> {
+    if request.term != term {
+        return Err(WireError::LeaderChanged.into());
+    }
+    leases.declare(term, request.renewals());
+    for left in &request.leases {
+        if let Some(record) = leases.checkpoint(left.id, left.remaining_ttl) {
+            store(writer, &record);
+        }
+    }
+    Ok(Applied::LeasesCheckpointed)
+}
+
+/// Writes the record of a lease.
+pub(super) fn store(writer: &mut Writer, record: &LeaseRecord) {
+    let key = Bytes::copy_from_slice(&record.id.to_be_bytes());
+    writer.table_put(Table::Lease, key, record.encode_to_vec().into());
+}

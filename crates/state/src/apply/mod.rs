@@ -1,0 +1,65 @@
+//! Applies committed commands to the store, with the same result on every member.
+//!
+//! ```text
+//! kvd_raft ── entries, in order ──► Applier ── by its row in `commands` ► kv, txn, auth, ...
+//!                                      │                                      │ kvd_mvcc::Writer
+//!                                      │ after the last entry of the call     ▼
+//!                                      ├── Writer::commit(position)     one unit of write-back
+//!                                      ├── on_applied(index)            wakes reads that wait
+//!                                      └── Answers::answer(results)     wakes the callers
+//! ```
+//!
+//! The result depends on the store and the entry alone. This module reads no clock and draws no
+//! random number, and `.ci/tidy` checks that.
+//!
+//! A command can fail in two ways:
+//! - An *answer* refuses it, such as compacted, lease not found or no space. It is the same on
+//!   every member. The caller gets it, and the command counts as applied.
+//! - A *fault* is this member's own, such as a failing disk, a broken invariant or a command that
+//!   cannot be decoded. It stops the member.
+//!
+//! [`range()`] and [`read_only_txn`] also serve reads outside of the log.
+
+mod alarm;
+mod applier;
+mod auth;
+mod backup;
+mod cluster;
+pub mod commands;
+mod deferred;
+mod downgrade;
+mod follow;
+mod fork;
+mod kv;
+mod lease;
+mod outcome;
+mod protocol;
+mod quotas;
+mod range;
+mod rate_limit;
+mod size;
+mod txn;
+pub mod v2;
+
+pub use alarm::{Alarms, shortage};
+pub use applier::{Answers, Applier, ApplierParts, Snapshot};
+pub(crate) use backup::RESTORED_FROM;
+pub use backup::{ancestors, backup};
+pub use cluster::{STORAGE_VERSION, cluster_version, is_removed, member, members, storage_version};
+pub use deferred::{Deferred, possible_reads, previous_pairs};
+pub use downgrade::{Downgrade, downgrade};
+pub use follow::{Following, Owner, has_followed, has_skipped_after, key_prefix, stored_leases};
+pub(crate) use follow::{is_copy, is_partial_copy};
+pub use outcome::{Applied, Reply};
+pub(crate) use protocol::level_entry;
+pub use protocol::{check_supported, protocol_level};
+pub use quotas::quotas;
+pub use range::{
+    Pinned, View, has_revision_filters, is_default_order, is_plain, key_after, options_at_store,
+    pair_bytes, range, range_within,
+};
+pub use size::Work;
+pub use txn::{deferred_txn, is_read_only, is_serializable, likely_reads, read_only_txn};
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+//! Reads, sets and deletes the stored quotas.
+
+use bytes::Bytes;
+use kvd_api::pb::kvdcommandpb::QuotaRecord;
+use kvd_api::pb::kvdpb::{Quota, QuotaUsage};
+use kvd_mvcc::{Store, Table, Usage, Writer};
+use prost::Message;
+
+use crate::apply::outcome::Applied;
+use crate::error::{Error, Result};
+
+/// Number of slices of some thousand keys that one command counts.
+const SLICES: usize = 4;
+
+/// Returns all quotas with their usage, in order of prefix.
+///
+/// Errors: [`Error::Internal`] if one cannot be decoded.
+pub fn quotas(store: &Store) -> Result<Vec<QuotaUsage>> {
+    let mut quotas = Vec::new();
+    for (prefix, record) in store.table_scan(Table::Quotas) {
+        // A quota without usage was deleted after the scan.
+        if let Some(Usage {
+            keys,
+            bytes,
+            history_bytes,
+        }) = store.usage(&prefix)
+        {
+            let quota = decode(record)?.quota;
+            quotas.push(QuotaUsage {
+                quota,
+                bytes,
+                keys,
+                history_bytes,
+                warning: String::new(),
+            });
+        }
+    }
+    Ok(quotas)
+}
+
+/// Returns the record of a prefix, or `None` if it has no quota.
+pub(super) fn read(store: &Store, prefix: &[u8]) -> Result<Option<QuotaRecord>> {
+    store
+        .table_get(Table::Quotas, prefix)
+        .map(decode)
+        .transpose()
+}
+
+pub(super) fn write(writer: &mut Writer, prefix: Bytes, record: &QuotaRecord) {
+    writer.table_put(Table::Quotas, prefix, record.encode_to_vec().into());
+}
+
+fn decode(record: Bytes) -> Result<QuotaRecord> {
+    QuotaRecord::decode(record).map_err(|error| Error::Internal(format!("a stored quota: {error}")))
+}
+
+/// Counts some more keys of a prefix.
+pub(in crate::apply) fn count(writer: &mut Writer, prefix: &[u8]) -> Applied {
+    for _ in 0..SLICES {
+        writer.count_prefix(prefix);
+    }
+    Applied::PrefixCounted
+}
+
+/// Sets a quota, with a new allowance.
+pub(in crate::apply) fn set(writer: &mut Writer, store: &Store, quota: Quota) -> Applied {
+    let prefix = Bytes::copy_from_slice(&quota.prefix);
+    let existed = store.table_get(Table::Quotas, &prefix).is_some();
+    while !writer.count_prefix(&prefix) {}
+    let record = QuotaRecord {
+        quota: Some(quota),
+        overdraft: None,
+    };
+    write(writer, prefix, &record);
+    Applied::LimitChanged { existed }
+}
+
+/// Deletes a quota. Also forgets the prefixes that were counted but got no quota.
+pub(in crate::apply) fn delete(writer: &mut Writer, store: &Store, prefix: &[u8]) -> Applied {
+    let existed = store.table_get(Table::Quotas, prefix).is_some();
+    if existed {
+        writer.table_delete(Table::Quotas, prefix);
+    }
+    writer.drop_unused_meters();
+    Applied::LimitChanged { existed }
+}

@@ -1,0 +1,155 @@
+//! Decides if a transaction fits into the quotas of its keys.
+//!
+//! | Limit | Refuses a transaction that |
+//! |---|---|
+//! | keys | ends with more keys than before, and than the limit |
+//! | bytes | ends with more bytes than before, and than the limit; than 110 % of it if no key is new |
+//! | history | has a put and ends above the limit, unless the allowance covers it |
+//!
+//! The allowance is for leaders, which rewrite a small key every few seconds. It covers small puts of
+//! existing keys, and each compaction renews it. A key may use only as much as is left. So one key gets half
+//! of it, and a flood of N keys leaves a part of 1/(N+1) to the others.
+//!
+//! The numbers here are part of the protocol: members with other ones would decide differently.
+
+use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
+use kvd_api::pb::kvdpb::Quota;
+use kvd_api::quota::{Level, Resource, quoted};
+use kvd_mvcc::{Store, Writer};
+use kvd_telemetry::metrics::Metrics;
+
+use super::forecast::{Forecast, Put, Write, forecast};
+use super::records;
+use crate::apply::outcome::{Failure, Outcome};
+use crate::error::Error;
+
+/// Smallest allowance in bytes. Otherwise it is a tenth of the limit.
+const ALLOWANCE_MIN: u64 = 512 << 10;
+/// Largest key and value that the allowance covers, in bytes.
+const SMALL_PUT: u64 = 4 << 10;
+/// Estimated bytes of an encoded pair besides its key and value.
+const PAIR_OVERHEAD: u64 = 24;
+
+/// Admits the writes of one transaction, which must then be carried out.
+///
+/// Answers: [`Error::OverQuota`].
+pub(in crate::apply) fn admit(
+    writer: &mut Writer,
+    store: &Store,
+    metrics: &Metrics,
+    writes: &[Write<'_>],
+) -> Outcome<()> {
+    let mut overdrawn = Vec::new();
+    let mut warnings = Vec::new();
+    for (prefix, forecast) in forecast(writer, store, writes).into_iter().rev() {
+        let record = records::read(store, &prefix).map_err(Failure::fault)?;
+        let Some(QuotaRecord {
+            quota: Some(quota),
+            overdraft,
+        }) = record
+        else {
+            continue;
+        };
+        let verdict = check_live(&quota, &forecast)
+            .and_then(|()| check_history(writer, store, &quota, overdraft, &forecast));
+        let reason = |level| format!("{} has {level}", quoted(&prefix));
+        match verdict {
+            Ok(None) => {}
+            Ok(overdraft) => overdrawn.push((
+                prefix,
+                QuotaRecord {
+                    quota: Some(quota),
+                    overdraft,
+                },
+            )),
+            Err(level) if quota.warn_only => warnings.push(reason(level)),
+            Err(level) => {
+                metrics.quota_refusals.inc();
+                let mut reason = reason(level);
+                if level.resource == Resource::History {
+                    reason.push_str("; run `kvctl compaction now`, or raise --history-bytes");
+                }
+                return Err(Failure::Answer(Error::OverQuota { prefix, reason }));
+            }
+        }
+    }
+    for (prefix, record) in overdrawn {
+        records::write(writer, prefix, &record);
+    }
+    for reason in warnings {
+        metrics.quota_warnings.inc();
+        // A client can repeat the write, so the lines get rarer.
+        if metrics.quota_warnings.get().is_power_of_two() {
+            tracing::warn!(reason, "a write exceeds a quota that only warns");
+        }
+    }
+    Ok(())
+}
+
+/// Checks the limits of keys and bytes.
+fn check_live(quota: &Quota, forecast: &Forecast<'_>) -> Result<(), Level> {
+    let before = forecast.before;
+    let has_new_key = forecast.puts.iter().any(|put| put.size_before.is_none());
+    let headroom = quota.bytes.filter(|_| !has_new_key).unwrap_or(0) / 10;
+    for (resource, used, after, limit, headroom) in [
+        (
+            Resource::Bytes,
+            before.bytes,
+            forecast.bytes,
+            quota.bytes,
+            headroom,
+        ),
+        (Resource::Keys, before.keys, forecast.keys, quota.keys, 0),
+    ] {
+        if let Some(limit) = limit
+            && after > used.max(limit.saturating_add(headroom))
+        {
+            return Err(Level {
+                resource,
+                used,
+                limit,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Checks the limit of history. Returns the new overdraft if the transaction needs the allowance.
+fn check_history(
+    writer: &Writer,
+    store: &Store,
+    quota: &Quota,
+    overdraft: Option<Overdraft>,
+    forecast: &Forecast<'_>,
+) -> Result<Option<Overdraft>, Level> {
+    let cost = |put: &Put<'_>| put.size + PAIR_OVERHEAD;
+    let written: u64 = forecast.puts.iter().map(cost).sum();
+    let used = forecast.before.history_bytes;
+    let Some(limit) = quota.history_bytes.filter(|limit| used + written > *limit) else {
+        return Ok(None);
+    };
+    let compacted = store.compacted_revision();
+    let current = overdraft.filter(|it| it.compacted == compacted);
+    let mut overdraft = current.unwrap_or(Overdraft {
+        compacted,
+        revision: store.current_revision(),
+        bytes: 0,
+    });
+    overdraft.bytes += written;
+    let left = (limit / 10)
+        .max(ALLOWANCE_MIN)
+        .saturating_sub(overdraft.bytes);
+    let is_covered = |put: &Put<'_>| {
+        let puts = writer.puts_after(put.key, overdraft.revision) + 1;
+        put.size_before.is_some() && put.size <= SMALL_PUT && puts * cost(put) <= left
+    };
+    if forecast.puts.iter().all(is_covered) {
+        Ok(Some(overdraft))
+    } else {
+        Err(Level {
+            resource: Resource::History,
+            used,
+            limit,
+        })
+    }
+}

@@ -1,0 +1,275 @@
+//! Range requests on the store, on a pinned revision or inside a transaction.
+//!
+//! Pairs stay in their stored encoding up to the wire. They are decoded only if the request sorts
+//! or filters by something other than the key.
+//!
+//! Source: etcd `server/etcdserver/txn/range.go`.
+
+use std::cmp::Ordering;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kvd_api::pb::etcdserverpb::{RangeRequest, ResponseHeader};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_api::wire::RangeResponse;
+use kvd_mvcc::{
+    Error, Pin, RangeOptions, RangeResult, RangeSize, Result, RevisionFilter, Store, WriteTxn,
+};
+use prost::Message;
+
+/// A source of keys.
+pub trait View {
+    /// Reads `[key, range_end)` in order of keys.
+    ///
+    /// Errors: [`Error::Compacted`] and [`Error::FutureRevision`]; faults of the store.
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult>;
+}
+
+impl View for Store {
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        Store::range(self, key, range_end, options)
+    }
+}
+
+/// Includes the writes that the transaction has made so far.
+impl View for WriteTxn<'_> {
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        WriteTxn::range(self, key, range_end, options)
+    }
+}
+
+/// Ignores the revision of a request, because the pin was made for it.
+impl View for Pin {
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        Pin::range(self, key, range_end, options)
+    }
+}
+
+/// The store at one revision, for several reads that must be consistent.
+pub struct Pinned<'a> {
+    store: &'a Store,
+    revision: i64,
+}
+
+impl<'a> Pinned<'a> {
+    /// Pins the current revision.
+    pub fn new(store: &'a Store) -> Pinned<'a> {
+        Pinned {
+            store,
+            revision: store.current_revision(),
+        }
+    }
+
+    /// The pinned revision.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+}
+
+impl View for Pinned<'_> {
+    fn range(&self, key: &[u8], range_end: &[u8], options: &RangeOptions) -> Result<RangeResult> {
+        let mut options = *options;
+        if options.revision <= 0 {
+            options.revision = self.revision;
+        }
+        if options.revision > self.revision {
+            let requested = options.revision;
+            return Err(Error::FutureRevision {
+                requested,
+                current: self.revision,
+            });
+        }
+        let mut result = self.store.range(key, range_end, &options)?;
+        result.revision = self.revision;
+        Ok(result)
+    }
+}
+
+/// Answers `request` from `view`. The header holds the current revision of the view.
+///
+/// [`RangeResponse::count`] ignores the limit and the filters. If the request names a sort target
+/// but no order, the limit applies before sorting, else after it.
+///
+/// Errors: [`Error::Compacted`], [`Error::FutureRevision`]; faults of the store.
+/// Source: etcd `KV.Range`; `server/etcdserver/txn/range.go`, `executeRange`.
+pub fn range(view: &(impl View + ?Sized), request: &RangeRequest) -> Result<RangeResponse> {
+    range_within(view, request, RangeOptions::default())
+}
+
+/// Answers `request` like [`range`], within the `count_max` and `bytes_max` of `bounds`.
+///
+/// Errors: also [`Error::TooLong`].
+pub fn range_within(
+    view: &(impl View + ?Sized),
+    request: &RangeRequest,
+    bounds: RangeOptions,
+) -> Result<RangeResponse> {
+    // Sorting by value needs the values, so they are removed at the end.
+    let strips_values = request.keys_only && request.sort_target == SortTarget::Value as i32;
+    let options = RangeOptions {
+        keys_only: request.keys_only && !strips_values,
+        count_max: bounds.count_max,
+        bytes_max: bounds.bytes_max,
+        ..options_at_store(request)
+    };
+    let RangeResult {
+        kvs,
+        count,
+        revision,
+        ..
+    } = view.range(&request.key, &request.range_end, &options)?;
+    let mut kvs = arrange(kvs, request)?;
+    let mut more = false;
+    if let Ok(limit @ 1..) = usize::try_from(request.limit)
+        && kvs.len() > limit
+    {
+        kvs.truncate(limit);
+        more = true;
+    }
+    if strips_values {
+        for kv in &mut kvs {
+            *kv = without_value(kv)?;
+        }
+    }
+    let header = Some(ResponseHeader {
+        revision,
+        ..ResponseHeader::default()
+    });
+    Ok(RangeResponse {
+        header,
+        kvs,
+        more,
+        count,
+    })
+}
+
+/// Returns true if the request wants the pairs in the order of the store.
+///
+/// That includes a request with a sort target but no order: like etcd, kvd applies the limit to it
+/// first and sorts afterwards.
+pub fn is_default_order(request: &RangeRequest) -> bool {
+    request.sort_order == SortOrder::None as i32
+        || (request.sort_order == SortOrder::Ascend as i32
+            && request.sort_target == SortTarget::Key as i32)
+}
+
+/// Returns true if the request filters pairs by create or mod revision.
+pub fn has_revision_filters(request: &RangeRequest) -> bool {
+    filter(request) != RevisionFilter::default()
+}
+
+fn filter(request: &RangeRequest) -> RevisionFilter {
+    RevisionFilter {
+        modified: (request.min_mod_revision, request.max_mod_revision),
+        created: (request.min_create_revision, request.max_create_revision),
+    }
+}
+
+/// Returns the options that select the pairs which `request` reads from the store.
+pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
+    RangeOptions {
+        revision: request.revision,
+        limit: limit_at_store(request),
+        count_only: request.count_only,
+        filter: filter(request),
+        ..RangeOptions::default()
+    }
+}
+
+/// Returns true if the answer is pairs as they are stored, in the order of their keys.
+pub fn is_plain(request: &RangeRequest) -> bool {
+    let is_sorted = is_default_order(request) && request.sort_target == SortTarget::Key as i32;
+    is_sorted && !has_revision_filters(request) && !request.count_only && !request.keys_only
+}
+
+/// Returns the number of pairs to read from the store; 0 means all. It is one more than the
+/// request's limit, which shows if there are more.
+fn limit_at_store(request: &RangeRequest) -> usize {
+    if request.limit <= 0 || !is_default_order(request) || has_revision_filters(request) {
+        return 0;
+    }
+    usize::try_from(request.limit)
+        .unwrap_or(usize::MAX)
+        .saturating_add(1)
+}
+
+/// Returns the bytes of the pairs that `request` reads from a range of this `size`.
+pub fn pair_bytes(request: &RangeRequest, size: RangeSize) -> u64 {
+    /// Most bytes of the numbers in a pair.
+    const NUMBERS: u64 = 48;
+    if request.keys_only && request.sort_target != SortTarget::Value as i32 {
+        size.key_bytes + NUMBERS * size.pairs
+    } else {
+        size.bytes
+    }
+}
+
+/// Returns the first key after that of an encoded pair.
+///
+/// Errors: those of [`decode`].
+pub fn key_after(encoded: &Bytes) -> Result<Bytes> {
+    let mut key = BytesMut::from(&decode(encoded)?.key[..]);
+    key.put_u8(0);
+    Ok(key.freeze())
+}
+
+/// Filters and sorts encoded pairs. They come in order of keys.
+fn arrange(kvs: Vec<Bytes>, request: &RangeRequest) -> Result<Vec<Bytes>> {
+    let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
+    let order = match SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None) {
+        SortOrder::None if target != SortTarget::Key => SortOrder::Ascend,
+        order => order,
+    };
+    let is_sorted = target == SortTarget::Key && order != SortOrder::Descend;
+    let is_filtered = has_revision_filters(request);
+    if kvs.is_empty() || (is_sorted && !is_filtered) {
+        return Ok(kvs);
+    }
+    let mut pairs = Vec::with_capacity(kvs.len());
+    for encoded in kvs {
+        let kv = decode(&encoded)?;
+        if filter(request).passes(kv.create_revision, kv.mod_revision) {
+            pairs.push((kv, encoded));
+        }
+    }
+    // Equal pairs stay in order of their keys in both directions.
+    match order {
+        SortOrder::Descend => pairs.sort_by(|(a, _), (b, _)| compare(b, a, target)),
+        SortOrder::Ascend | SortOrder::None if !is_sorted => {
+            pairs.sort_by(|(a, _), (b, _)| compare(a, b, target));
+        }
+        SortOrder::Ascend | SortOrder::None => {}
+    }
+    Ok(pairs.into_iter().map(|(_, encoded)| encoded).collect())
+}
+
+fn compare(a: &KeyValue, b: &KeyValue, target: SortTarget) -> Ordering {
+    match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    }
+}
+
+fn without_value(encoded: &Bytes) -> Result<Bytes> {
+    let kv = KeyValue {
+        value: Bytes::new(),
+        ..decode(encoded)?
+    };
+    Ok(kv.encode_to_vec().into())
+}
+
+/// Decodes a stored pair.
+///
+/// Errors: [`Error::Corrupt`] if the bytes are not a `KeyValue`.
+pub(super) fn decode(encoded: &Bytes) -> Result<KeyValue> {
+    KeyValue::decode(encoded.clone()).map_err(|error| Error::Corrupt {
+        place: "a stored pair".to_owned(),
+        problem: error.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests;

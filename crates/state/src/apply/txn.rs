@@ -1,0 +1,503 @@
+//! Transactions.
+//!
+//! A transaction runs in three steps. Nested transactions take each step together with their
+//! parents.
+//!
+//! 1. *Choose* evaluates every compare against the state before the transaction, and keeps the
+//!    chosen branches in order.
+//! 2. *Check* looks for anything that could fail in these branches. If it finds something, nothing
+//!    is written.
+//! 3. *Run* carries out the operations in order. Each sees the writes of those before it, and all
+//!    writes share one revision.
+//!
+//! Example: `if a = 1 then { if b = 2 then X else Y; Z } else W`, where only `a = 1` holds,
+//! gives the choices `[true, false]`, and runs Y and Z.
+//!
+//! Source: etcd `server/etcdserver/txn/txn.go`.
+
+use std::cmp::Ordering;
+use std::slice;
+
+use bytes::Bytes;
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kvd_api::pb::etcdserverpb::request_op::Request;
+use kvd_api::pb::etcdserverpb::response_op::Response;
+use kvd_api::pb::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+    TxnResponse,
+};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_api::wire::RangeResponse;
+use kvd_mvcc::{Error, RangeOptions, Store, WriteTxn, Writer};
+use kvd_telemetry::metrics::Metrics;
+
+use super::deferred::{Deferred, Reads, lacking, previous_pairs, read_of, without_v2};
+use super::kv::{
+    check_lease, delete_range_in, header, keeps_something, previous, put_in, revision_in,
+};
+use super::outcome::{Applied, Failure, Outcome};
+use super::quotas::{self, Write};
+use super::range::{Pinned, View, decode, key_after, range};
+use super::v2;
+use crate::leases::Leases;
+use crate::limits;
+
+/// Most revisions that a read-only transaction tries, because a compaction may overtake a pinned
+/// one.
+const PINS_MAX: usize = 8;
+
+/// Returns true if the transaction only reads and so needs no log entry.
+///
+/// A nested transaction counts as a write even if it only reads. A transaction without operations
+/// is read-only. Source: etcd `IsTxnReadonly`.
+pub fn is_read_only(request: &TxnRequest) -> bool {
+    ops(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
+}
+
+/// Returns true if all operations are serializable ranges, whatever the compares are. Such a
+/// transaction may be answered from local state, which may be stale. Source: etcd
+/// `IsTxnSerializable`.
+pub fn is_serializable(request: &TxnRequest) -> bool {
+    ops(request)
+        .all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
+}
+
+fn ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+    request.success.iter().chain(&request.failure)
+}
+
+/// Answers a read-only transaction (see [`is_read_only`]) from one pinned revision.
+///
+/// Errors: [`Error::Compacted`] and [`Error::FutureRevision`] for the revision of a range; faults
+/// of the store.
+pub fn read_only_txn(store: &Store, request: &TxnRequest) -> Result<TxnResponse, Error> {
+    let mut pins = 1;
+    loop {
+        let pinned = Pinned::new(store);
+        let read = |request: &RangeRequest| range(&pinned, &without_v2(request));
+        match read_at(&pinned, pinned.revision(), store, request, read) {
+            // The pinned revision was compacted, not a revision that the request names.
+            Err(Error::Compacted { requested, .. })
+                if requested == pinned.revision() && pins < PINS_MAX =>
+            {
+                pins += 1;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Answers a read-only transaction without the pairs of its ranges, and returns where they are.
+///
+/// Errors: those of [`read_only_txn`].
+pub fn deferred_txn(
+    store: &Store,
+    request: &TxnRequest,
+) -> Result<(TxnResponse, Vec<Deferred>), Error> {
+    let current = store.pin(0)?;
+    let mut deferred = Vec::new();
+    let defer = |request: &RangeRequest| {
+        let pin = match request.revision {
+            ..=0 => current.clone(),
+            revision => store.pin(revision)?,
+        };
+        let op = deferred.len();
+        let request = without_v2(request);
+        deferred.push(Deferred { op, request, pin });
+        Ok(RangeResponse {
+            header: Some(header(current.revision())),
+            ..RangeResponse::default()
+        })
+    };
+    let response = read_at(&current, current.revision(), store, request, defer)?;
+    Ok((response, deferred))
+}
+
+/// Adds the reads to `reads` that the response to `request` would have if it were applied at once.
+///
+/// Errors: faults of the store.
+pub fn likely_reads(
+    store: &Store,
+    request: &TxnRequest,
+    reads: &mut Vec<RangeRequest>,
+) -> Result<(), Error> {
+    let branch = if holds(store, &request.compare)? {
+        &request.success
+    } else {
+        &request.failure
+    };
+    for request in branch.iter().filter_map(|op| op.request.as_ref()) {
+        match request {
+            Request::RequestTxn(nested) => likely_reads(store, nested, reads)?,
+            request => reads.extend(read_of(request)),
+        }
+    }
+    Ok(())
+}
+
+/// Answers a read-only transaction from a `view` at `revision`. `read` answers its ranges.
+fn read_at(
+    view: &impl View,
+    revision: i64,
+    store: &Store,
+    request: &TxnRequest,
+    mut read: impl FnMut(&RangeRequest) -> Result<RangeResponse, Error>,
+) -> Result<TxnResponse, Error> {
+    let succeeded = holds(view, &request.compare)?;
+    let branch = if succeeded {
+        &request.success
+    } else {
+        &request.failure
+    };
+    let ranges = || {
+        branch.iter().filter_map(|op| match &op.request {
+            Some(Request::RequestRange(range)) => Some(range),
+            _ => None,
+        })
+    };
+    for request in ranges() {
+        check_range(request, revision, store.compacted_revision())?;
+    }
+    let mut responses = Vec::with_capacity(branch.len());
+    for request in ranges() {
+        responses.push(ResponseOp {
+            response: Some(Response::ResponseRange(read(request)?)),
+        });
+    }
+    Ok(TxnResponse {
+        header: Some(header(revision)),
+        succeeded,
+        responses,
+    })
+}
+
+/// Runs a transaction at one revision.
+///
+/// Answers: [`Error::Compacted`] and [`Error::FutureRevision`] of ranges;
+/// [`WireError::RequestedLeaseNotFound`] and [`WireError::KeyNotFound`] of puts; those of [`quotas::admit`].
+pub(super) fn txn(
+    writer: &mut Writer,
+    store: &Store,
+    leases: &Leases,
+    metrics: &Metrics,
+    request: TxnRequest,
+    reads: Reads,
+) -> Outcome<Applied> {
+    let mut choices = Vec::new();
+    choose(store, &request, &mut choices)?;
+    let mut check = Check {
+        store,
+        revision: store.current_revision(),
+        compacted: store.compacted_revision(),
+        deleted: Vec::new(),
+        writes: store.is_metered().then(Vec::new),
+    };
+    check.txn(&request, &mut choices.iter())?;
+    if let Some(writes) = check.writes {
+        quotas::admit(writer, store, metrics, &writes)?;
+    }
+    let mut run = Run {
+        txn: writer.txn(),
+        reads,
+        ops: 0,
+        deferred: Vec::new(),
+    };
+    let mut response = run.txn(request, &mut choices.iter())?;
+    leases.change(run.txn.lease_changes());
+    let revision = run.txn.end();
+    response.header = Some(header(revision));
+    Ok(lacking(Applied::Txn(response), run.deferred))
+}
+
+/// The chosen branches, in order. Each later step consumes them in the same order.
+type Choices<'a> = slice::Iter<'a, bool>;
+
+fn next(choices: &mut Choices<'_>) -> Outcome<bool> {
+    match choices.next() {
+        Some(choice) => Ok(*choice),
+        None => Err(Failure::broken("a transaction ran out of choices")),
+    }
+}
+
+fn choose(view: &Store, request: &TxnRequest, choices: &mut Vec<bool>) -> Result<(), Error> {
+    let succeeded = holds(view, &request.compare)?;
+    choices.push(succeeded);
+    for op in if succeeded {
+        &request.success
+    } else {
+        &request.failure
+    } {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            choose(view, nested, choices)?;
+        }
+    }
+    Ok(())
+}
+
+struct Check<'a> {
+    store: &'a Store,
+    revision: i64,
+    compacted: i64,
+    /// Ranges that earlier operations delete.
+    deleted: Vec<(&'a [u8], &'a [u8])>,
+    /// The writes so far. `None` if there is no quota.
+    writes: Option<Vec<Write<'a>>>,
+}
+
+impl<'a> Check<'a> {
+    fn txn(&mut self, request: &'a TxnRequest, choices: &mut Choices<'_>) -> Outcome<()> {
+        let branch = if next(choices)? {
+            &request.success
+        } else {
+            &request.failure
+        };
+        for op in branch {
+            match &op.request {
+                Some(Request::RequestRange(range)) => {
+                    check_range(range, self.revision, self.compacted)?;
+                }
+                Some(Request::RequestPut(put)) => {
+                    self.put(put)?;
+                    self.note(Write::Put(put));
+                }
+                Some(Request::RequestDeleteRange(delete)) => {
+                    self.deleted.push((&delete.key, &delete.range_end));
+                    self.note(Write::Delete(delete));
+                }
+                Some(Request::RequestTxn(nested)) => self.txn(nested, choices)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, write: Write<'a>) {
+        if let Some(writes) = &mut self.writes {
+            writes.push(write);
+        }
+    }
+
+    /// Checks a put.
+    ///
+    /// Differs from etcd: refuses a put that keeps the value of a key which the same transaction
+    /// deletes first. etcd panics.
+    fn put(&self, put: &PutRequest) -> Outcome<()> {
+        check_lease(self.store, put)?;
+        if !keeps_something(put) {
+            return Ok(());
+        }
+        let options = RangeOptions {
+            keys_only: true,
+            ..RangeOptions::default()
+        };
+        let is_there = !self.store.range(&put.key, &[], &options)?.kvs.is_empty();
+        let is_deleted = self
+            .deleted
+            .iter()
+            .any(|(key, end)| covers(key, end, &put.key));
+        if !is_there || is_deleted {
+            return Err(WireError::KeyNotFound.into());
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if `[begin, end)` contains `key`. `end` follows etcd's rules for `range_end`.
+fn covers(begin: &[u8], end: &[u8], key: &[u8]) -> bool {
+    match end {
+        [] => key == begin,
+        [0] => key >= begin,
+        end => key >= begin && key < end,
+    }
+}
+
+/// Refuses a range at a revision that cannot be read.
+///
+/// As in etcd, this compares a negative revision with the compacted one like any other. Outside of
+/// a transaction a negative revision means the current one.
+fn check_range(request: &RangeRequest, current: i64, compacted: i64) -> Result<(), Error> {
+    let requested = request.revision;
+    if requested == 0 {
+        Ok(())
+    } else if requested > current {
+        Err(Error::FutureRevision { requested, current })
+    } else if requested < compacted {
+        Err(Error::Compacted {
+            requested,
+            compacted,
+        })
+    } else {
+        Ok(())
+    }
+}
+
+struct Run<'a> {
+    txn: WriteTxn<'a>,
+    reads: Reads,
+    /// Number of operations that have begun.
+    ops: usize,
+    deferred: Vec<Deferred>,
+}
+
+impl Run<'_> {
+    fn txn(&mut self, request: TxnRequest, choices: &mut Choices<'_>) -> Outcome<TxnResponse> {
+        let succeeded = next(choices)?;
+        let branch = if succeeded {
+            request.success
+        } else {
+            request.failure
+        };
+        let mut responses = Vec::with_capacity(branch.len());
+        for op in branch {
+            self.ops += 1;
+            let response = match op.request {
+                Some(request) => Some(self.op(request, choices)?),
+                None => None,
+            };
+            responses.push(ResponseOp { response });
+        }
+        // The revision of a nested response stays zero, as in etcd.
+        let header = Some(ResponseHeader::default());
+        Ok(TxnResponse {
+            header,
+            succeeded,
+            responses,
+        })
+    }
+
+    fn op(&mut self, request: Request, choices: &mut Choices<'_>) -> Outcome<Response> {
+        Ok(match request {
+            Request::RequestRange(request) => Response::ResponseRange(self.range(&request)?),
+            Request::RequestPut(mut request) => {
+                request.prev_kv = request.prev_kv
+                    && self.reads_now(|| previous_pairs(&request.key, &Bytes::new()))?;
+                let previous = previous(&self.txn, &request)?;
+                Response::ResponsePut(put_in(&mut self.txn, request, previous)?)
+            }
+            Request::RequestDeleteRange(mut request) => {
+                request.prev_kv = request.prev_kv
+                    && self.reads_now(|| previous_pairs(&request.key, &request.range_end))?;
+                Response::ResponseDeleteRange(delete_range_in(&mut self.txn, &request)?)
+            }
+            Request::RequestTxn(request) => Response::ResponseTxn(self.txn(request, choices)?),
+        })
+    }
+
+    /// Returns true if the current operation must read its pairs at once. Defers the `read` if it is for
+    /// later.
+    fn reads_now(&mut self, read: impl FnOnce() -> RangeRequest) -> Outcome<bool> {
+        if self.reads == Reads::Later {
+            (self.deferred).push(Deferred::new(&self.txn, self.ops - 1, read())?);
+        }
+        Ok(self.reads == Reads::Now)
+    }
+
+    fn range(&mut self, request: &RangeRequest) -> Outcome<RangeResponse> {
+        let mut response = if self.reads_now(|| request.clone())? {
+            range(&self.txn, &without_v2(request))?
+        } else {
+            RangeResponse::default()
+        };
+        response.header = Some(header(revision_in(&self.txn)));
+        Ok(response)
+    }
+}
+
+/// Returns true if all compares hold, also if there are none.
+fn holds(view: &(impl View + ?Sized), compares: &[Compare]) -> Result<bool, Error> {
+    for compare in compares {
+        if !compare_holds(view, compare)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns true if a compare holds for every key in its range.
+///
+/// A range without keys compares like one key whose fields are zero. A compare of values never
+/// holds there.
+fn compare_holds(view: &(impl View + ?Sized), compare: &Compare) -> Result<bool, Error> {
+    let target = CompareTarget::try_from(compare.target).ok();
+    let mut options = RangeOptions {
+        // A long range is read in pages.
+        limit: if compare.range_end.is_empty() {
+            0
+        } else {
+            limits::INLINE_RANGE_KEYS
+        },
+        count_max: 1,
+        // The index has revisions and versions. Values and leases must be fetched.
+        keys_only: !matches!(target, Some(CompareTarget::Value | CompareTarget::Lease)),
+        ..RangeOptions::default()
+    };
+    let mut range_end = compare.range_end.clone();
+    v2::hide(&compare.key, &mut range_end);
+    let mut resume: Option<Bytes> = None;
+    loop {
+        options.bytes_max = if options.limit > 1 {
+            limits::PIECE_BYTES
+        } else {
+            0
+        };
+        let key = resume.as_ref().unwrap_or(&compare.key);
+        let kvs = match view.range(key, &range_end, &options) {
+            Err(Error::TooLong) => {
+                options.limit /= 2;
+                continue;
+            }
+            page => page?.kvs,
+        };
+        let Some(last) = kvs.last() else {
+            let is_value = target == Some(CompareTarget::Value);
+            let holds_for_none = !is_value && kv_matches(compare, target, &KeyValue::default());
+            return Ok(resume.is_some() || holds_for_none);
+        };
+        for encoded in &kvs {
+            if !kv_matches(compare, target, &decode(encoded)?) {
+                return Ok(false);
+            }
+        }
+        if kvs.len() != options.limit || range_end.is_empty() {
+            return Ok(true);
+        }
+        resume = Some(key_after(last)?);
+    }
+}
+
+/// Compares one pair. A missing operand counts as zero or empty. An unknown target compares as
+/// equal, and an unknown result holds.
+fn kv_matches(compare: &Compare, target: Option<CompareTarget>, kv: &KeyValue) -> bool {
+    let wanted = compare.target_union.as_ref();
+    let ordering = match target {
+        Some(CompareTarget::Version) => kv.version.cmp(&match wanted {
+            Some(TargetUnion::Version(version)) => *version,
+            _ => 0,
+        }),
+        Some(CompareTarget::Create) => kv.create_revision.cmp(&match wanted {
+            Some(TargetUnion::CreateRevision(revision)) => *revision,
+            _ => 0,
+        }),
+        Some(CompareTarget::Mod) => kv.mod_revision.cmp(&match wanted {
+            Some(TargetUnion::ModRevision(revision)) => *revision,
+            _ => 0,
+        }),
+        Some(CompareTarget::Value) => kv.value[..].cmp(match wanted {
+            Some(TargetUnion::Value(value)) => value,
+            _ => &[],
+        }),
+        Some(CompareTarget::Lease) => kv.lease.cmp(&match wanted {
+            Some(TargetUnion::Lease(lease)) => *lease,
+            _ => 0,
+        }),
+        None => Ordering::Equal,
+    };
+    match CompareResult::try_from(compare.result) {
+        Ok(CompareResult::Equal) => ordering.is_eq(),
+        Ok(CompareResult::NotEqual) => ordering.is_ne(),
+        Ok(CompareResult::Greater) => ordering.is_gt(),
+        Ok(CompareResult::Less) => ordering.is_lt(),
+        Err(_) => true,
+    }
+}

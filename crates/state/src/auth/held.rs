@@ -1,0 +1,158 @@
+//! Permissions that must last for a whole read or a whole stream.
+
+use std::sync::Arc;
+
+use kvd_api::error::WireError;
+
+use super::caller::Caller;
+use super::store::Auth;
+use super::view::{User, Verdict, View};
+
+/// A permitted read that is under way.
+#[must_use = "a read is permitted only if `finish` succeeds"]
+pub struct PermittedRead {
+    /// The caller's name, and the user at the beginning. `None` if auth is disabled.
+    user: Option<(Arc<str>, Arc<User>)>,
+}
+
+impl Auth {
+    /// Begins a read for `caller` if `check` permits it.
+    ///
+    /// Errors: those of `check`.
+    pub fn reading(
+        &self,
+        caller: Option<Caller>,
+        check: impl FnOnce(&View, Option<&Caller>) -> Verdict,
+    ) -> Result<PermittedRead, WireError> {
+        if !self.is_enabled() {
+            return Ok(PermittedRead { user: None });
+        }
+        let view = self.view();
+        check(&view, caller.as_ref())?;
+        let user = caller.and_then(|caller| {
+            let user = Arc::clone(view.shared_user(&caller.user)?);
+            Some((caller.user, user))
+        });
+        Ok(PermittedRead { user })
+    }
+}
+
+impl PermittedRead {
+    /// Refuses the result if the user or its roles have changed during the read. It may hold data that
+    /// was written after the permission was revoked.
+    ///
+    /// Errors: [`WireError::RevisionOfAuthStoreIsOld`].
+    pub fn finish(self, auth: &Auth) -> Verdict {
+        let Some((name, before)) = self.user else {
+            return Ok(());
+        };
+        match auth.view().shared_user(&name) {
+            Some(user) if Arc::ptr_eq(user, &before) => Ok(()),
+            _ => Err(WireError::RevisionOfAuthStoreIsOld),
+        }
+    }
+}
+
+/// The caller of a stream, identified when the stream began. The token may expire later and
+/// permissions may change, but the user and the password must stay the same.
+#[derive(Clone, Debug)]
+pub struct Held {
+    user: Option<HeldUser>,
+}
+
+#[derive(Clone)]
+struct HeldUser {
+    name: Arc<str>,
+    /// The hash of the password at the beginning. A hash differs even if the same password is set
+    /// again. `None` if the user does not exist.
+    password: Option<bytes::Bytes>,
+}
+
+/// Leaves the hash out, because it is a secret.
+impl std::fmt::Debug for HeldUser {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl Held {
+    /// Returns the name of the user, if there is one.
+    pub fn user(&self) -> Option<Arc<str>> {
+        self.user.as_ref().map(|user| user.name.clone())
+    }
+
+    /// Holds `caller` for a stream.
+    ///
+    /// Errors: those of [`View::fresh`], because the password may have changed since the caller was
+    /// identified.
+    pub fn new(auth: &Auth, caller: Option<Caller>) -> Result<Held, WireError> {
+        let view = auth.view();
+        view.fresh(caller.as_ref())?;
+        let user = caller.map(|caller| {
+            let user = view.user(&caller.user);
+            HeldUser {
+                password: user.map(|user| user.record().password.clone()),
+                name: caller.user,
+            }
+        });
+        Ok(Held { user })
+    }
+
+    /// Checks that the caller still has permission to read a range.
+    ///
+    /// Errors: [`WireError::InvalidAuthToken`] if the user is gone or has another password;
+    /// [`WireError::UserNameIsEmpty`] if auth was enabled after the stream began; those of
+    /// [`View::read`].
+    pub fn check(&self, auth: &Auth, key: &[u8], range_end: &[u8]) -> Verdict {
+        if !auth.is_enabled() {
+            return Ok(());
+        }
+        let view = auth.view();
+        let held = self.user.as_ref().ok_or(WireError::UserNameIsEmpty)?;
+        let password = view.user(&held.name).map(|user| &user.record().password);
+        if password.is_none() || password != held.password.as_ref() {
+            return Err(WireError::InvalidAuthToken);
+        }
+        let caller = Caller::new(Arc::clone(&held.name), view.revision());
+        view.read(Some(&caller), key, range_end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kvd_api::pb::authpb;
+
+    use super::*;
+    use crate::auth::Settings;
+
+    fn view(revision: u64, password: &'static str) -> View {
+        let alice = authpb::User {
+            name: "alice".into(),
+            password: Bytes::from_static(password.as_bytes()),
+            roles: vec!["root".to_owned()],
+            ..authpb::User::default()
+        };
+        View::new(true, revision, vec![alice], Vec::new())
+    }
+
+    #[test]
+    fn a_caller_with_a_replaced_password_is_refused() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let options = kvd_mvcc::Options {
+            engine: kvd_mvcc::EngineKind::Memory,
+            ..kvd_mvcc::Options::default()
+        };
+        let (store, _writer) = kvd_mvcc::open(folder.path(), options).expect("a store");
+        let auth = Auth::restore(&store, &Settings::default()).expect("no users");
+        let alice = Caller::new("alice".into(), 5);
+        auth.publish(view(5, "old"));
+        let before = Held::new(&auth, Some(alice.clone())).expect("not outdated");
+        assert_eq!(before.check(&auth, b"key", b""), Ok(()));
+        auth.publish(view(6, "new"));
+        let refused = before.check(&auth, b"key", b"");
+        assert_eq!(refused, Err(WireError::InvalidAuthToken));
+        let outdated = Held::new(&auth, Some(alice)).err();
+        assert_eq!(outdated, Some(WireError::RevisionOfAuthStoreIsOld));
+    }
+}

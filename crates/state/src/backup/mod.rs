@@ -1,0 +1,5 @@
+//! Builds a data directory from the [continuous backup](kvd_backup).
+
+mod compacted;
+pub mod point;
+pub mod succession;

@@ -1,0 +1,305 @@
+//! A point of the continuous backup, as the source of a restore.
+
+use std::collections::{BTreeSet, HashMap};
+
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::AlarmMember;
+use kvd_api::pb::kvdcommandpb::LeaseRecord;
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_backup::{History, Pages, Plan, Replay, Repository, Restored, Tables, Target};
+use kvd_mvcc::{Builder, HashKv, RevKey, Table};
+use prost::Message;
+use tokio::runtime::Handle;
+
+use super::compacted::CompactedRecords;
+use crate::apply::RESTORED_FROM;
+use crate::datadir::snapshot::{
+    Copied, Entries, Restore, SCHEDULED, Source, TIME, check, decode_pair,
+};
+use crate::error::{Error, Result};
+
+/// Seconds to live of a lease that a key has and the backup lacks.
+const UNKNOWN_TTL: i64 = 10;
+
+/// Restores a point of `history` to the directory that `restore` names. `runtime` does the requests. Blocks.
+/// The output is the small tables as the backup has them.
+///
+/// Errors: those of [`History::restore`] and [`Restore::run_from`].
+pub fn restore(
+    history: &History,
+    target: Target,
+    restore: &Restore,
+    runtime: &Handle,
+) -> Result<Restored<Tables>> {
+    restore_chosen(history, target, restore, runtime, "", 0)
+}
+
+/// As [`restore`]. The store keeps `choice`, the flags that have chosen the point, with the history's name.
+/// A bump counts from `highest` if the point has a lower revision.
+pub fn restore_chosen(
+    history: &History,
+    target: Target,
+    restore: &Restore,
+    runtime: &Handle,
+    choice: &str,
+    highest: i64,
+) -> Result<Restored<Tables>> {
+    let mut warnings = Vec::new();
+    let mut restored = history.restore(target, runtime, cause, |plan| {
+        let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
+        choice.clone_into(&mut point.choice);
+        let mut restore = restore.clone();
+        if restore.bump_revision > 0 {
+            let lost = u64::try_from(highest - plan.revision).unwrap_or(0);
+            restore.bump_revision = restore.bump_revision.saturating_add(lost);
+        }
+        restore.run_from(|_, _| Ok(()), || Ok(&mut point))?;
+        warnings = point.warnings();
+        Ok(point.replay.tables)
+    })?;
+    restored.warnings.append(&mut warnings);
+    Ok(restored)
+}
+
+/// Reads all objects that the restore of a point needs. Blocks. The output is as in [`restore`].
+pub fn rehearse(history: &History, target: Target, runtime: &Handle) -> Result<Restored<Tables>> {
+    history.restore(target, runtime, cause, |plan| {
+        let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
+        while let Some(page) = runtime.block_on(point.pages.next())? {
+            for (key, value) in page.into_iter().filter_map(|it| point.replay.apply(it)) {
+                decode_pair(RevKey::decode(&key)?, &value)?;
+            }
+        }
+        point.add_tables(&mut Copied::default(), &mut Entries::new())?;
+        Ok(point.replay.tables)
+    })
+}
+
+fn cause(error: &Error) -> Option<&kvd_backup::Error> {
+    match error {
+        Error::Repository(error) => Some(error),
+        _ => None,
+    }
+}
+
+/// A point that is read while it is restored.
+pub struct Point {
+    history: String,
+    choice: String,
+    /// The plan's pages for the first pass, which writes nothing, and for the second.
+    preview: Pages,
+    pages: Pages,
+    /// Runs before each page, and fails if there is no memory for it.
+    check_memory: Box<dyn Fn() -> Result<()>>,
+    runtime: Handle,
+    revision: i64,
+    /// The tables and positions that have been read.
+    pub replay: Replay,
+    /// The number of leases that keys have and the point's tables lack.
+    added_leases: usize,
+}
+
+impl Point {
+    /// Reads the segments of `plan`. `runtime` does the requests.
+    pub fn new(repository: &Repository, history: &str, plan: &Plan, runtime: Handle) -> Point {
+        Point {
+            history: history.to_owned(),
+            choice: String::new(),
+            preview: Pages::new(repository, history, plan.segments.clone()),
+            check_memory: Box::new(|| Ok(())),
+            pages: Pages::new(repository, history, plan.segments.clone()),
+            runtime,
+            revision: plan.revision,
+            replay: Replay::new(plan),
+            added_leases: 0,
+        }
+    }
+
+    /// As [`Point::new`], within the memory of a serving member.
+    pub fn in_member(
+        repository: &Repository,
+        history: &str,
+        plan: &Plan,
+        runtime: Handle,
+        check_memory: Box<dyn Fn() -> Result<()>>,
+    ) -> Point {
+        Point {
+            preview: Pages::in_member(repository, history, &plan.segments),
+            pages: Pages::in_member(repository, history, &plan.segments),
+            check_memory,
+            ..Point::new(repository, history, plan, runtime)
+        }
+    }
+
+    /// Reads the plan once. Returns the records of the point that are compacted.
+    fn find_compacted(&mut self) -> Result<CompactedRecords> {
+        let mut replay = self.replay.clone();
+        let mut records = CompactedRecords::default();
+        let scheduled = (Table::Meta as u8, Bytes::from(SCHEDULED));
+        while let Some(page) = self.runtime.block_on(self.preview.next())? {
+            (self.check_memory)()?;
+            for (key, value) in page.into_iter().filter_map(|entry| replay.apply(entry)) {
+                let key = RevKey::decode(&key)?;
+                records.add(key, &decode_pair(key, &value)?.key);
+            }
+            if let Some(revision) = replay.tables.get(&scheduled) {
+                records.compact(RevKey::decode(revision)?.revision().main);
+            }
+        }
+        Ok(records)
+    }
+
+    /// Reads the point as a restore does, but writes nothing. Returns the `HashKV` that its store would have,
+    /// or `None` if it is compacted at another revision than `own`, the member's hash.
+    ///
+    /// Of the compacted records the hash counts the last put of each key. Without keys it counts those that
+    /// the compaction has left. In both cases it omits a key that the deciding revision has deleted and put
+    /// again.
+    pub fn hash(&mut self, own: HashKv) -> Result<Option<u32>> {
+        let compacted = own.compact_revision;
+        // Without a compaction every record counts, so no memory is needed for each key.
+        let mut records = if compacted > 0 {
+            self.find_compacted()?
+        } else {
+            CompactedRecords::default()
+        };
+        let deciding = if own.has_keys {
+            records.keep_latest();
+            self.revision
+        } else {
+            records.compact(compacted);
+            compacted
+        };
+        let mut removed = records.finish().into_iter();
+        let mut deleted = BTreeSet::new();
+        let mut hash = crc32c::crc32c(b"key");
+        while let Some(page) = self.runtime.block_on(self.pages.next())? {
+            (self.check_memory)()?;
+            for (key, value) in page.into_iter().filter_map(|it| self.replay.apply(it)) {
+                let key = RevKey::decode(&key)?;
+                let revision = key.revision().main;
+                let mut is_visible = removed.next() == Some(false) && !key.is_tombstone();
+                if revision == deciding && revision <= compacted {
+                    let name = decode_pair(key, &value)?.key.to_vec();
+                    is_visible &= !deleted.contains(&name);
+                    deleted.extend(key.is_tombstone().then_some(name));
+                }
+                if is_visible || revision > compacted {
+                    hash = crc32c::crc32c_append(hash, key.as_bytes());
+                    hash = crc32c::crc32c_append(hash, &value);
+                }
+            }
+        }
+        let mut copied = Copied::default();
+        self.add_tables(&mut copied, &mut Entries::new())?;
+        Ok((copied.scheduled.max(copied.finished).unwrap_or(-1) == compacted).then_some(hash))
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let tables = self.replay.tables_of.map(|revision| {
+            format!("leases, users and roles are those of revision {revision}, the nearest that the backup has")
+        });
+        let leases = (self.added_leases > 0).then(|| {
+            format!("leases that keys have and the backup lacks at this revision were granted again: {}", self.added_leases)
+        });
+        let keys = self.replay.tables.keys();
+        let alarms = keys
+            .filter(|(table, _)| *table == Table::Alarm as u8)
+            .filter_map(|(_, key)| AlarmMember::decode(key.clone()).ok())
+            .map(|alarm| {
+                let kind = alarm.alarm().as_str_name();
+                let member = alarm.member_id;
+                format!(
+                    "the backup has the alarm {kind} of member {member:x}, which is not restored"
+                )
+            });
+        tables.into_iter().chain(leases).chain(alarms).collect()
+    }
+
+    /// Adds the entries of the tables that belong to a restored cluster.
+    fn add_tables(&self, copied: &mut Copied, entries: &mut Entries) -> Result<()> {
+        for ((table, key), value) in &self.replay.tables {
+            let table = Table::from_number(*table).ok_or_else(|| {
+                Error::Backup(format!(
+                    "the backup has table {table}, which this release does not know"
+                ))
+            })?;
+            let is_restored = match table {
+                Table::Meta => {
+                    !copied.take(key, value)?
+                        && (self.is_past_time(key) || key.starts_with(RESTORED_FROM))
+                }
+                Table::Members | Table::MembersRemoved | Table::Cluster | Table::Alarm => false,
+                _ => {
+                    check(table, key, value)?;
+                    true
+                }
+            };
+            if is_restored {
+                entries.push((table, key.clone(), value.clone()));
+            }
+        }
+        let origin = [RESTORED_FROM, self.history.as_bytes()].concat();
+        entries.push((Table::Meta, origin.into(), self.choice.clone().into()));
+        Ok(())
+    }
+
+    /// Returns true for the key of the time of a restored revision.
+    fn is_past_time(&self, key: &[u8]) -> bool {
+        key.strip_prefix(TIME)
+            .is_some_and(|revision| revision <= &self.revision.to_be_bytes()[..])
+    }
+
+    /// Adds those of `leases` that the tables lack, because their keys would never expire.
+    fn add_leases(&mut self, leases: BTreeSet<i64>, entries: &mut Entries) {
+        for id in leases {
+            let key = (
+                Table::Lease as u8,
+                Bytes::copy_from_slice(&id.to_be_bytes()),
+            );
+            if self.replay.tables.contains_key(&key) {
+                continue;
+            }
+            let unknown = LeaseRecord {
+                id,
+                ttl: UNKNOWN_TTL,
+                remaining_ttl: 0,
+            };
+            let later = self.replay.later_tables.get(&key).cloned();
+            entries.push((
+                Table::Lease,
+                key.1,
+                later.unwrap_or_else(|| unknown.encode_to_vec().into()),
+            ));
+            self.added_leases += 1;
+        }
+    }
+}
+
+impl Source for &mut Point {
+    fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
+        let mut copied = Copied::default();
+        let mut leases_by_key: HashMap<Vec<u8>, i64> = HashMap::new();
+        let mut is_compacted = self.find_compacted()?.finish().into_iter();
+        while let Some(page) = self.runtime.block_on(self.pages.next())? {
+            let records: Vec<_> = page
+                .into_iter()
+                .filter_map(|entry| self.replay.apply(entry))
+                .filter(|_| is_compacted.next() != Some(true))
+                .collect();
+            for (key, value) in records {
+                let key = RevKey::decode(&key)?;
+                // The record of a deletion has no lease.
+                match decode_pair(key, &value)? {
+                    KeyValue { key, lease: 0, .. } => leases_by_key.remove(&key[..]),
+                    KeyValue { key, lease, .. } => leases_by_key.insert(key.to_vec(), lease),
+                };
+                builder.record(key, &value)?;
+                copied.newest = key.revision().main;
+            }
+        }
+        self.add_tables(&mut copied, entries)?;
+        self.add_leases(leases_by_key.into_values().collect(), entries);
+        Ok(copied)
+    }
+}

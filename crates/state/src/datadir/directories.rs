@@ -1,0 +1,178 @@
+//! Creates the directories of a new member durably.
+//!
+//! The name of a directory is durable once the directory *above* it was synced. If only the content
+//! was synced, a power cut can remove the directory with everything in it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::Path;
+
+use rustix::fs::Access;
+use rustix::io::Errno;
+
+use crate::config::Config;
+use crate::datadir::{identity, remedies};
+use crate::error::{Error, Result};
+
+/// Mode of the directories. Other users must not read keys and values.
+const MODE: u32 = 0o700;
+
+/// Creates the directories of a member. Makes them durable if the member is new.
+///
+/// Errors: [`Error::Io`]; [`Error::Identity`] if a new member finds the data of an etcd.
+pub fn prepare(config: &Config) -> Result<()> {
+    let member_dir = config.member_dir();
+    let is_new = !identity::path(config).exists();
+    if is_new {
+        refuse_etcds(config)?;
+        return create(&[&config.data_dir, &member_dir, &config.wal_path()], true);
+    }
+    let database = member_dir.join("snap").join("db");
+    if database.exists() {
+        tracing::warn!(
+            path = %database.display(),
+            "kvd does not use this file, and serves its own data. To restore it, {}",
+            remedies::stray_snapshot(config)
+        );
+    }
+    // If the log's directory is missing, its disk may not be mounted.
+    create(&[&config.data_dir, &member_dir], false)
+}
+
+/// Creates `dirs` and missing directories above them, with mode 0700. As in etcd, warns if one
+/// exists with another mode (`fileutil.CheckDirPermission`).
+///
+/// With `durable` it also syncs all directories above them, because an earlier start may have been
+/// interrupted before that.
+///
+/// Errors: [`Error::Io`].
+pub fn create(dirs: &[&Path], durable: bool) -> Result<()> {
+    for dir in dirs {
+        let at = |source| Error::Io {
+            path: dir.to_path_buf(),
+            source: explain(dir, source),
+        };
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(MODE)
+            .create(dir)
+            .map_err(at)?;
+        check_access(dir).map_err(at)?;
+        let mode = fs::metadata(dir).map_err(at)?.mode() & 0o777;
+        if mode != MODE {
+            tracing::warn!(
+                directory = %dir.display(),
+                permission = format!("{mode:03o}"),
+                recommended = format!("{MODE:03o}"),
+                "the directory exists with another permission than recommended to prevent \
+                 possible unprivileged access to the data"
+            );
+        }
+        if durable {
+            sync_above(dir).map_err(at)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes a directory with its content, if it exists.
+///
+/// Errors: [`Error::Io`].
+pub fn remove(dir: &Path) -> Result<()> {
+    if !dir.exists() {
+        return Ok(());
+    }
+    fs::remove_dir_all(dir).map_err(|source| Error::Io {
+        path: dir.to_owned(),
+        source,
+    })
+}
+
+/// Errors: this user may not write in `dir`. Other obstacles are reported by the write that meets them.
+fn check_access(dir: &Path) -> io::Result<()> {
+    match rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK) {
+        Err(error) if error == Errno::ACCESS => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Adds the two users and the way out to a refused permission. An image that ran as root leaves
+/// directories that kvd's image, which runs as another user, cannot write.
+pub fn explain(path: &Path, error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::PermissionDenied {
+        return error;
+    }
+    let existing = path
+        .ancestors()
+        .find_map(|dir| Some((dir, dir.metadata().ok()?)));
+    let Some((existing, metadata)) = existing else {
+        return error;
+    };
+    let user = rustix::process::geteuid();
+    let group = rustix::process::getegid();
+    let owner = metadata.uid();
+    let text = format!(
+        "{error}: kvd runs as user {user}, and {} belongs to user {owner}; change the owner with chown, \
+         or in Kubernetes set `fsGroup: {group}` (a volume) or `runAsUser: {owner}` (a hostPath) in the \
+         pod's securityContext",
+        existing.display()
+    );
+    io::Error::new(error.kind(), text)
+}
+
+/// Refuses to create a new member in the data directory of an etcd. The member would start empty
+/// although the directory holds data.
+///
+/// Errors: [`Error::Identity`].
+fn refuse_etcds(config: &Config) -> Result<()> {
+    let database = config.member_dir().join("snap").join("db");
+    if !database.exists() {
+        return Ok(());
+    }
+    let what = format!(
+        "this is the data of an etcd, which kvd does not use as it is. {}. If the file is a snapshot, {}",
+        remedies::migration(config),
+        remedies::stray_snapshot(config)
+    );
+    Err(Error::Identity {
+        path: database,
+        what,
+    })
+}
+
+/// Syncs all directories above `dir` on its file system. Stops at the first one that this user may
+/// not open, because an earlier start cannot have created anything there.
+fn sync_above(dir: &Path) -> io::Result<()> {
+    let dir = dir.canonicalize()?;
+    let device = dir.metadata()?.dev();
+    for above in dir.ancestors().skip(1) {
+        if above.metadata()?.dev() != device {
+            break;
+        }
+        match File::open(above) {
+            Ok(_) => kvd_base::directory::sync(above)?,
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_permission_says_what_to_set_in_kubernetes() {
+        let refused = || io::Error::from(io::ErrorKind::PermissionDenied);
+        let text = explain(Path::new("/not-there/member"), refused()).to_string();
+        assert!(
+            text.contains("/ belongs to user 0") && text.contains("`runAsUser: 0`"),
+            "{text}"
+        );
+        assert!(text.contains("fsGroup"), "{text}");
+        let full = explain(Path::new("/"), io::Error::from(io::ErrorKind::StorageFull));
+        assert!(!full.to_string().contains("user"), "{full}");
+    }
+}

@@ -1,0 +1,603 @@
+//! The identity of this member: its own ID, the ID of its cluster and the token.
+//!
+//! On the first start the IDs are computed like in etcd, as hashes of URLs and token. So the first
+//! members of a cluster agree on them without a message. The file `member/identity` keeps them, and
+//! later changes of flags or URLs do not affect them.
+//!
+//! ```text
+//! kvd-identity 1
+//! cluster_id=cdf818194e3a8c32
+//! member_id=8e9e05c52164694d
+//! token=etcd-cluster
+//! peer=http://10.0.0.7:2380
+//! ```
+//!
+//! A member that joined a running cluster has a line `peer` for each peer URL of the others. Until
+//! it has applied its first entry, it asks these if it is still a member.
+//!
+//! Source: etcd `server/etcdserver/api/membership/{member,cluster}.go`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use kvd_api::pb::etcdserverpb::Member as MemberRecord;
+use kvd_autopilot::bootstrap::Founder;
+use kvd_base::escape::shell_word;
+use kvd_raft::Member;
+use sha1::{Digest, Sha1};
+
+use crate::config::Config;
+use crate::error::{Error, Result};
+
+const HEADER: &str = "kvd-identity 1";
+
+/// Content of the file `removed` after a removal from the cluster.
+const REMOVED: &str = "This member has been permanently removed from its cluster.\n";
+
+/// First words of the same file if the data is an older copy.
+const OUTDATED: &str = "the data of this member is an older copy, or its disk lost what was synced";
+
+/// The IDs of a member and its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster's ID.
+    pub cluster_id: u64,
+    /// The member's ID.
+    pub member_id: u64,
+    /// The token of the cluster.
+    pub token: String,
+    /// The peer URLs of the other members when this one joined. Empty for a first member.
+    pub peers: Vec<String>,
+}
+
+impl Identity {
+    /// Returns true if the cluster was started with `token`. A cluster from auto mode has a suffix
+    /// after `#`, which is ignored.
+    pub fn has_token(&self, token: &str) -> bool {
+        let rest = self.token.strip_prefix(token);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('#'))
+    }
+}
+
+/// The identity, and the first members if this start founds the cluster.
+#[derive(Debug)]
+pub struct Resolved {
+    /// The identity.
+    pub identity: Identity,
+    /// The members of a new cluster. `None` if this member belongs to one.
+    pub bootstrap: Option<Vec<Member>>,
+}
+
+/// Computes the ID of a first member: the first 8 bytes of the SHA-1 of its sorted peer URLs and
+/// the token.
+pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
+    let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
+    urls.sort_unstable();
+    let mut hash = Sha1::new();
+    for url in urls {
+        hash.update(url);
+    }
+    hash.update(token);
+    first_8_bytes(&hash.finalize())
+}
+
+/// Returns 16 random bytes.
+///
+/// Errors: the system has no random numbers.
+pub fn random() -> std::io::Result<[u8; 16]> {
+    let mut bytes = [0; 16];
+    let random = aws_lc_rs::rand::SystemRandom::new();
+    aws_lc_rs::rand::SecureRandom::fill(&random, &mut bytes)
+        .map_err(|_| std::io::Error::other("the system has no random numbers"))?;
+    Ok(bytes)
+}
+
+/// Returns the token of a cluster from auto mode: `token` and a hash of its founders' disks. It
+/// gives two clusters with the same names and URLs different IDs.
+pub fn founders_token(token: &str, founders: &[Founder]) -> String {
+    let mut hash = Sha1::new();
+    for founder in founders {
+        // The length before each text makes the hashes of different lists differ.
+        let urls = founder.peer_urls.iter();
+        for text in [&founder.name, &founder.nonce].into_iter().chain(urls) {
+            hash.update((text.len() as u64).to_be_bytes());
+            hash.update(text);
+        }
+    }
+    format!("{token}#{:016x}", first_8_bytes(&hash.finalize()))
+}
+
+/// Computes the ID of a cluster: the first 8 bytes of the SHA-1 of the sorted IDs of its first
+/// members.
+pub fn cluster_id(members: &[Member]) -> u64 {
+    let mut ids: Vec<u64> = members.iter().map(|member| member.id).collect();
+    ids.sort_unstable();
+    let mut hash = Sha1::new();
+    for id in ids {
+        hash.update(id.to_be_bytes());
+    }
+    first_8_bytes(&hash.finalize())
+}
+
+/// Computes the ID of the cluster that begins with these members: peer URLs by name. `None` if two of
+/// them have the same ID.
+pub fn first_cluster_id(cluster: &BTreeMap<String, Vec<String>>, token: &str) -> Option<u64> {
+    let members = first_members(cluster, token).ok()?;
+    Some(cluster_id(&members))
+}
+
+pub(super) fn first_8_bytes(digest: &[u8]) -> u64 {
+    digest
+        .iter()
+        .take(8)
+        .fold(0, |id, byte| id << 8 | u64::from(*byte))
+}
+
+/// Returns the path of the identity file.
+pub fn path(config: &Config) -> PathBuf {
+    config.member_dir().join("identity")
+}
+
+/// Reads the identity of the member in `data_dir`. Returns `None` if there is no member.
+///
+/// Errors: [`Error::Identity`] if the file is damaged; [`Error::Io`].
+pub fn load(data_dir: &Path) -> Result<Option<Identity>> {
+    read(&data_dir.join("member").join("identity"))
+}
+
+/// Reads the stored identity. Computes and stores it if the data directory is new.
+///
+/// `is_blank` means that the store has never applied an entry. The first start may then have ended
+/// before the log began, so the first members are returned again. The log ignores them if it has
+/// begun.
+///
+/// Errors: [`Error::Identity`] if the file is damaged or the member was removed; [`Error::Config`]
+/// if the first members are invalid.
+pub fn resolve(config: &Config, is_blank: bool) -> Result<Resolved> {
+    let path = path(config);
+    refuse_removed(config)?;
+    if let Some(identity) = read(&path)? {
+        // An earlier start may have ended before it synced the directory.
+        sync_parent(&path)?;
+        if config.token_is_explicit && !identity.has_token(&config.initial_cluster_token) {
+            // As in etcd, only a first start uses the flag.
+            tracing::warn!(
+                started_with = identity.token,
+                given = config.initial_cluster_token,
+                cluster_id = format!("{:x}", identity.cluster_id),
+                "--initial-cluster-token is ignored, because the data of this member belongs to a \
+                 cluster with another token; if that is the wrong cluster, check --data-dir"
+            );
+        }
+        let bootstrap = if is_blank {
+            interrupted(config, &identity)
+        } else {
+            None
+        };
+        return Ok(Resolved {
+            identity,
+            bootstrap,
+        });
+    }
+    if let Some(join) = &config.join {
+        let identity = Identity {
+            cluster_id: join.cluster_id,
+            member_id: join.member_id,
+            token: config.initial_cluster_token.clone(),
+            peers: join.peers.clone(),
+        };
+        write(&path, &identity)?;
+        return Ok(Resolved {
+            identity,
+            bootstrap: None,
+        });
+    }
+    let members = first_members(&config.initial_cluster, &config.initial_cluster_token)?;
+    let identity = of_name(&members, &config.name, &config.initial_cluster_token)?;
+    write(&path, &identity)?;
+    Ok(Resolved {
+        identity,
+        bootstrap: Some(members),
+    })
+}
+
+/// Returns true if the data in `data_dir` is marked as that of a removed member.
+pub fn is_removed(data_dir: &Path) -> bool {
+    data_dir.join("member").join("removed").exists()
+}
+
+/// Returns the path of the file that marks the data as unusable.
+fn removed_path(config: &Config) -> PathBuf {
+    config.member_dir().join("removed")
+}
+
+/// Marks the data of a removed member. Later starts refuse it.
+///
+/// Errors: [`Error::Io`].
+pub fn mark_removed(config: &Config) -> Result<()> {
+    mark_unusable(config, REMOVED)
+}
+
+/// Marks the data as unusable, with the reason. Later starts refuse it. In auto mode they set it
+/// aside, like that of a removed member.
+///
+/// Errors: [`Error::Io`].
+pub fn mark_unusable(config: &Config, why: &str) -> Result<()> {
+    write_durably(&removed_path(config), why.as_bytes())
+}
+
+/// Describes that the data is an older copy and lacks `lost`, with the steps to replace the member.
+pub fn outdated(config: &Config, member_id: u64, lost: &str) -> String {
+    let remedy = if config.rejoins_by_itself {
+        "at its next start the member sets this data aside and joins the cluster again".to_owned()
+    } else {
+        let wal: String = config
+            .wal_dir
+            .iter()
+            .map(|dir| format!(" and {}", dir.display()))
+            .collect();
+        format!(
+            "replace the member: run {}, move {}{wal} away, and start it with the flags that the \
+             command prints",
+            kvd_api::health::replace_command(&config.name, member_id),
+            config.member_dir().display(),
+        )
+    };
+    format!(
+        "{OUTDATED}: {lost}. Its votes and acknowledgements since then are gone, so it must not \
+         take part any more. If this is a clone of a member that runs elsewhere, only delete the clone; \
+         otherwise {remedy}"
+    )
+}
+
+fn refuse_removed(config: &Config) -> Result<()> {
+    let path = removed_path(config);
+    if config.force_new_cluster && path.exists() {
+        // The member is about to found a cluster of its own.
+        return fs::remove_file(&path).map_err(|source| Error::Io { path, source });
+    }
+    let what = match fs::read_to_string(&path) {
+        Ok(text) if text.starts_with(OUTDATED) => text,
+        Ok(_) => format!(
+            "the member has been permanently removed from the cluster, and an ID never comes back: move \
+             the data directory away, add the member again with `kvctl member add --peer-urls={} -- {}` \
+             unless `kvctl member replace` has done that, and start it with the settings that the command \
+             prints",
+            shell_word(config.peer_urls.join(",")),
+            shell_word(&config.name)
+        ),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(source) => return Err(Error::Io { path, source }),
+    };
+    Err(Error::Identity { path, what })
+}
+
+/// Refuses data if the member's name and URLs belong to another member of the cluster.
+///
+/// Errors: [`Error::Identity`].
+pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Result<()> {
+    let sorted = |urls: &[String]| {
+        let mut urls = urls.to_vec();
+        urls.sort();
+        urls
+    };
+    let record = members.iter().find(|member| member.id == own_id);
+    let is_here = |member: &&MemberRecord| {
+        member.name == config.name && sorted(&member.peer_ur_ls) == sorted(&config.peer_urls)
+    };
+    let Some(other) = members.iter().find(is_here) else {
+        return Ok(());
+    };
+    match record {
+        Some(record) if record.id != other.id && record.name != config.name => {
+            Err(Error::Identity {
+                path: path(config),
+                what: format!(
+                    "this is the data of member {:x} ({:?}), but --name and \
+                 --initial-advertise-peer-urls are those of member {:x}: give the --data-dir of \
+                 {:?}",
+                    record.id, record.name, other.id, other.name
+                ),
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the identity of the member `name` of a new cluster.
+///
+/// Errors: [`Error::Config`] if the cluster has no such member.
+pub(crate) fn of_name(members: &[Member], name: &str, token: &str) -> Result<Identity> {
+    let Some(member) = members.iter().find(|member| member.name == name) else {
+        return Err(Error::Config(format!(
+            "couldn't find local name {name:?} in the initial cluster configuration"
+        )));
+    };
+    Ok(Identity {
+        cluster_id: cluster_id(members),
+        member_id: member.id,
+        token: token.to_owned(),
+        peers: Vec::new(),
+    })
+}
+
+/// Returns the first members again if `identity` results from them.
+///
+/// A member that joined a running cluster has another ID than any first member, so this returns
+/// `None`.
+fn interrupted(config: &Config, identity: &Identity) -> Option<Vec<Member>> {
+    let members = first_members(&config.initial_cluster, &identity.token).ok()?;
+    let is_same = cluster_id(&members) == identity.cluster_id
+        && members.iter().any(|member| member.id == identity.member_id);
+    is_same.then_some(members)
+}
+
+/// Returns the members in `--initial-cluster` with their IDs.
+///
+/// Errors: [`Error::Config`] if two have the same ID.
+pub(crate) fn first_members(
+    cluster: &BTreeMap<String, Vec<String>>,
+    token: &str,
+) -> Result<Vec<Member>> {
+    let mut members: Vec<Member> = Vec::with_capacity(cluster.len());
+    for (name, urls) in cluster {
+        let id = member_id(urls, token);
+        if let Some(other) = members.iter().find(|member| member.id == id) {
+            return Err(Error::Config(format!(
+                "members {:?} and {name:?} of --initial-cluster have the same peer URLs",
+                other.name
+            )));
+        }
+        members.push(Member {
+            id,
+            name: name.clone(),
+            peer_urls: urls.clone(),
+            voter: true,
+        });
+    }
+    Ok(members)
+}
+
+fn read(path: &Path) -> Result<Option<Identity>> {
+    let text = match fs::read_to_string(path).or_else(|_| fs::read_to_string(path)) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(source) => {
+            return Err(Error::Io {
+                path: path.to_owned(),
+                source,
+            });
+        }
+    };
+    parse(&text).map(Some).ok_or_else(|| Error::Identity {
+        path: path.to_owned(),
+        what: "this version of kvd cannot read the file: restore it from a backup, or start the \
+               member with an empty --data-dir"
+            .to_owned(),
+    })
+}
+
+fn parse(text: &str) -> Option<Identity> {
+    let mut lines = text.lines();
+    if lines.next()? != HEADER {
+        return None;
+    }
+    let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix('=');
+    let cluster_id = u64::from_str_radix(field("cluster_id")?, 16).ok()?;
+    let member_id = u64::from_str_radix(field("member_id")?, 16).ok()?;
+    let token = field("token")?.to_owned();
+    let peers = lines.map(|line| line.strip_prefix("peer=").map(str::to_owned));
+    Some(Identity {
+        cluster_id,
+        member_id,
+        token,
+        peers: peers.collect::<Option<_>>()?,
+    })
+}
+
+/// Writes an identity durably.
+pub fn write(path: &Path, identity: &Identity) -> Result<()> {
+    let mut text = format!(
+        "{HEADER}\ncluster_id={:016x}\nmember_id={:016x}\ntoken={}\n",
+        identity.cluster_id, identity.member_id, identity.token
+    );
+    for peer in &identity.peers {
+        text.push_str(&format!("peer={peer}\n"));
+    }
+    write_durably(path, text.as_bytes())
+}
+
+/// Replaces a file of the member. It is durable on return.
+pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> Result<()> {
+    kvd_base::directory::replace(path, 0o666, bytes).map_err(|source| Error::Io {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// Syncs the directory of a file, which makes its name durable.
+pub(super) fn sync_parent(path: &Path) -> Result<()> {
+    let Some(parent) = path.parent() else {
+        return Ok(());
+    };
+    let synced = kvd_base::directory::sync(parent);
+    synced.map_err(|source| Error::Io {
+        path: parent.to_owned(),
+        source,
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::config::AutoCompaction;
+    use crate::limits;
+
+    // The three numbers below were printed by etcd 3.7.1 for the same flags.
+    #[test]
+    fn a_default_member_has_the_ids_that_etcd_computes() {
+        let urls = ["http://localhost:2380".to_owned()];
+        let id = member_id(&urls, "etcd-cluster");
+        assert_eq!(format!("{id:x}"), "8e9e05c52164694d");
+        let member = Member {
+            id,
+            name: "default".into(),
+            peer_urls: urls.to_vec(),
+            voter: true,
+        };
+        assert_eq!(format!("{:x}", cluster_id(&[member])), "cdf818194e3a8c32");
+    }
+
+    #[test]
+    fn an_identity_is_read_back_as_written() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("identity");
+        let identity = Identity {
+            cluster_id: 7,
+            member_id: 9,
+            token: "a=b".into(),
+            peers: vec!["http://a:1".into(), "http://b:1".into()],
+        };
+        write(&path, &identity).expect("written");
+        assert_eq!(read(&path).expect("read"), Some(identity));
+    }
+
+    /// The settings of a member `a` in `data_dir`.
+    pub fn config(data_dir: &Path) -> Config {
+        let urls = vec!["http://localhost:2380".to_owned()];
+        Config {
+            name: "a".into(),
+            data_dir: data_dir.to_owned(),
+            wal_dir: None,
+            peer_urls: urls.clone(),
+            client_urls: Vec::new(),
+            initial_cluster: BTreeMap::from([("a".into(), urls)]),
+            initial_cluster_token: "token".into(),
+            token_is_explicit: true,
+            strict_reconfig_check: true,
+            learners_max: limits::LEARNERS_MAX,
+            join: None,
+            rejoins_by_itself: false,
+            force_new_cluster: false,
+            force_bump_revision: 0,
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout: Duration::from_secs(1),
+            pre_vote: true,
+            snapshot_count: 10_000,
+            catchup_entries: 5_000,
+            quota_backend_bytes: 0,
+            disarms_no_space: true,
+            request_bytes_max: 1 << 20,
+            txn_ops_max: 128,
+            memory_limit: u64::MAX,
+            memory_available: u64::MAX,
+            auto_finalize_after: None,
+            auto_compaction: AutoCompaction::Off,
+            auth: crate::auth::Settings::default(),
+            audit: kvd_telemetry::audit::Settings::Off,
+            v2_keys_visible: false,
+            watch_progress_interval: limits::WATCH_PROGRESS_INTERVAL,
+            watchers_per_stream_max: limits::WATCHERS_PER_STREAM_MAX,
+            leases_per_user_max: None,
+            initial_corrupt_check: false,
+            corrupt_check_interval: None,
+            compact_hash_check_interval: None,
+            scrub_interval: None,
+            bootstrap_defrag_bytes: 0,
+            wal_stall: kvd_raft::wal::StallLimits::default(),
+            wal_disk: std::sync::Arc::new(kvd_raft::disk::RealDisk::default()),
+            wal_segment_bytes: limits::WAL_SEGMENT_BYTES,
+            dialer: std::sync::Arc::new(kvd_raft::PlainDialer),
+            store: kvd_mvcc::Options::default(),
+            version: "0",
+        }
+    }
+
+    #[test]
+    fn an_interrupted_first_start_returns_the_first_members_again() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut config = config(dir.path());
+        fs::create_dir(config.member_dir()).expect("the directory");
+        let first = resolve(&config, true).expect("the first start");
+        let again = resolve(&config, true).expect("the second start");
+        assert_eq!(again.identity, first.identity);
+        assert_eq!(again.bootstrap, first.bootstrap);
+        assert!(again.bootstrap.is_some());
+        let later = resolve(&config, false).expect("a restart");
+        assert_eq!(later.bootstrap, None);
+        let other = vec!["http://localhost:2381".to_owned()];
+        config.initial_cluster.insert("b".into(), other);
+        let changed = resolve(&config, true).expect("other members");
+        assert_eq!(changed.bootstrap, None);
+    }
+
+    #[test]
+    fn the_data_of_a_removed_member_is_refused() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let config = config(dir.path());
+        fs::create_dir(config.member_dir()).expect("the directory");
+        resolve(&config, true).expect("the first start");
+        mark_removed(&config).expect("written");
+        let refused = resolve(&config, false).expect_err("refused").to_string();
+        assert!(refused.contains("permanently removed"), "{refused}");
+    }
+
+    #[test]
+    fn a_joining_member_takes_its_id_from_the_cluster() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut config = config(dir.path());
+        fs::create_dir(config.member_dir()).expect("the directory");
+        config.join = Some(crate::config::Join {
+            cluster_id: 7,
+            member_id: 9,
+            peers: vec!["http://other:2380".into()],
+        });
+        let joined = resolve(&config, true).expect("joined");
+        assert_eq!(
+            (joined.identity.cluster_id, joined.identity.member_id),
+            (7, 9)
+        );
+        assert_eq!(joined.bootstrap, None);
+        config.join = None;
+        let again = resolve(&config, true).expect("a restart before anything came");
+        assert_eq!(again.identity, joined.identity);
+        assert_eq!(again.bootstrap, None);
+    }
+
+    #[test]
+    fn the_data_of_another_member_is_refused() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let mut config = config(dir.path());
+        let record = |id, name: &str, url: &str| MemberRecord {
+            id,
+            name: name.into(),
+            peer_ur_ls: vec![url.into()],
+            ..MemberRecord::default()
+        };
+        let members = [
+            record(1, "a", "http://localhost:2380"),
+            record(2, "b", "http://other:2380"),
+        ];
+        assert!(check_place(&config, 1, &members).is_ok());
+        let refused = check_place(&config, 2, &members).expect_err("refused");
+        assert!(
+            refused.to_string().contains("member 2 (\"b\")"),
+            "{refused}"
+        );
+        // A member may get another name.
+        config.name = "c".into();
+        assert!(check_place(&config, 2, &members).is_ok());
+    }
+
+    #[test]
+    fn a_damaged_identity_is_refused_by_name() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("identity");
+        fs::write(&path, "kvd-identity 1\ncluster_id=zz\n").expect("written");
+        let error = read(&path).expect_err("refused").to_string();
+        assert!(error.contains("identity"), "{error}");
+    }
+}

@@ -1,0 +1,386 @@
+//! Finds the write-ahead log of a member, and refuses to start without it.
+//!
+//! The log has votes and acknowledged writes that the store lacks. A member that has begun must not
+//! continue with an empty log or an older copy, as when `--wal-dir` has changed or its disk is not
+//! mounted.
+//!
+//! A log that was deleted in its usual place is another matter. If the cluster has other members, they bring
+//! its entries back.
+//!
+//! The file `member/wal-dir` names the directory of the log since the first start. Data of earlier
+//! versions lacks the file. A store with entries, or a log in the data directory, then shows that
+//! the member has begun.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::{Path, PathBuf};
+
+use kvd_raft::wal;
+
+use crate::config::Config;
+use crate::datadir::identity::{self, Identity};
+use crate::error::{Error, Result};
+
+/// The name of the log's directory inside the member's.
+const INSIDE: &str = "wal";
+/// The name of the file that names the log's directory.
+const RECORD: &str = "wal-dir";
+
+/// The name of the vote's second file, in the member's directory.
+pub const VOTE_COPY: &str = "vote-copy";
+
+/// Returns true if an earlier start has created the log, wherever it is today.
+pub fn has_begun(config: &Config) -> bool {
+    record_path(config).exists()
+}
+
+/// Checks that the log is in its directory. `applied` is the last entry in the store. A member that
+/// `has_peers` may have lost it.
+///
+/// Errors: [`Error::Identity`] if the member has begun and its log is missing, or is older than
+/// the store or than the log that the last start used; [`Error::Io`].
+pub fn check(config: &Config, applied: Option<u64>, has_peers: bool) -> Result<()> {
+    let Some(identity) = identity::load(&config.data_dir)? else {
+        return Ok(());
+    };
+    let here = config.wal_path();
+    let recorded = recorded(config)?;
+    if has_log(config, &here)? {
+        return match recorded.filter(|dir| !is_same(dir, &here)) {
+            Some(before) => check_moved(config, &identity, &before, applied),
+            None => Ok(()),
+        };
+    }
+    let inside = config.member_dir().join(INSIDE);
+    let mut elsewhere = None;
+    for dir in recorded.iter().chain([&inside]) {
+        if elsewhere.is_none() && !is_same(dir, &here) && has_log(config, dir)? {
+            elsewhere = Some(dir.clone());
+        }
+    }
+    if recorded.is_none() && elsewhere.is_none() && applied.is_none() {
+        // The first start ended before it created the log.
+        return Ok(());
+    }
+    // Any file of the log shows that its disk is mounted.
+    let is_mounted = (config.wal_dir.is_none() && !here.is_symlink())
+        || ["LOCK", wal::VOTE_FILE]
+            .iter()
+            .any(|name| here.join(name).exists());
+    let is_in_place = recorded.as_ref().is_some_and(|dir| is_same(dir, &here));
+    let is_deleted = is_mounted && is_in_place && elsewhere.is_none();
+    if is_deleted && (has_peers || config.force_new_cluster) {
+        return Ok(());
+    }
+    let hint = match (&elsewhere, &recorded) {
+        (Some(dir), _) => format!(
+            "This member has a log in {}: {}",
+            dir.display(),
+            use_of(dir, config)
+        ),
+        (None, Some(dir)) if !is_same(dir, &here) => format!(
+            "The last start used the log in {}, which is missing as well",
+            dir.display()
+        ),
+        _ if is_deleted => {
+            "If the log is lost for good, restore the newest backup, or start once with \
+                            --force-new-cluster to go on without the last writes"
+                .to_owned()
+        }
+        _ if is_in_place => format!(
+            "Check --wal-dir. If the log is lost for good, create the empty file {}",
+            here.join("LOCK").display()
+        ),
+        _ => "Check --wal-dir".to_owned(),
+    };
+    Err(Error::Identity {
+        path: here,
+        what: format!(
+            "this directory lacks the write-ahead log of the member, which has acknowledged writes. \
+             Is its disk mounted? {hint}. Nothing was changed"
+        ),
+    })
+}
+
+/// Writes down where the log of a started member is. A failure is logged, because a full disk must not
+/// prevent a start.
+pub fn record_start(config: &Config) {
+    if let Err(error) = record(&config.member_dir(), config.wal_dir.as_deref()) {
+        tracing::warn!(%error, "the directory of the write-ahead log cannot be written down");
+    }
+}
+
+/// Writes down that the member in `member_dir` has its log in `wal_dir`, or inside if that is `None`.
+///
+/// Errors: [`Error::Io`].
+pub fn record(member_dir: &Path, wal_dir: Option<&Path>) -> Result<()> {
+    let dir = match wal_dir {
+        // The data directory may be moved as a whole.
+        None => PathBuf::from(INSIDE),
+        Some(dir) => resolved(dir),
+    };
+    let mut line = dir.into_os_string().into_vec();
+    line.push(b'\n');
+    let path = member_dir.join(RECORD);
+    if fs::read(&path).is_ok_and(|before| before == line) {
+        return Ok(());
+    }
+    identity::write_durably(&path, &line)
+}
+
+/// Checks a log that was moved here from `before`.
+fn check_moved(
+    config: &Config,
+    identity: &Identity,
+    before: &Path,
+    applied: Option<u64>,
+) -> Result<()> {
+    let end = |dir: &Path| {
+        let cluster = identity.cluster_id;
+        let member = identity.member_id;
+        let log = wal::inspect(dir, cluster, member, &mut |_, _, _| {}).ok()?;
+        Some((
+            log.vote.map_or(0, |vote| vote.term),
+            log.last.map_or(0, |last| last.index),
+        ))
+    };
+    let here = config.wal_path();
+    // Opening the log reports damage.
+    let Some(end_here) = end(&here) else {
+        return Ok(());
+    };
+    // A log that cannot be read belongs to another member, or a member is running on it.
+    let newer = end(before).filter(|end| *end > end_here);
+    let what = match (newer, applied) {
+        (Some(_), _) => format!(
+            "this is an older copy of the member's write-ahead log. The newest one is in {}: {}",
+            before.display(),
+            use_of(before, config)
+        ),
+        (None, Some(applied)) if applied > end_here.1 => format!(
+            "this is an older copy of the member's write-ahead log: it ends at entry {}, but the store \
+             has entry {applied}. The last start used the log in {}: is its disk mounted?",
+            end_here.1,
+            before.display()
+        ),
+        _ => return Ok(()),
+    };
+    Err(Error::Identity {
+        path: here,
+        what: format!(
+            "{what}. If this log is the right one all the same, remove {}",
+            record_path(config).display()
+        ),
+    })
+}
+
+/// Describes the way to start with the log in `dir`.
+fn use_of(dir: &Path, config: &Config) -> String {
+    if is_same(dir, &config.member_dir().join(INSIDE)) {
+        "start without --wal-dir, or move that directory here".to_owned()
+    } else {
+        format!(
+            "start with --wal-dir={}, or move that directory here",
+            dir.display()
+        )
+    }
+}
+
+fn record_path(config: &Config) -> PathBuf {
+    config.member_dir().join(RECORD)
+}
+
+/// Returns the directory that the last start used, or `None` if the file names none.
+fn recorded(config: &Config) -> Result<Option<PathBuf>> {
+    let path = record_path(config);
+    match fs::read(&path).or_else(|_| fs::read(&path)) {
+        Ok(line) => {
+            let line = line.strip_suffix(b"\n").unwrap_or(&line);
+            let dir = Some(config.member_dir().join(OsStr::from_bytes(line)));
+            Ok(dir.filter(|_| !line.is_empty() && !line.contains(&0)))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(Error::Io { path, source }),
+    }
+}
+
+fn has_log(config: &Config, dir: &Path) -> Result<bool> {
+    match wal::exists(config.wal_disk.as_ref(), dir) {
+        Ok(exists) => Ok(exists),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(source) => Err(Error::Io {
+            path: dir.to_owned(),
+            source,
+        }),
+    }
+}
+
+/// Returns true if two paths lead to one directory.
+fn is_same(left: &Path, right: &Path) -> bool {
+    resolved(left) == resolved(right)
+}
+
+/// Returns the absolute path of a directory. Follows links if it exists.
+fn resolved(dir: &Path) -> PathBuf {
+    let path = dir.canonicalize().or_else(|_| std::path::absolute(dir));
+    path.unwrap_or_else(|_| dir.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_raft::{Member, seed_log};
+
+    use super::*;
+
+    const OWN: (u64, u64) = (7, 9);
+
+    /// A member that has begun, with its log in the data directory. Its log ends at entry 1.
+    struct Begun {
+        folder: tempfile::TempDir,
+        config: Config,
+    }
+
+    impl Begun {
+        fn new() -> Begun {
+            let folder = tempfile::tempdir().expect("a temporary directory");
+            let config = identity::tests::config(&folder.path().join("data"));
+            let member = Member {
+                id: OWN.1,
+                name: "a".into(),
+                peer_urls: vec!["http://a:1".into()],
+                voter: true,
+            };
+            seed_log(&config.wal_path(), OWN.0, OWN.1, &[member]).expect("a log");
+            let identity = Identity {
+                cluster_id: OWN.0,
+                member_id: OWN.1,
+                token: String::new(),
+                peers: Vec::new(),
+            };
+            identity::write(&identity::path(&config), &identity).expect("an identity");
+            record(&config.member_dir(), None).expect("recorded");
+            Begun { folder, config }
+        }
+
+        /// Sets `--wal-dir` to `name` beside the data directory.
+        fn move_to(&mut self, name: &str) -> PathBuf {
+            let dir = self.folder.path().join(name);
+            self.config.wal_dir = Some(dir.clone());
+            dir
+        }
+
+        fn forget_record(&self) {
+            fs::remove_file(record_path(&self.config)).expect("removed");
+        }
+
+        fn refusal(&self, applied: Option<u64>) -> String {
+            check(&self.config, applied, true)
+                .expect_err("refused")
+                .to_string()
+        }
+    }
+
+    fn copy(from: &Path, to: &Path) {
+        fs::create_dir(to).expect("created");
+        for file in fs::read_dir(from).expect("read") {
+            let file = file.expect("read");
+            fs::copy(file.path(), to.join(file.file_name())).expect("copied");
+        }
+    }
+
+    #[test]
+    fn a_member_does_not_start_without_its_log() {
+        let mut member = Begun::new();
+        let inside = member.config.wal_path();
+        for applied in [None, Some(1)] {
+            check(&member.config, applied, true).expect("the log is where it was");
+            let missing = member.move_to("missing");
+            let refused = member.refusal(applied);
+            assert!(refused.contains("Is its disk mounted?"), "{refused}");
+            assert!(
+                refused.contains(&format!("log in {}", inside.display())),
+                "{refused}"
+            );
+            assert!(!missing.exists());
+            let mount_point = member.move_to("mount-point");
+            fs::create_dir_all(mount_point.join("lost+found")).expect("created");
+            member.refusal(applied);
+            member.config.wal_dir = None;
+        }
+        // Data of earlier versions.
+        member.forget_record();
+        check(&member.config, Some(1), true).expect("the log is where it was");
+        member.move_to("missing");
+        member.refusal(None);
+        fs::remove_dir_all(&inside).expect("removed");
+        member.refusal(Some(1));
+        check(&member.config, None, true).expect("the first start was interrupted");
+    }
+
+    #[test]
+    fn a_deleted_log_is_left_to_the_other_members_if_its_disk_is_there() {
+        let mut member = Begun::new();
+        fs::remove_dir_all(member.config.wal_path()).expect("removed");
+        check(&member.config, Some(1), true).expect("others have the entries");
+        let refused = check(&member.config, Some(1), false).expect_err("it is alone");
+        assert!(
+            refused.to_string().contains("--force-new-cluster"),
+            "{refused}"
+        );
+        let own_disk = member.move_to("own-disk");
+        fs::create_dir(&own_disk).expect("created");
+        record(&member.config.member_dir(), Some(&own_disk)).expect("recorded");
+        let refused = member.refusal(Some(1));
+        assert!(refused.contains("create the empty file"), "{refused}");
+        fs::write(own_disk.join("LOCK"), "").expect("written");
+        check(&member.config, Some(1), true).expect("its disk is mounted");
+    }
+
+    #[test]
+    fn a_moved_log_is_found_and_missed_when_its_disk_is_gone() {
+        let mut member = Begun::new();
+        let inside = member.config.wal_path();
+        let moved = member.move_to("moved");
+        fs::rename(&inside, &moved).expect("moved");
+        check(&member.config, Some(1), true).expect("moved by its owner");
+        record(&member.config.member_dir(), Some(&moved)).expect("recorded");
+        member.config.wal_dir = None;
+        let refused = member.refusal(None);
+        assert!(
+            refused.contains(&format!("--wal-dir={}", moved.display())),
+            "{refused}"
+        );
+        fs::rename(&moved, moved.with_extension("unmounted")).expect("moved");
+        let refused = member.refusal(None);
+        assert!(refused.contains("missing as well"), "{refused}");
+        member.move_to("moved");
+        let refused = member.refusal(None);
+        assert!(refused.contains("Is its disk mounted?"), "{refused}");
+    }
+
+    #[test]
+    fn an_older_copy_of_the_log_is_refused_until_its_owner_insists() {
+        let mut member = Begun::new();
+        let inside = member.config.wal_path();
+        let copied = member.move_to("copied");
+        copy(&inside, &copied);
+        check(&member.config, Some(1), true).expect("an equal copy");
+        let refused = member.refusal(Some(2));
+        assert!(refused.contains("the store has entry 2"), "{refused}");
+        let log = wal::Wal::open(wal::Options::new(&inside, OWN.0, OWN.1)).expect("the log");
+        let vote = wal::Vote {
+            term: 2,
+            node: OWN.1,
+            committed: true,
+        };
+        log.save_vote(vote, Box::new(|_| ())).expect("queued");
+        log.close().expect("written");
+        let refused = member.refusal(Some(1));
+        assert!(refused.contains("older copy"), "{refused}");
+        assert!(refused.contains("start without --wal-dir"), "{refused}");
+        member.forget_record();
+        check(&member.config, Some(1), true).expect("its owner insists");
+    }
+}

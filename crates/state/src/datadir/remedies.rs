@@ -1,0 +1,118 @@
+//! The commands of kvutl that errors and health conditions print, with this member's settings filled in.
+//!
+//! Without its flags, kvutl would make the directory of a member `default` at `localhost:2380`.
+
+use std::path::Path;
+
+use kvd_base::escape::shell_word;
+
+use crate::config::Config;
+
+/// Returns a flag with its value, quoted for a shell.
+fn flag(name: &str, value: &str) -> String {
+    format!("--{name}={}", shell_word(value))
+}
+
+fn path_flag(name: &str, path: &Path) -> String {
+    flag(name, &path.to_string_lossy())
+}
+
+/// Returns the flags that describe this member in a new cluster. That cluster has the members of
+/// `--initial-cluster`, unless `is_alone` is set or that list lacks this member.
+fn member_flags(config: &Config, is_alone: bool) -> String {
+    let is_listed = config
+        .initial_cluster
+        .get(&config.name)
+        .is_some_and(|urls| urls.iter().all(|url| config.peer_urls.contains(url)));
+    let members = if is_listed && !is_alone {
+        config.initial_cluster.iter().collect()
+    } else {
+        vec![(&config.name, &config.peer_urls)]
+    };
+    let entries: Vec<String> = members
+        .into_iter()
+        .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")))
+        .collect();
+    let flags = [
+        flag("name", &config.name),
+        flag("initial-advertise-peer-urls", &config.peer_urls.join(",")),
+        flag("initial-cluster", &entries.join(",")),
+        flag("initial-cluster-token", &config.initial_cluster_token),
+        flag("storage-engine", &config.store.engine.to_string()),
+    ];
+    flags.join(" ")
+}
+
+/// Returns the flags with which a restore makes the directories of this member.
+pub fn restore_flags(config: &Config, is_alone: bool) -> String {
+    let mut flags = vec![path_flag("data-dir", &config.data_dir)];
+    flags.extend(config.wal_dir.iter().map(|dir| path_flag("wal-dir", dir)));
+    flags.push(member_flags(config, is_alone));
+    flags.join(" ")
+}
+
+/// Returns the ways out if no member has a healthy store, the one that loses least first. `is_alone` means
+/// that the cluster has no other member.
+pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool) -> String {
+    let mut ways = Vec::new();
+    if has_whole_log {
+        let marker = if is_alone {
+            ""
+        } else {
+            " and the file damaged beside it"
+        };
+        ways.push(format!(
+            "The log is complete, so you lose nothing if you move {}{marker} away and start the member",
+            config.member_dir().join("store").display()
+        ));
+    }
+    ways.push(format!(
+        "To lose only the changes since the last backup, move the data directory away, and restore the \
+         continuous backup at URL with `kvutl restore URL {}`. For a snapshot, write `snapshot restore FILE` \
+         instead of `restore URL`",
+        restore_flags(config, is_alone)
+    ));
+    let wal_dir = config
+        .wal_dir
+        .as_ref()
+        .map(|dir| format!(" {}", path_flag("wal-dir", dir)));
+    ways.push(format!(
+        "To lose the damaged keys, first make that FILE with `kvutl snapshot save --skip-damaged {}{} FILE`",
+        path_flag("data-dir", &config.data_dir),
+        wal_dir.unwrap_or_default()
+    ));
+    if !is_alone {
+        ways.push("Restore the same data for each other member, with its own flags".to_owned());
+    }
+    ways.join(". ")
+}
+
+/// Returns the steps that restore a snapshot which lies in the data directory.
+pub(super) fn stray_snapshot(config: &Config) -> String {
+    format!(
+        "move it to FILE, move the data directory away, and run `kvutl snapshot restore FILE {}` for each \
+         stopped member, with its own flags",
+        restore_flags(config, false)
+    )
+}
+
+/// Returns the steps that convert the data of an etcd in this member's directories.
+pub(super) fn migration(config: &Config) -> String {
+    let mut from = path_flag("from", &config.data_dir);
+    let mut to = "--data-dir=OTHER";
+    if let Some(wal_dir) = &config.wal_dir {
+        from = format!("{from} {}", path_flag("from-wal-dir", wal_dir));
+        to = "--data-dir=OTHER --wal-dir=OTHER-WAL";
+    }
+    let others = match config.initial_cluster.len() {
+        0 | 1 => "",
+        _ => {
+            ". All members must begin with the same data: convert that of the etcd with the newest log for each"
+        }
+    };
+    format!(
+        "Stop that etcd, make a data directory of kvd with `kvutl migrate {from} {to} {}`, and start kvd with \
+         {to}{others}",
+        member_flags(config, false)
+    )
+}

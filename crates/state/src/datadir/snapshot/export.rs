@@ -1,0 +1,219 @@
+//! Writes the store as the database of an etcd member.
+
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::Member;
+use kvd_bbolt::{Planner, Writer};
+use kvd_mvcc::{Content, Table};
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::{BUCKETS, Entries, member};
+use crate::apply::{STORAGE_VERSION, is_partial_copy};
+use crate::auth::unlock_tables;
+use crate::error::{Error, Result};
+
+/// etcd's value for a removed member.
+const REMOVED: &[u8] = b"removed";
+
+type Pairs = Vec<(Bytes, Bytes)>;
+
+/// The bucket with the records.
+const RECORDS: &str = "key";
+
+/// Reads a snapshot file from the store, in chunks. Takes no disk, and memory for the small tables only.
+///
+/// Compaction removes no records while this exists. The methods block on the disk.
+pub struct Export {
+    content: Content,
+    /// The buckets that follow the records.
+    later_buckets: Vec<(&'static str, Pairs)>,
+    /// `None` after the last page.
+    writer: Option<Writer>,
+    /// `None` once it is returned.
+    hash: Option<Sha256>,
+    database_bytes: u64,
+}
+
+impl Export {
+    /// Computes the layout of the file from the lengths of the records. Stops if `is_wanted` returns false.
+    ///
+    /// Errors: [`Error::Backup`] if it has stopped, or for a partial copy; those of reading the store.
+    pub fn plan(mut content: Content, is_wanted: impl Fn() -> bool) -> Result<Export> {
+        if is_partial_copy(content.tables()) {
+            return Err(Error::Backup(
+                "this member has only a part of the cluster in --follow: let it finish the copy, or use a \
+                 backup"
+                    .to_owned(),
+            ));
+        }
+        let mut tables = content.tables().to_vec();
+        // Without a known root the file stays locked, and a restore decides.
+        unlock_tables(&mut tables);
+        let mut planner = Planner::default();
+        let mut buckets = Vec::new();
+        for bucket in BUCKETS {
+            let pairs = pairs(bucket, &content, &tables)?;
+            if bucket.starts_with("kvd") && pairs.is_empty() {
+                continue;
+            }
+            planner.bucket(bucket.as_bytes())?;
+            for (key, value) in &pairs {
+                planner.put(key, value.len())?;
+            }
+            if bucket == RECORDS {
+                let mut planned = Ok(());
+                content = content.visit_lengths(|key, length| {
+                    planned = if is_wanted() {
+                        planner.put(key.as_bytes(), length).map_err(Error::from)
+                    } else {
+                        Err(Error::Backup("the client went away".to_owned()))
+                    };
+                    planned.is_ok()
+                })?;
+                planned?;
+            }
+            buckets.push((bucket, pairs));
+        }
+        let layout = planner.finish()?;
+        let mut writer = Writer::new(layout);
+        let later_buckets = buckets.split_off(buckets.partition_point(|it| it.0 <= RECORDS));
+        write_buckets(&mut writer, &buckets)?;
+        Ok(Export {
+            content,
+            later_buckets,
+            writer: Some(writer),
+            hash: Some(Sha256::new()),
+            database_bytes: layout.bytes(),
+        })
+    }
+
+    /// The length of the file without the hash at its end.
+    pub fn database_bytes(&self) -> u64 {
+        self.database_bytes
+    }
+
+    /// Returns the next chunk of at most some MiB, or `None` after the last. The last one is the hash alone.
+    ///
+    /// Errors: those of reading the store. The file is then useless.
+    pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        let Some(pages) = self.next_pages()? else {
+            let hash = self.hash.take();
+            return Ok(hash.map(|hash| Bytes::copy_from_slice(&hash.finalize())));
+        };
+        if let Some(hash) = &mut self.hash {
+            hash.update(&pages);
+        }
+        Ok(Some(pages.into()))
+    }
+
+    fn next_pages(&mut self) -> Result<Option<Vec<u8>>> {
+        while let Some(writer) = &mut self.writer {
+            let pages = writer.take_pages();
+            if !pages.is_empty() {
+                return Ok(Some(pages));
+            }
+            let records = self.content.next_records()?;
+            if records.is_empty() {
+                write_buckets(writer, &self.later_buckets)?;
+                break;
+            }
+            for (key, value) in records {
+                writer.put(key.as_bytes(), &value)?;
+            }
+        }
+        Ok(self.writer.take().map(Writer::finish).transpose()?)
+    }
+}
+
+fn write_buckets(writer: &mut Writer, buckets: &[(&str, Pairs)]) -> Result<()> {
+    for (bucket, pairs) in buckets {
+        writer.bucket(bucket.as_bytes())?;
+        for (key, value) in pairs {
+            writer.put(key, value)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the pairs of a bucket in order of key, except for the records.
+fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
+    let table = |wanted: Table| -> Pairs {
+        let wanted = tables.iter().filter(|(table, ..)| *table == wanted);
+        wanted
+            .map(|(_, key, value)| (key.clone(), value.clone()))
+            .collect()
+    };
+    let mut pairs = match bucket {
+        "alarm" => table(Table::Alarm),
+        "auth" => table(Table::Auth),
+        "authRoles" => table(Table::AuthRoles),
+        "authUsers" => table(Table::AuthUsers),
+        "cluster" => table(Table::Cluster),
+        RECORDS => Vec::new(),
+        "kvdQuotas" => table(Table::Quotas),
+        "kvdRateLimits" => table(Table::RateLimits),
+        "lease" => table(Table::Lease),
+        "members" => members(&table(Table::Members))?,
+        "members_removed" => removed(&table(Table::MembersRemoved))?,
+        "meta" => meta(content, table(Table::Meta))?,
+        other => return Err(Error::Internal(format!("etcd has no bucket {other}"))),
+    };
+    pairs.sort();
+    Ok(pairs)
+}
+
+fn members(entries: &Pairs) -> Result<Pairs> {
+    let translate = |(_, record): &(Bytes, Bytes)| {
+        let stored = Member::decode(record.clone());
+        let stored = stored.map_err(|error| {
+            Error::Internal(format!("a stored member record is damaged: {error}"))
+        })?;
+        let value = member::value(&stored).map_err(unwritable)?;
+        Ok((member::key(stored.id).into(), value.into()))
+    };
+    entries.iter().map(translate).collect()
+}
+
+fn removed(entries: &Pairs) -> Result<Pairs> {
+    let translate = |(key, _): &(Bytes, Bytes)| {
+        let id = key.first_chunk().map(|id| u64::from_be_bytes(*id));
+        let id =
+            id.ok_or_else(|| Error::Internal("a record of a removed member has no ID".into()))?;
+        Ok((member::key(id).into(), Bytes::from_static(REMOVED)))
+    };
+    entries.iter().map(translate).collect()
+}
+
+fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
+    let place = kvd_raft::read_position(content.position().bytes.clone())?;
+    let ids = |voter: bool| {
+        let members = place.members.iter();
+        let wanted = members.filter(|member| member.voter == voter);
+        wanted.map(|member| member.id).collect()
+    };
+    let conf_state = member::conf_state(ids(true), ids(false)).map_err(unwritable)?;
+    let mut put = |key: &'static str, value: Bytes| pairs.push((key.into(), value));
+    put("confState", conf_state.into());
+    put(
+        "consistent_index",
+        Bytes::copy_from_slice(&place.index.to_be_bytes()),
+    );
+    put("storageVersion", storage_version(content));
+    put("term", Bytes::copy_from_slice(&place.term.to_be_bytes()));
+    Ok(pairs)
+}
+
+/// Returns the same as [`storage_version`](crate::apply::storage_version), from `content`.
+fn storage_version(content: &Content) -> Bytes {
+    let entries = content.tables().iter();
+    let mut version = entries
+        .filter(|(table, key, _)| *table == Table::Cluster && key == "clusterVersion")
+        .map(|(.., value)| value.clone());
+    version
+        .next()
+        .unwrap_or_else(|| Bytes::from_static(STORAGE_VERSION.as_bytes()))
+}
+
+fn unwritable(error: serde_json::Error) -> Error {
+    Error::Internal(format!("a member cannot be written as JSON: {error}"))
+}

@@ -1,0 +1,379 @@
+//! Makes a member's data directory from a snapshot file, or from another source of records.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use kvd_api::pb::etcdserverpb::{AlarmMember, Member};
+use kvd_api::pb::kvdcommandpb::{LeaseRecord, QuotaRecord};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::clock::unix_seconds;
+use kvd_bbolt::{Reader, SnapshotFile};
+use kvd_mvcc::{Builder, EngineKind, Position, RevKey, Revision, Table};
+use prost::Message;
+
+use crate::apply::{RESTORED_FROM, level_entry};
+use crate::auth::{ENABLED, unlock_tables};
+use crate::datadir::directories;
+use crate::datadir::identity;
+use crate::datadir::log_location;
+use crate::datadir::origin;
+use crate::error::{Error, Result};
+
+/// Cache of the engine while the store is filled.
+const CACHE_BYTES: usize = 32 << 20;
+pub(crate) const SCHEDULED: &str = "scheduledCompactRev";
+const FINISHED: &str = "finishedCompactRev";
+/// Prefix of the times of revisions in [`Table::Meta`].
+pub(crate) const TIME: &[u8] = b"time";
+/// The buckets that need no conversion.
+const TABLES: [(&str, Table); 7] = [
+    ("alarm", Table::Alarm),
+    ("auth", Table::Auth),
+    ("authRoles", Table::AuthRoles),
+    ("authUsers", Table::AuthUsers),
+    ("kvdQuotas", Table::Quotas),
+    ("kvdRateLimits", Table::RateLimits),
+    ("lease", Table::Lease),
+];
+/// The protocol level that a store with quotas or rate limits needs.
+const LIMITS_LEVEL: u32 = 3;
+
+/// Entries of small tables.
+pub type Entries = Vec<(Table, Bytes, Bytes)>;
+
+/// The content to restore.
+pub trait Source {
+    /// Adds all records to `builder`, and the entries of the small tables to `entries`.
+    ///
+    /// Errors: [`Error::Backup`], which names the damaged or missing part.
+    fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied>;
+}
+
+/// The revisions of a copied content.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Copied {
+    /// The newest revision.
+    pub newest: i64,
+    /// The revision of the last compaction.
+    pub scheduled: Option<i64>,
+    /// The revision of the last finished compaction.
+    pub finished: Option<i64>,
+}
+
+/// The options of a restore. etcd: `etcdutl snapshot restore`.
+#[derive(Clone, Debug)]
+pub struct Restore {
+    /// The snapshot file.
+    pub snapshot: PathBuf,
+    /// Skips the check of the file's hash. A copied database has none.
+    pub skip_hash_check: bool,
+    /// The member's data directory. It must be missing or empty.
+    pub data_dir: PathBuf,
+    /// The directory of a separate log. It must not exist.
+    pub wal_dir: Option<PathBuf>,
+    /// The member's name.
+    pub name: String,
+    /// The peer URLs of the members of the new cluster, by name.
+    pub initial_cluster: BTreeMap<String, Vec<String>>,
+    /// A text that distinguishes the cluster from others with the same URLs.
+    pub token: String,
+    /// Number by which the revision is raised. All revisions up to the new one count as compacted,
+    /// so watchers of the old cluster learn that they have missed events.
+    pub bump_revision: u64,
+    /// The store's engine.
+    pub engine: EngineKind,
+}
+
+impl Restore {
+    /// Makes the directory. Removes it again if that fails.
+    ///
+    /// Errors: [`Error::Backup`] if the file is damaged or no snapshot, or a directory is in use;
+    /// [`Error::Config`] if the members are invalid; [`Error::Io`].
+    pub fn run(&self) -> Result<()> {
+        self.run_and(|_, _| Ok(()))
+    }
+
+    /// As [`Restore::run`], and calls `finish` with the store's directory and its position in the
+    /// new log before a member can be started on it.
+    ///
+    /// Errors: those of [`Restore::run`] and of `finish`.
+    pub fn run_and(&self, finish: impl FnOnce(&Path, &Position) -> Result<()>) -> Result<()> {
+        self.run_from(finish, || {
+            let file = SnapshotFile::open(&self.snapshot)?;
+            if !self.skip_hash_check {
+                file.verify_hash()?;
+            }
+            Ok(file.database()?)
+        })
+    }
+
+    /// As [`Restore::run_and`], but takes the content from another source than the snapshot file. `open` runs
+    /// after the settings and directories were checked.
+    ///
+    /// Errors: also those of `open`.
+    pub fn run_from<S: Source>(
+        &self,
+        finish: impl FnOnce(&Path, &Position) -> Result<()>,
+        open: impl FnOnce() -> Result<S>,
+    ) -> Result<()> {
+        let members = identity::first_members(&self.initial_cluster, &self.token)?;
+        let own_identity = identity::of_name(&members, &self.name, &self.token)?;
+        if !is_empty(&self.data_dir)? {
+            return Err(Error::Backup(format!(
+                "data-dir {:?} not empty or could not be read",
+                self.data_dir.display().to_string()
+            )));
+        }
+        let own_wal = self.data_dir.join("member").join("wal");
+        let wal_dir = match &self.wal_dir {
+            Some(dir) if *dir != own_wal && dir.exists() => {
+                let dir = dir.display().to_string();
+                return Err(Error::Backup(format!("wal-dir {dir:?} exists")));
+            }
+            Some(dir) => dir,
+            None => &own_wal,
+        };
+        let mut source = open()?;
+        let made = self.make(&mut source, wal_dir, &members, own_identity, finish);
+        if made.is_err() {
+            // A later start must not take incomplete data for a new member.
+            let dirs = [&self.data_dir.join("member"), wal_dir];
+            for dir in dirs.into_iter().filter(|dir| dir.exists()) {
+                if let Err(error) = fs::remove_dir_all(dir) {
+                    tracing::error!(%error, dir = %dir.display(), "incomplete data could not be removed: remove this directory");
+                }
+            }
+        }
+        made
+    }
+
+    fn make(
+        &self,
+        source: &mut dyn Source,
+        wal_dir: &Path,
+        members: &[kvd_raft::Member],
+        own_identity: identity::Identity,
+        finish: impl FnOnce(&Path, &Position) -> Result<()>,
+    ) -> Result<()> {
+        let member_dir = self.data_dir.join("member");
+        directories::create(&[&self.data_dir, &member_dir, wal_dir], true)?;
+        let position = kvd_raft::seed_log(
+            wal_dir,
+            own_identity.cluster_id,
+            own_identity.member_id,
+            members,
+        )?;
+        for member in members {
+            tracing::info!(
+                cluster_id = format!("{:x}", own_identity.cluster_id),
+                added_peer_id = format!("{:x}", member.id),
+                added_peer_peer_urls = member.peer_urls.join(","),
+                "added member"
+            );
+        }
+        let import = Import {
+            bump_revision: self.bump_revision,
+            engine: self.engine,
+        };
+        let kvd_raft::Position { index, bytes } = position;
+        let position = Position { index, bytes };
+        let entries = members.iter().map(member_entry).collect();
+        let store_dir = member_dir.join("store");
+        import.run(source, &store_dir, entries, position.clone())?;
+        finish(&store_dir, &position)?;
+        if members.len() > 1 {
+            origin::record(&member_dir, self.engine)?;
+        }
+        log_location::record(&member_dir, self.wal_dir.as_deref())?;
+        // The identity comes last, because a directory with it counts as a member.
+        identity::write(&member_dir.join("identity"), &own_identity)
+    }
+}
+
+/// Makes a store from a database.
+#[derive(Clone, Copy, Debug)]
+pub struct Import {
+    /// See [`Restore::bump_revision`].
+    pub bump_revision: u64,
+    /// The store's engine.
+    pub engine: EngineKind,
+}
+
+impl Import {
+    /// Fills the new store in `dir` with the keys, leases, alarms and users in `source` and with
+    /// `entries`. `position` is the log position of this content.
+    ///
+    /// Errors: [`Error::Backup`], which names the damaged part of `source`.
+    pub fn run(
+        &self,
+        source: &mut dyn Source,
+        dir: &Path,
+        mut entries: Entries,
+        position: Position,
+    ) -> Result<()> {
+        let mut builder = Builder::new(dir, self.engine, CACHE_BYTES)?;
+        let Copied {
+            mut newest,
+            mut scheduled,
+            finished,
+        } = source.copy(&mut builder, &mut entries)?;
+        if !unlock_tables(&mut entries) {
+            tracing::warn!(
+                "the data is that of a locked standby that knew no root, so authentication is off in the \
+                 restored store: add root and run `kvctl auth enable` before clients reach it"
+            );
+            entries.retain(|(table, key, _)| *table != Table::Auth || key != ENABLED);
+        }
+        if self.bump_revision > 0 {
+            let bump = i64::try_from(self.bump_revision).ok();
+            let bumped = bump.and_then(|bump| newest.max(scheduled.unwrap_or(0)).checked_add(bump));
+            newest = bumped.ok_or_else(|| {
+                Error::Backup(format!(
+                    "the revision cannot be raised by {}",
+                    self.bump_revision
+                ))
+            })?;
+            // As in etcd, a record without a key takes the new revision.
+            builder.record(RevKey::new(Revision::new(newest, 0), false), &[])?;
+            scheduled = Some(newest);
+            entries.extend(time_entry(&entries, newest));
+        }
+        for (name, revision) in [(SCHEDULED, scheduled), (FINISHED, finished)] {
+            if let Some(revision) = revision {
+                let value = RevKey::new(Revision::new(revision, 0), false);
+                let value = Bytes::copy_from_slice(value.as_bytes());
+                entries.push((Table::Meta, name.into(), value));
+            }
+        }
+        if (entries.iter()).any(|(table, ..)| matches!(table, Table::Quotas | Table::RateLimits)) {
+            // An older member would apply writes that the others refuse.
+            entries.push(level_entry(LIMITS_LEVEL));
+        }
+        Ok(builder.finish(&entries, position)?)
+    }
+}
+
+/// Returns the entry that gives a bumped revision the current time, if it would have an earlier one.
+fn time_entry(entries: &Entries, revision: i64) -> Option<(Table, Bytes, Bytes)> {
+    let now = unix_seconds().to_be_bytes();
+    let (.., last) = entries
+        .iter()
+        .rfind(|(table, key, _)| *table == Table::Meta && key.starts_with(TIME))?;
+    let key = [TIME, &revision.to_be_bytes()].concat();
+    (last[..] < now[..]).then(|| (Table::Meta, key.into(), now.to_vec().into()))
+}
+
+/// The database of a snapshot file.
+impl Source for Reader {
+    fn copy(&mut self, builder: &mut Builder, entries: &mut Entries) -> Result<Copied> {
+        let mut copied = Copied {
+            newest: records(self, builder)?,
+            ..Copied::default()
+        };
+        for (bucket, table) in TABLES {
+            each(self, bucket, |key, value| {
+                check(table, &key, &value)?;
+                entries.push((table, key, value));
+                Ok(())
+            })?;
+        }
+        each(self, "meta", |key, value| {
+            if !copied.take(&key, &value)? && key.starts_with(RESTORED_FROM) {
+                entries.push((Table::Meta, key, value));
+            }
+            Ok(())
+        })?;
+        Ok(copied)
+    }
+}
+
+impl Copied {
+    /// Takes the revision of a compaction from an entry of the table `Meta`. Returns false if it has none.
+    pub fn take(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
+        let slot = match key {
+            _ if key == SCHEDULED.as_bytes() => &mut self.scheduled,
+            _ if key == FINISHED.as_bytes() => &mut self.finished,
+            _ => return Ok(false),
+        };
+        *slot = Some(RevKey::decode(value)?.revision().main);
+        Ok(true)
+    }
+}
+
+/// Copies the records. Returns the newest revision.
+fn records(source: &Reader, builder: &mut Builder) -> Result<i64> {
+    let mut newest = 0;
+    if source.bucket(b"key")?.is_none() {
+        return Err(Error::Backup(
+            "the database has no bucket \"key\", so it is not a snapshot of etcd".to_owned(),
+        ));
+    }
+    each(source, "key", |key, value| {
+        let key = RevKey::decode(&key)?;
+        decode_pair(key, &value)?;
+        newest = key.revision().main;
+        Ok(builder.record(key, &value)?)
+    })?;
+    Ok(newest)
+}
+
+/// Decodes a record, as a member will.
+pub(crate) fn decode_pair(key: RevKey, value: &Bytes) -> Result<KeyValue> {
+    KeyValue::decode(value.clone())
+        .map_err(|error| damaged(&format!("the record of {key:?}"), &error))
+}
+
+/// Calls `each` with the pairs of a bucket. A missing bucket has none.
+fn each(
+    source: &Reader,
+    bucket: &str,
+    mut each: impl FnMut(Bytes, Bytes) -> Result<()>,
+) -> Result<()> {
+    let Some(mut cursor) = source.bucket(bucket.as_bytes())? else {
+        return Ok(());
+    };
+    while let Some((key, value)) = cursor.next_pair()? {
+        each(key, value)?;
+    }
+    Ok(())
+}
+
+/// Checks that a member can decode an entry when it starts.
+pub fn check(table: Table, key: &Bytes, value: &Bytes) -> Result<()> {
+    let checked = match table {
+        Table::Alarm => AlarmMember::decode(key.clone()).map(drop),
+        Table::Lease => LeaseRecord::decode(value.clone()).map(drop),
+        Table::AuthUsers => kvd_api::pb::authpb::User::decode(value.clone()).map(drop),
+        Table::AuthRoles => kvd_api::pb::authpb::Role::decode(value.clone()).map(drop),
+        Table::Quotas => QuotaRecord::decode(value.clone()).map(drop),
+        Table::RateLimits => kvd_api::pb::kvdpb::RateLimit::decode(value.clone()).map(drop),
+        _ => Ok(()),
+    };
+    checked.map_err(|error| damaged(&format!("an entry of {table:?}"), &error))
+}
+
+fn damaged(what: &str, error: &prost::DecodeError) -> Error {
+    Error::Backup(format!("{what} cannot be read: {error}"))
+}
+
+fn member_entry(member: &kvd_raft::Member) -> (Table, Bytes, Bytes) {
+    let record = Member {
+        id: member.id,
+        name: member.name.clone(),
+        peer_ur_ls: member.peer_urls.clone(),
+        is_learner: !member.voter,
+        ..Member::default()
+    };
+    let key = Bytes::copy_from_slice(&member.id.to_be_bytes());
+    (Table::Members, key, record.encode_to_vec().into())
+}
+
+fn is_empty(dir: &Path) -> Result<bool> {
+    match fs::read_dir(dir) {
+        Ok(mut entries) => Ok(entries.next().is_none()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(true),
+        Err(_) => Ok(false),
+    }
+}

@@ -1,0 +1,25 @@
+//! The replicated state: every member that has applied the same log entries holds the same.
+//!
+//! [`apply`] carries out committed commands, one after the other. It is the only writer of the
+//! store, of [`leases`] and of the users and roles in [`auth`]. [`quota`] computes how much a
+//! command may add to the store. [`rate_limits`] has the rates that clients may use.
+//!
+//! Applying an entry reads no clock and draws no random number. The proposer chooses such values
+//! and puts them into the command. [`leases`] and [`auth`] also keep what belongs to this member
+//! alone, such as deadlines by its clock, and nothing replicated depends on it.
+//!
+//! [`datadir`] has the files around the store and the log, and [`backup`] restores them. `kvutl` needs
+//! nothing else of a member.
+
+pub mod apply;
+pub mod auth;
+pub mod backup;
+pub mod config;
+pub mod datadir;
+pub mod error;
+pub mod leases;
+pub mod limits;
+pub mod quota;
+pub mod rate_limits;
+
+pub use error::{Error, Result};

@@ -1,0 +1,456 @@
+//! The metrics of a member, with etcd's names, types, labels and buckets.
+//!
+//! [`table`] has one row for each metric. This module holds methods for those that need more than
+//! one step, and [`Metrics::render`] writes all of them as Prometheus' text. [`grpc`] counts RPCs, and
+//! [`process`] reads the numbers of the operating system.
+//!
+//! Counting is cheap: a plain metric costs one atomic addition. Metrics with labels are looked up
+//! once and kept ([`Outcomes`], the handles of a peer).
+//!
+//! Some gauges have names that end in `_total`. They are etcd's, and dashboards ask for them.
+//! Metrics of parts that kvd does not have are left out: etcd's v2 store, its proxy and Go's
+//! runtime.
+//!
+//! Source: etcd `server/**/metrics*.go`.
+
+mod conditions;
+mod grpc;
+mod history;
+mod process;
+mod raft_events;
+mod slow;
+mod table;
+pub mod v2;
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType};
+use kvd_base::clock::unix_seconds;
+use kvd_mvcc::CompactionStep;
+use parking_lot::{Mutex, RwLock};
+use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
+
+pub use grpc::{Method, OpenCall};
+pub use history::SAMPLE_INTERVAL;
+pub use process::{ProcessStats, recent_private_bytes};
+pub use slow::Slow;
+pub use table::REFUSALS;
+pub use table::Table;
+
+use process::ProcessMetrics;
+use table::clamped;
+
+/// Duration above which a unary request is slow. Source: etcd `embed/config.go`,
+/// `DefaultWarningUnaryRequestDuration`.
+pub const SLOW_REQUEST: Duration = Duration::from_millis(300);
+/// Duration above which applying a command is slow. Source: etcd `embed/config.go`,
+/// `DefaultWarningApplyDuration`.
+pub const SLOW_APPLY: Duration = Duration::from_millis(100);
+
+/// Most client API versions with counters of their own. Clients choose the text freely, and each
+/// one costs memory until the process ends. Further ones count as `unknown`.
+const API_VERSIONS_MAX: usize = 64;
+/// Longest client API version with a counter of its own, in bytes.
+const API_VERSION_BYTES_MAX: usize = 32;
+
+/// The amount of metrics (`--metrics`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Level {
+    /// Counts RPCs.
+    #[default]
+    Basic,
+    /// Also measures the duration of RPCs: `grpc_server_handling_seconds`.
+    Extensive,
+}
+
+/// The metrics of one member.
+pub struct Metrics {
+    table: Table,
+    registry: Registry,
+    rpcs: grpc::Methods,
+    process: ProcessMetrics,
+    peers: RwLock<HashMap<u64, Arc<Peer>>>,
+    api_versions: RwLock<HashMap<String, ApiVersion>>,
+    local_id: OnceLock<String>,
+    recent_syncs: Mutex<conditions::RecentBuckets>,
+    recent_round_trips: Mutex<conditions::RecentBuckets>,
+    history: Mutex<history::History>,
+    /// The durations of reads.
+    pub reads: ReadDurations,
+    /// The counters of `/v2/stats`.
+    pub v2: v2::Counters,
+    /// Warns of slow unary requests (`--warning-unary-request-duration`).
+    pub slow_request: Arc<Slow>,
+    /// Warns of commands that are slow to apply (`--warning-apply-duration`).
+    pub slow_apply: Slow,
+}
+
+/// Gives access to the plain metrics.
+impl std::ops::Deref for Metrics {
+    type Target = Table;
+
+    fn deref(&self) -> &Table {
+        &self.table
+    }
+}
+
+/// The durations of reads. Writes are measured where they are proposed and applied.
+pub struct ReadDurations {
+    /// Ranges, from the store alone.
+    pub range: Outcomes,
+    /// Whole requests for a range.
+    pub range_request: Outcomes,
+    /// Whole transactions that only read.
+    pub read_only_txn_request: Outcomes,
+}
+
+/// The metrics of one peer.
+struct Peer {
+    sent_bytes: IntCounter,
+    received_bytes: IntCounter,
+    round_trip: Histogram,
+}
+
+/// The requests of clients with one API version.
+struct ApiVersion {
+    unary: IntCounter,
+    stream: IntCounter,
+}
+
+impl ApiVersion {
+    fn of(&self, is_stream: bool) -> IntCounter {
+        if is_stream { &self.stream } else { &self.unary }.clone()
+    }
+}
+
+impl Metrics {
+    /// Makes all metrics, at zero. `etcd_server_version` reports `version`.
+    pub fn new(level: Level, version: &str) -> Metrics {
+        let registry = Registry::new();
+        let table = Table::register(&registry);
+        table.server_version.with_label_values(&[version]).set(1);
+        let build = env!("CARGO_PKG_VERSION");
+        table.build_info.with_label_values(&[build]).set(1);
+        table.debugging_mvcc_compact_revision.set(-1);
+        let slow_request = Arc::new(Slow::new(SLOW_REQUEST));
+        let extensive = level == Level::Extensive;
+        let request = |kind| Outcomes::new(&table.request_duration, vec![kind]);
+        let reads = ReadDurations {
+            range: Outcomes::new(&table.range_duration, Vec::new()),
+            range_request: request("Range"),
+            read_only_txn_request: request("ReadonlyTxn"),
+        };
+        let rpcs = grpc::methods(&registry, extensive, Arc::clone(&slow_request));
+        let process = ProcessMetrics::register(&registry);
+        Metrics {
+            table,
+            registry,
+            rpcs,
+            process,
+            peers: RwLock::default(),
+            api_versions: RwLock::default(),
+            local_id: OnceLock::new(),
+            recent_syncs: Mutex::default(),
+            recent_round_trips: Mutex::default(),
+            history: Mutex::default(),
+            reads,
+            v2: v2::Counters::default(),
+            slow_request,
+            slow_apply: Slow::new(SLOW_APPLY),
+        }
+    }
+
+    /// Warns if the command `name` at a log index was slow to apply.
+    pub fn applied(&self, name: &str, log_index: u64, took: Duration) {
+        if self.slow_apply.is(took) {
+            self.table.slow_apply.inc();
+            self.slow_apply.apply(name, log_index, took);
+        }
+    }
+
+    /// Returns the counters of the RPC at `path`: `/pkg.Service/Method`.
+    pub fn rpc(&self, path: &str) -> Option<&Arc<Method>> {
+        self.rpcs.get(path)
+    }
+
+    /// Writes all metrics in Prometheus' text format, with current numbers of the process.
+    pub fn render(&self) -> String {
+        self.process.refresh();
+        let families = {
+            let _replacing = conditions::REPLACING.lock();
+            self.registry.gather()
+        };
+        let mut text = String::new();
+        // Writing fails only for a wrong row of the table, and a test rules that out.
+        if let Err(error) = TextEncoder::new().encode_utf8(&families, &mut text) {
+            tracing::error!(%error, "the metrics could not be written");
+        }
+        text
+    }
+
+    /// Reads the operating system's numbers about this process.
+    pub fn process_stats(&self) -> ProcessStats {
+        ProcessStats::read()
+    }
+
+    /// Returns the counter for requests of a kind of RPC by clients with an API version.
+    pub fn client_requests(&self, path: &str, version: Option<&str>) -> IntCounter {
+        let version = version.unwrap_or("unknown");
+        let is_stream = self.rpcs.get(path).is_some_and(|rpc| rpc.is_stream());
+        let versions = self.api_versions.read();
+        if let Some(counters) = versions.get(version) {
+            return counters.of(is_stream);
+        }
+        let is_fit = (1..=API_VERSION_BYTES_MAX).contains(&version.len());
+        let has_room = versions.len() < API_VERSIONS_MAX;
+        drop(versions);
+        let version = if is_fit && has_room {
+            version
+        } else {
+            "unknown"
+        };
+        let requests = &self.table.client_requests;
+        let counters = ApiVersion {
+            unary: requests.with_label_values(&["unary", version]),
+            stream: requests.with_label_values(&["stream", version]),
+        };
+        let counter = counters.of(is_stream);
+        self.api_versions
+            .write()
+            .insert(version.to_owned(), counters);
+        counter
+    }
+
+    /// Counts a proposal as pending until the returned value is dropped.
+    pub fn proposal_started(&self) -> PendingProposal<'_> {
+        self.table.proposals_pending.inc();
+        PendingProposal(&self.table)
+    }
+
+    /// Counts a proposal whose caller got no result.
+    pub fn proposal_failed(&self) {
+        self.table.proposals_failed.inc();
+    }
+
+    /// Sets the metrics that show Raft's status of this member, `member_id`.
+    pub fn raft_status(&self, status: &kvd_raft::Status, member_id: u64) {
+        let local = self.local_id.get_or_init(|| {
+            let id = format!("{member_id:x}");
+            self.table.server_id.with_label_values(&[&id]).set(1);
+            id
+        });
+        self.table
+            .has_leader
+            .set(i64::from(status.leader.is_some()));
+        self.table
+            .is_leader
+            .set(i64::from(status.leader == Some(member_id)));
+        self.table
+            .is_learner
+            .set(i64::from(status.learners.contains(&member_id)));
+        self.table
+            .wal_in_doubt
+            .set(i64::from(status.doubt.is_some()));
+        self.table
+            .wal_findings
+            .set(clamped(status.log_findings.len() as u64));
+        self.table
+            .proposals_committed
+            .set(clamped(status.commit_index));
+        self.table
+            .proposals_applied
+            .set(clamped(status.applied_index));
+        for peer in status.voters.iter().chain(&status.learners) {
+            let peer = format!("{peer:x}");
+            self.table
+                .known_peers
+                .with_label_values(&[local, &peer])
+                .set(1);
+        }
+    }
+
+    fn set_active(&self, peer: u64, active: i64) {
+        if let Some(local) = self.local_id.get() {
+            self.table
+                .active_peers
+                .with_label_values(&[local, &format!("{peer:x}")])
+                .set(active);
+        }
+    }
+
+    /// Counts a promotion of a learner by this member.
+    pub fn learner_promoted(&self) {
+        self.table.learner_promote_successes.inc();
+    }
+
+    /// Counts a refused promotion of a learner by this member.
+    pub fn learner_not_promoted(&self, reason: &str) {
+        self.table
+            .learner_promote_failures
+            .with_label_values(&[reason])
+            .inc();
+    }
+
+    /// Sets the cluster version. The label has the form `major.minor`.
+    pub fn set_cluster_version(&self, version: &str) {
+        // etcd's label has no patch level.
+        let minor = version
+            .rmatch_indices('.')
+            .next()
+            .map_or(version, |(at, _)| &version[..at]);
+        self.table.cluster_version.reset();
+        self.table
+            .cluster_version
+            .with_label_values(&[minor])
+            .set(1);
+    }
+
+    /// Counts one run of a health check: `probe` is `livez` or `readyz`.
+    pub fn health_check(&self, probe: &str, check: &str, ok: bool) {
+        self.table
+            .healthcheck
+            .with_label_values(&[probe, check])
+            .set(i64::from(ok));
+        let status = if ok { "success" } else { "error" };
+        self.table
+            .healthchecks
+            .with_label_values(&[probe, check, status])
+            .inc();
+    }
+
+    /// Counts a step of a compaction.
+    pub fn compacted(&self, step: CompactionStep) {
+        let millis = |took: Duration| took.as_secs_f64() * 1000.0;
+        let table = &self.table;
+        match step {
+            CompactionStep::Index(took) => table
+                .debugging_mvcc_index_compaction_pause
+                .observe(millis(took)),
+            CompactionStep::Batch(took) => {
+                table.debugging_mvcc_compaction_pause.observe(millis(took));
+            }
+            CompactionStep::Finished { took, removed } => {
+                table.debugging_mvcc_compaction_total.observe(millis(took));
+                table.debugging_mvcc_compaction_keys.inc_by(removed as u64);
+                table.debugging_mvcc_compaction_last.set(unix_seconds());
+            }
+        }
+    }
+
+    /// Sets the active alarms by member and kind.
+    pub fn set_alarms(&self, active: &[AlarmMember]) {
+        let alarms = &self.table.debugging_server_alarms;
+        alarms.reset();
+        for alarm in active {
+            let kind = match AlarmType::try_from(alarm.alarm) {
+                Ok(kind) => kind.as_str_name().to_owned(),
+                Err(_) => alarm.alarm.to_string(),
+            };
+            alarms
+                .with_label_values(&[&format!("{:x}", alarm.member_id), &kind])
+                .set(1);
+        }
+    }
+
+    /// Counts one answer of `/health`.
+    pub fn health(&self, healthy: bool) {
+        if healthy {
+            &self.table.health_success
+        } else {
+            &self.table.health_failures
+        }
+        .inc();
+    }
+
+    /// Returns the durations of applying `op`, etcd's name of a command. The caller keeps the
+    /// handle.
+    pub fn apply_outcomes(&self, op: &'static str) -> Outcomes {
+        Outcomes::new(&self.table.apply_duration, vec!["v3", op])
+    }
+
+    /// Returns the durations of requests of `kind`, etcd's name of a command. The caller keeps the
+    /// handle.
+    pub fn request_outcomes(&self, kind: &'static str) -> Outcomes {
+        Outcomes::new(&self.table.request_duration, vec![kind])
+    }
+
+    fn peer(&self, id: u64) -> Arc<Peer> {
+        if let Some(peer) = self.peers.read().get(&id) {
+            return Arc::clone(peer);
+        }
+        let name = format!("{id:x}");
+        let peer = Arc::new(Peer {
+            sent_bytes: self.table.peer_sent_bytes.with_label_values(&[&name]),
+            received_bytes: self.table.peer_received_bytes.with_label_values(&[&name]),
+            round_trip: self.table.peer_round_trip.with_label_values(&[&name]),
+        });
+        Arc::clone(self.peers.write().entry(id).or_insert(peer))
+    }
+}
+
+/// Counts a proposal as pending until it is dropped.
+pub struct PendingProposal<'a>(&'a Table);
+
+impl Drop for PendingProposal<'_> {
+    fn drop(&mut self) {
+        self.0.proposals_pending.dec();
+    }
+}
+
+/// Measures a duration. Applying an entry uses no other clock, and no result depends on this one.
+pub struct Stopwatch(Instant);
+
+impl Stopwatch {
+    /// Starts a measurement.
+    pub fn start() -> Stopwatch {
+        Stopwatch(Instant::now())
+    }
+
+    /// Returns the time since the start.
+    pub fn elapsed(&self) -> Duration {
+        self.0.elapsed()
+    }
+}
+
+/// Durations of one kind of work, separate for success and failure.
+///
+/// As in etcd, each of the two appears in the output after its first observation.
+pub struct Outcomes {
+    durations: HistogramVec,
+    /// The labels before `success`, which is always the last.
+    labels: Vec<&'static str>,
+    success: OnceLock<Histogram>,
+    failure: OnceLock<Histogram>,
+}
+
+impl Outcomes {
+    fn new(durations: &HistogramVec, labels: Vec<&'static str>) -> Outcomes {
+        let durations = durations.clone();
+        Outcomes {
+            durations,
+            labels,
+            success: OnceLock::new(),
+            failure: OnceLock::new(),
+        }
+    }
+
+    /// Records one duration.
+    pub fn observe(&self, ok: bool, took: Duration) {
+        let (slot, label) = if ok {
+            (&self.success, "true")
+        } else {
+            (&self.failure, "false")
+        };
+        let histogram = slot.get_or_init(|| {
+            let mut labels = self.labels.clone();
+            labels.push(label);
+            self.durations.with_label_values(&labels)
+        });
+        histogram.observe(took.as_secs_f64());
+    }
+}
+
+#[cfg(test)]
+mod tests;

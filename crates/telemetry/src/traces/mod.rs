@@ -1,0 +1,260 @@
+//! Distributed tracing: sends the durations of a request's parts to a collector, by OTLP.
+//!
+//! ```text
+//!   client ── traceparent ──▶ serve/*       a span for the call, if it is sampled
+//!                               MemberContext  spans inside it: raft.propose, raft.read_index, storage.range
+//!                                 └─▶ queue ─▶ exporter ─▶ collector
+//! ```
+//!
+//! If the client sends a trace, that decides if the call is sampled. Otherwise the rate does.
+//! [`span`] finds the span of a call in a task-local value, so functions need not pass it on. For a
+//! call that is not sampled it costs one look at that value.
+//!
+//! While the collector restarts, finished spans wait in the queue. If it is full, further spans are
+//! dropped. Tracing never delays a request.
+//!
+//! Source: etcd `server/embed/config_tracing.go`; W3C Trace Context; the OTLP specification.
+
+mod export;
+
+use std::future::Future;
+
+use aws_lc_rs::rand;
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue};
+use kvd_api::pb::otlppb::span::Kind;
+use kvd_api::pb::otlppb::{self, Status, status};
+use kvd_base::clock::unix_time;
+use tokio::sync::mpsc;
+use tonic::Code;
+
+/// Spans that may wait for the collector, as in OpenTelemetry's own libraries.
+const QUEUE_MAX: usize = 2_048;
+/// Denominator of the rate.
+const MILLION: u64 = 1_000_000;
+
+/// Settings of tracing (`--distributed-tracing-*`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The collector as `HOST:PORT`.
+    pub address: String,
+    /// The name of the service.
+    pub service_name: String,
+    /// The name of this member within the service. May be empty.
+    pub instance_id: String,
+    /// Headers for the collector, such as a token.
+    pub headers: HeaderMap,
+    /// Further attributes of this member, with their names.
+    pub attributes: Vec<(String, String)>,
+    /// Sampled calls of a million, for calls without a trace of their client.
+    pub per_million: u64,
+}
+
+/// Makes spans and passes finished ones to the exporter.
+#[derive(Clone)]
+pub struct Tracer {
+    per_million: u64,
+    finished: mpsc::Sender<otlppb::Span>,
+}
+
+/// The IDs of a span and its trace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct SpanIds {
+    trace: [u8; 16],
+    span: [u8; 8],
+}
+
+tokio::task_local! {
+    static CURRENT: (Tracer, SpanIds);
+}
+
+impl Tracer {
+    /// Makes a tracer, and starts a task on this runtime that sends its spans to the collector.
+    pub fn start(settings: &Settings) -> Tracer {
+        let (finished, queue) = mpsc::channel(QUEUE_MAX);
+        tokio::spawn(export::run(settings.clone(), queue));
+        Tracer {
+            per_million: settings.per_million,
+            finished,
+        }
+    }
+
+    /// Begins the span of a call to `path`, whose client may have sent a `traceparent`. Returns `None` if
+    /// the call is not sampled.
+    pub fn call(&self, path: &str, traceparent: Option<&HeaderValue>) -> Option<Span> {
+        let parent = traceparent.and_then(|value| parse(value.as_bytes()));
+        let is_sampled = match parent {
+            Some((_, is_sampled)) => is_sampled,
+            None => {
+                self.per_million > 0 && u64::from_be_bytes(random()) % MILLION < self.per_million
+            }
+        };
+        is_sampled.then(|| {
+            let parent = parent.map(|(place, _)| place);
+            Span::begin(self, parent, path.trim_start_matches('/'), Kind::Server)
+        })
+    }
+}
+
+/// Reads a `traceparent` header. Returns the caller's span, and true if its trace is sampled.
+fn parse(value: &[u8]) -> Option<(SpanIds, bool)> {
+    let mut parts = value.split(|byte| *byte == b'-');
+    let version = parts.next()?;
+    let trace = parts.next()?;
+    let span = parts.next()?;
+    let flags = parts.next()?;
+    let mut place = SpanIds {
+        trace: [0; 16],
+        span: [0; 8],
+    };
+    let mut flag = [0];
+    hex::decode_to_slice(trace, &mut place.trace).ok()?;
+    hex::decode_to_slice(span, &mut place.span).ok()?;
+    hex::decode_to_slice(flags, &mut flag).ok()?;
+    let is_valid = version != b"ff" && place.trace != [0; 16] && place.span != [0; 8];
+    is_valid.then_some((place, flag[0] & 1 == 1))
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    // Without random numbers all IDs are zero, and collectors refuse such spans.
+    let _failed = rand::fill(&mut bytes);
+    bytes
+}
+
+/// A span. It ends when it is dropped.
+pub struct Span {
+    tracer: Tracer,
+    place: SpanIds,
+    record: otlppb::Span,
+}
+
+/// Begins a span within the call of this task. Returns `None` if the call is not sampled.
+pub fn span(name: &'static str) -> Option<Span> {
+    let make = |(tracer, place): &(Tracer, SpanIds)| {
+        Span::begin(tracer, Some(*place), name, Kind::Internal)
+    };
+    CURRENT.try_with(make).ok()
+}
+
+impl Span {
+    fn begin(tracer: &Tracer, parent: Option<SpanIds>, name: &str, kind: Kind) -> Span {
+        let place = SpanIds {
+            trace: parent.map_or_else(random, |parent| parent.trace),
+            span: random(),
+        };
+        Span {
+            tracer: tracer.clone(),
+            place,
+            record: otlppb::Span {
+                trace_id: Bytes::copy_from_slice(&place.trace),
+                span_id: Bytes::copy_from_slice(&place.span),
+                parent_span_id: parent
+                    .map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(&parent.span)),
+                name: name.to_owned(),
+                kind: kind.into(),
+                start_time_unix_nano: now(),
+                ..otlppb::Span::default()
+            },
+        }
+    }
+
+    /// Records the status of the call.
+    pub fn answered(&mut self, code: Code) {
+        let key = "rpc.grpc.status_code";
+        let code_number = i64::from(code as i32);
+        self.record.attributes = vec![export::number(key, code_number)];
+        if code != Code::Ok {
+            self.record.status = Some(Status {
+                message: code.description().to_owned(),
+                code: status::Code::Error.into(),
+            });
+        }
+    }
+
+    /// Runs a part of the call. Spans that begin in it belong to this one.
+    pub fn around<F: Future>(&self, part: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope((self.tracer.clone(), self.place), part)
+    }
+}
+
+impl Drop for Span {
+    fn drop(&mut self) {
+        self.record.end_time_unix_nano = now();
+        // A full queue drops the span.
+        let _full = self
+            .tracer
+            .finished
+            .try_send(std::mem::take(&mut self.record));
+    }
+}
+
+fn now() -> u64 {
+    u64::try_from(unix_time().as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tracer(per_million: u64) -> (Tracer, mpsc::Receiver<otlppb::Span>) {
+        let (finished, queue) = mpsc::channel(10);
+        let tracer = Tracer {
+            per_million,
+            finished,
+        };
+        (tracer, queue)
+    }
+
+    #[test]
+    fn the_client_or_else_the_rate_decides_on_sampling() {
+        let sampled = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+        let left_out = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
+        for (traceparent, at_none, at_all) in [
+            (sampled, true, true),
+            (left_out, false, false),
+            (
+                "00-00000000000000000000000000000000-b7ad6b7169203331-01",
+                false,
+                true,
+            ),
+            ("00-0af7-b7ad6b7169203331-01", false, true),
+            ("nonsense", false, true),
+        ] {
+            for (per_million, expected) in [(0, at_none), (MILLION, at_all)] {
+                let (tracer, _queue) = tracer(per_million);
+                let traceparent = HeaderValue::from_static(traceparent);
+                let span = tracer.call("/a/b", Some(&traceparent));
+                assert_eq!(span.is_some(), expected, "{traceparent:?} {per_million}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn spans_of_a_call_belong_to_it() {
+        let (tracer, mut queue) = tracer(0);
+        assert!(span("outside").is_none());
+        let parent =
+            HeaderValue::from_static("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+        let mut call = tracer
+            .call("/etcdserverpb.KV/Put", Some(&parent))
+            .expect("sampled");
+        call.around(async { drop(span("inside")) }).await;
+        call.answered(Code::Internal);
+        drop(call);
+        let inside = queue.recv().await.expect("a span");
+        let outer = queue.recv().await.expect("a span");
+        assert_eq!(outer.name, "etcdserverpb.KV/Put");
+        assert_eq!(
+            outer.parent_span_id,
+            hex::decode("b7ad6b7169203331").expect("hex")
+        );
+        assert_eq!(outer.status.expect("failed").code(), status::Code::Error);
+        assert_eq!(
+            (inside.name.as_str(), inside.parent_span_id),
+            ("inside", outer.span_id)
+        );
+        assert_eq!(inside.trace_id, outer.trace_id);
+        assert!(inside.end_time_unix_nano >= inside.start_time_unix_nano);
+    }
+}
