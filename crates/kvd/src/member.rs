@@ -82,7 +82,7 @@ impl Member for ServedMember {
     }
 
     fn alarms(&self) -> Vec<AlarmType> {
-        let alarms = self.member.active_alarms();
+        let alarms = self.member.alarms.active();
         alarms
             .iter()
             .filter_map(|alarm| AlarmType::try_from(alarm.alarm).ok())
@@ -94,11 +94,11 @@ impl Member for ServedMember {
     }
 
     fn leader(&self) -> u64 {
-        self.member.leader()
+        self.member.raft.leader()
     }
 
     fn is_learner(&self) -> bool {
-        self.member.is_learner()
+        self.member.raft.is_learner()
     }
 
     fn linearizable_read(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -199,7 +199,7 @@ impl Member for ServedMember {
     fn autopilot(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let mut status = auto::report::status(&self.autopilot).await;
-            status.healthy &= self.member.check_users_known().is_ok();
+            status.healthy &= self.member.upstream.check_users_known().is_ok();
             serde_json::to_string(&status).unwrap_or_else(|error| {
                 tracing::error!(%error, "the status of autopilot cannot be encoded");
                 "{}".to_owned()
@@ -217,7 +217,7 @@ impl Member for ServedMember {
 
     fn auth_enabled(&self) -> bool {
         // A member that does not know the users must not count as open.
-        self.member.auth.is_enabled() || self.member.check_users_known().is_err()
+        self.member.auth.is_enabled() || self.member.upstream.check_users_known().is_err()
     }
 
     fn requires_login(&self) -> bool {
@@ -248,7 +248,9 @@ impl Member for ServedMember {
             token: Credentials::token(&call.metadata),
             common_name: None,
         };
-        let caller = member.auth.identify(&credentials, member.applied_index());
+        let caller = member
+            .auth
+            .identify(&credentials, member.raft.applied_index());
         line.called_by(if call.is_root {
             Some(ROOT_USER.into())
         } else {
@@ -276,7 +278,7 @@ impl Member for ServedMember {
     }
 
     fn request_timeout(&self) -> Duration {
-        self.member.request_timeout()
+        self.member.config.request_timeout()
     }
 }
 
@@ -341,6 +343,7 @@ impl V2 for ServedMember {
         let sender = v2_sender(peer, as_root);
         Box::pin(async move {
             self.member
+                .rate_limiter
                 .throttle(&sender, Cost::Request(bytes), None)
                 .await
                 .map_err(text)
@@ -357,6 +360,7 @@ impl V2 for ServedMember {
         Box::pin(async move {
             let throttled = self
                 .member
+                .rate_limiter
                 .throttle(&receiver, Cost::Answer(bytes), None)
                 .await;
             throttled.map_err(text)
@@ -364,7 +368,9 @@ impl V2 for ServedMember {
     }
 
     fn charge_answer(&self, peer: &PeerInfo, as_root: bool, bytes: u64) {
-        self.member.charge_answer(&v2_sender(peer, as_root), bytes);
+        self.member
+            .rate_limiter
+            .charge_answer(&v2_sender(peer, as_root), bytes);
     }
 
     fn raft(&self) -> (u64, u64) {

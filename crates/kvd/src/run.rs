@@ -490,7 +490,7 @@ async fn stop(
         serving.stop_accepting().await;
     }
     server.end_watches();
-    let has_led = server.member().is_leader();
+    let has_led = server.member().raft.is_leader();
     server.hand_over().await;
     for serving in clients {
         let cut = serving.stop(server_limits::DRAIN_DEADLINE).await;
@@ -501,7 +501,7 @@ async fn stop(
             );
         }
     }
-    if has_led && !server.member().is_leader() {
+    if has_led && !server.member().raft.is_leader() {
         tokio::time::sleep(AFTER_HANDOVER).await;
     }
     if in_order {

@@ -21,8 +21,6 @@ pub const BATCH_COMMANDS_MAX: usize = 1_024;
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 /// Most entries of a member that are proposed and not applied.
 pub const INFLIGHT_ENTRIES_MAX: usize = 16;
-/// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
-pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);
 /// Largest request that needs no share of the memory, in bytes. It is also the most that a connection's
 /// thread compresses at once.
 pub const SHORT_REQUEST_BYTES: usize = 16 * 1024;

@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::budget::Budget;
+use crate::admission::rate_limiter::RateLimiter;
 use crate::cluster::damage::mend::{self, Fetcher};
 use crate::config::Config;
 use crate::datadir::damage::Damage;
@@ -24,6 +25,7 @@ use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::off_thread::off_thread;
 use crate::replica::protocol::LevelRequests;
+use crate::replica::raft_view::RaftView;
 use crate::replica::standings::Standings;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
@@ -153,9 +155,11 @@ async fn assemble(
     log_location::record_start(&config);
     Ok(Arc::new_cyclic(|migration: &Weak<Migration>| {
         let member = MemberContext {
-            requests: Requests::new(&node, applied, waiters, &metrics, config.auth.bcrypt_cost),
+            raft: RaftView::new(&node, applied),
+            rate_limiter: RateLimiter::new(rate_limits, &metrics),
+            requests: Requests::new(waiters, &metrics, config.auth.bcrypt_cost),
             budget: budget(&config),
-            upstream_link: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
+            upstream: UpstreamLink::new(following.may_be_upstream(), migration.clone()),
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
             busiest: Arc::default(),
@@ -172,7 +176,6 @@ async fn assemble(
             alarms,
             leases,
             auth,
-            rate_limits,
             audit,
             space,
             metrics,

@@ -110,7 +110,7 @@ impl Server {
 
     /// Waits until this member votes, if the member records say that it does.
     async fn vote(&self) {
-        let mut status = self.member.subscribe_raft_status();
+        let mut status = self.member.raft.subscribe();
         let id = self.member.member_id;
         loop {
             let votes = status.borrow_and_update().voters.contains(&id);
@@ -144,7 +144,7 @@ impl Server {
                     last_logged = Instant::now();
                     tracing::warn!(
                         %error,
-                        leader = format!("{:x}", self.member.leader()),
+                        leader = format!("{:x}", self.member.raft.leader()),
                         "cannot publish this member yet: no quorum of the members answers, or it has not \
                          caught up; check that the others run and that --initial-cluster names them"
                     );

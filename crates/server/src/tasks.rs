@@ -195,7 +195,7 @@ fn election(own_id: u64, before: Option<u64>, now: Option<u64>, term: u64) -> St
 
 /// Sets the cluster version. Gives up if this member no longer leads.
 async fn set_cluster_version(member: Arc<MemberContext>) {
-    while member.is_leader() && apply::cluster_version(&member.store).is_none() {
+    while member.raft.is_leader() && apply::cluster_version(&member.store).is_none() {
         let version = STORAGE_VERSION.to_owned();
         let request = Request::SetClusterVersion(SetClusterVersion {
             version,

@@ -135,6 +135,11 @@ impl Config {
         }
     }
 
+    /// Returns the time limit of a request: 5 s and two election timeouts, as in etcd.
+    pub fn request_timeout(&self) -> Duration {
+        limits::REQUEST_TIMEOUT_BASE + 2 * self.election_timeout
+    }
+
     /// Returns the bytes of memory that the index may take.
     pub fn index_bytes_max(&self) -> u64 {
         self.memory_limit - limits::MEMORY_WITHOUT_INDEX.min(self.memory_limit / 2)

@@ -41,3 +41,5 @@ pub const WATCHERS_PER_STREAM_MAX: usize = 250_000;
 pub const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// Time for which a client may save up its rate, and then use it at once.
 pub const RATE_BURST: Duration = Duration::from_secs(1);
+/// Time limit of a request, in addition to two election timeouts. etcd: 5 s.
+pub const REQUEST_TIMEOUT_BASE: Duration = Duration::from_secs(5);

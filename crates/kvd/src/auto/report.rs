@@ -24,7 +24,7 @@ pub async fn status(autopilot: &Autopilot) -> Status {
         .map(|leader| leader.peer_urls.clone())
         .unwrap_or_default();
     let url = urls.first().cloned().unwrap_or_default();
-    let dialing = member.config.dialer.dial(member.leader(), urls);
+    let dialing = member.config.dialer.dial(member.raft.leader(), urls);
     let request = Request::get(&url, "/autopilot/status");
     match exchange::json::<Status>(dialing, request, PATIENCE).await {
         // If the leadership has just moved, the other member's view is no better than this one's.

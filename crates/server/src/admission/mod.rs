@@ -6,7 +6,7 @@
 //! | Gate | Mechanism | Called by |
 //! |---|---|---|
 //! | memory for a long request | [`budget`] | `serve/incoming.rs` |
-//! | the client's rate limit | `state/rate_limits.rs` | `serve/rate_limits.rs` |
+//! | the client's rate limit | [`rate_limiter`] | `serve/rate_limits.rs` |
 //! | a turn to check a password | [`Turns`] | `passwords` |
 //! | memory for a long answer | [`budget`] | `services/answers/reads.rs` |
 //! | the quota of the store | `replica/full.rs` | `replica/admit.rs` |
@@ -26,6 +26,7 @@ mod client;
 pub mod loans;
 pub(crate) mod passwords;
 mod queue;
+pub mod rate_limiter;
 pub mod refusal;
 mod turns;
 pub(crate) mod window;

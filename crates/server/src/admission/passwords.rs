@@ -25,12 +25,10 @@ use tokio::sync::oneshot;
 use crate::admission::refusal::Overload;
 use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
-use crate::state::auth::password::{COST, hash};
+use crate::state::auth::password::{BYTES_MAX, COST, hash};
 
 /// Costs that bcrypt supports.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
-/// Longest password, in bytes. Go's bcrypt refuses longer ones, because it would ignore the rest.
-pub const BYTES_MAX: usize = 72;
 /// Most passwords of one connection that may wait.
 const WAITING_MAX: usize = 1_024;
 

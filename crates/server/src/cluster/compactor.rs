@@ -112,7 +112,7 @@ async fn by_revision(member: &MemberContext, keep: i64) {
 
 /// Returns true if this member compacts. A cluster that does not own its data is compacted as the owner is.
 fn compacts(member: &MemberContext) -> bool {
-    member.is_leader() && member.owns_data()
+    member.raft.is_leader() && member.upstream.is_data_ours()
 }
 
 /// Compacts up to `revision`. Returns true if that succeeded, now or before.

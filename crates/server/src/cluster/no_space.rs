@@ -194,7 +194,8 @@ impl Monitor {
     /// Returns the member ID of an alarm that this member may disarm.
     fn needless_alarm(&self, member: &MemberContext) -> Option<u64> {
         let is_in_charge = |id: &u64| {
-            *id == member.member_id || (member.is_leader() && apply::is_removed(&member.store, *id))
+            *id == member.member_id
+                || (member.raft.is_leader() && apply::is_removed(&member.store, *id))
         };
         let alarms = member.alarms.list(AlarmType::Nospace);
         let mut ids = alarms.iter().map(|it| it.member_id).filter(is_in_charge);

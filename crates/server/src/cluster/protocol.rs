@@ -14,6 +14,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::UpgradeStatus;
 use kvd_api::standing::Standing;
 use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
+use kvd_mvcc::Store;
 use tokio::time::sleep;
 
 use super::members;
@@ -40,12 +41,12 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
 /// A first member that comes late, or has lost its disk, also starts as a founder. But its empty log wins no
 /// election, and it finds the writes of the others.
 async fn is_new_cluster(member: &MemberContext) -> bool {
-    let mut status = member.subscribe_raft_status();
+    let mut status = member.raft.subscribe();
     if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
     {
         return false;
     }
-    member.is_leader()
+    member.raft.is_leader()
         || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
 }
 
@@ -65,7 +66,7 @@ async fn start_at_newest(member: &MemberContext) {
         if level < ROLLBACK_LEVEL {
             return;
         }
-        if member.is_leader()
+        if member.raft.is_leader()
             && !standings.is_empty()
             && let Err(error) = raise(member, &standings, level).await
         {
@@ -75,8 +76,8 @@ async fn start_at_newest(member: &MemberContext) {
     }
 }
 
-fn is_finalized(member: &MemberContext) -> bool {
-    apply::protocol_level(&member.store) >= PROTOCOL_LEVEL
+fn is_finalized(store: &Store) -> bool {
+    apply::protocol_level(store) >= PROTOCOL_LEVEL
 }
 
 /// Has the leader finalize the upgrade once the wait of every member is over.
@@ -85,8 +86,8 @@ async fn finalize_when_due(member: &MemberContext) {
         return;
     };
     sleep(wait).await;
-    while !is_finalized(member) {
-        if member.is_leader()
+    while !is_finalized(&member.store) {
+        if member.raft.is_leader()
             && let Ok(standings) = members::ask_all(member, Default::default()).await
             && longest_wait(&standings) == Some(0)
             && let Err(error) = raise(member, &standings, PROTOCOL_LEVEL).await
@@ -109,7 +110,7 @@ fn longest_wait(standings: &[Standing]) -> Option<u64> {
 ///
 /// Errors: there is no quorum, so the others may have finalized it.
 pub(crate) async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStatus> {
-    if !is_finalized(member) {
+    if !is_finalized(&member.store) {
         member.read_barrier().await?;
     }
     let protocol_level = apply::protocol_level(&member.store);
@@ -134,7 +135,7 @@ pub(crate) async fn upgrade_status(member: &MemberContext) -> Result<UpgradeStat
 pub(crate) async fn finalize(member: &MemberContext) -> Result<()> {
     member.read_barrier().await?;
     // The command has no effect if a member was added since the question.
-    while !is_finalized(member) {
+    while !is_finalized(&member.store) {
         let standings = members::ask_all(member, Default::default()).await?;
         raise(member, &standings, PROTOCOL_LEVEL).await?;
     }

@@ -35,7 +35,7 @@ enum Step {
 pub fn is_pending(member: &MemberContext) -> bool {
     let record = apply::member(&member.store, member.member_id);
     let is_published = matches!(record, Ok(Some(record)) if !record.client_ur_ls.is_empty());
-    !is_published && !member.auth.is_enabled() && member.owns_data()
+    !is_published && !member.auth.is_enabled() && member.upstream.is_data_ours()
 }
 
 /// Enables auth if the cluster is new. Must finish before the member publishes itself.
@@ -110,7 +110,7 @@ pub fn warn_if_open(member: &MemberContext) {
     if member.auth.is_enabled() {
         return;
     }
-    if !member.owns_data() {
+    if !member.upstream.is_data_ours() {
         return tracing::warn!(
             "ETCD_ROOT_PASSWORD is ignored with --follow: users come from the source cluster, and this \
              cluster is open to everyone if that one is; see `kvctl auth status`"

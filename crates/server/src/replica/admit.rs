@@ -34,7 +34,7 @@ impl MemberContext {
         }
         let cost = commands::cost(&request);
         // An upstream has a quota and alarms of its own.
-        let grows_store = cost > 0 && self.owns_data();
+        let grows_store = cost > 0 && self.upstream.is_data_ours();
         if grows_store {
             self.check_quota(cost).await?;
         }
@@ -53,10 +53,10 @@ impl MemberContext {
                 client,
                 request.encoded_len(),
                 is_heavy,
-                self.request_timeout(),
+                self.config.request_timeout(),
             )
             .await?;
-        match self.upstream() {
+        match self.upstream.get() {
             Some(upstream) if commands::row(&request).scope != Scope::Cluster => {
                 upstream.write(caller, request).await
             }

@@ -3,21 +3,22 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvd_api::error::{WireError, peer_malformed, peer_refused};
-use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
+use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::{self, Command, command};
 use kvd_api::pb::kvdpeerpb::LeaseAddress;
 use kvd_base::clock::unix_seconds;
 use kvd_mvcc::Store;
-use kvd_raft::{Node, Role, Status, ticks};
+use kvd_raft::{Node, Status, ticks};
 use prost::Message;
 use tokio::sync::watch;
 
 use crate::admission::budget::Budget;
 use crate::admission::passwords::Passwords;
+use crate::admission::rate_limiter::RateLimiter;
 use crate::admission::refusal::Overload;
 use crate::admission::window::WriteWindow;
 use crate::admission::{Turn, Turns};
@@ -30,6 +31,7 @@ use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::protocol::LevelRequests;
+use crate::replica::raft_view::RaftView;
 use crate::replica::standings::Standings;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
@@ -38,7 +40,6 @@ use crate::state::apply::commands::{self, Durations, Row, Scope};
 use crate::state::apply::{Alarms, Reply};
 use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
 use crate::state::leases::Leases;
-use crate::state::rate_limits::RateLimits;
 use crate::telemetry::audit::Audit;
 use crate::telemetry::busiest::Busiest;
 use crate::telemetry::metrics::Metrics;
@@ -56,6 +57,8 @@ pub struct MemberContext {
     pub store: Store,
     /// Consensus.
     pub node: Node,
+    /// This member's role and progress in it.
+    pub raft: RaftView,
     /// The active alarms.
     pub alarms: Arc<Alarms>,
     /// The leases.
@@ -63,7 +66,7 @@ pub struct MemberContext {
     /// Users, roles and tokens.
     pub auth: Arc<Auth>,
     /// The rate limits of clients.
-    pub rate_limits: Arc<RateLimits>,
+    pub rate_limiter: Arc<RateLimiter>,
     /// The audit log.
     pub audit: Audit,
     /// The memory for long requests and answers.
@@ -75,7 +78,7 @@ pub struct MemberContext {
     /// The disks.
     pub(crate) space: Space,
     /// The cluster that may own the data instead of this one.
-    pub(crate) upstream_link: UpstreamLink,
+    pub upstream: UpstreamLink,
     /// The parts above the core that add to the member's reports.
     pub(crate) reporters: Reporters,
     /// The requests for a higher protocol level.
@@ -100,9 +103,6 @@ pub(crate) struct Requests {
     pub(crate) index_is_tight: AtomicBool,
     /// True from the start, or a write above the quota during a compaction, until the store is within it.
     pub(super) is_overdrawn: AtomicBool,
-    status: watch::Receiver<Status>,
-    /// The last log index that this member has applied.
-    applied: watch::Receiver<u64>,
     /// The requests that wait for their result.
     waiters: Arc<Waiters>,
     /// The proposals of clients that are in flight.
@@ -120,19 +120,11 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(crate) fn new(
-        node: &Node,
-        applied: watch::Receiver<u64>,
-        waiters: Arc<Waiters>,
-        metrics: &Metrics,
-        bcrypt_cost: u32,
-    ) -> Requests {
+    pub(crate) fn new(waiters: Arc<Waiters>, metrics: &Metrics, bcrypt_cost: u32) -> Requests {
         Requests {
             index_is_full: AtomicBool::new(false),
             index_is_tight: AtomicBool::new(false),
             is_overdrawn: AtomicBool::new(true),
-            status: node.status(),
-            applied,
             waiters,
             window: WriteWindow::new(),
             scans: Turns::new(limits::HASHES_AT_ONCE),
@@ -158,16 +150,17 @@ impl MemberContext {
         if !self.auth.is_enabled() {
             return Ok(None);
         }
-        let index = match self.auth.identify(credentials, self.applied_index()) {
+        let index = match self.auth.identify(credentials, self.raft.applied_index()) {
             // The tokens of another cluster name no index of this log.
-            Err(_) if self.upstream().is_some() => {
+            Err(_) if self.upstream.get().is_some() => {
                 Box::pin(self.read_barrier()).await?;
-                self.applied_index()
+                self.raft.applied_index()
             }
             Err(Unidentified::NotApplied(index)) => index,
             identified => return Ok(identified?),
         };
-        let applied = tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.wait_applied(index));
+        let applied =
+            tokio::time::timeout(limits::TOKEN_APPLIED_WAIT, self.raft.wait_applied(index));
         // Boxed, because every call has room for this. After a timeout the second attempt reports the error.
         drop(Box::pin(applied).await);
         Ok(self.auth.identify(credentials, index)?)
@@ -192,15 +185,10 @@ impl MemberContext {
     /// Errors: those of [`MemberContext::read_barrier`].
     pub(crate) async fn sync_users(&self) -> Result<()> {
         self.read_barrier().await?;
-        if let Some(upstream) = self.upstream() {
+        if let Some(upstream) = self.upstream.get() {
             upstream.wait_for_users().await;
         }
         Ok(())
-    }
-
-    /// Subscribes to Raft's status of this member.
-    pub(crate) fn subscribe_raft_status(&self) -> watch::Receiver<Status> {
-        self.requests.status.clone()
     }
 
     /// Returns a new lease ID. It is positive and unlikely to be in use.
@@ -218,38 +206,13 @@ impl MemberContext {
         self.node.current_status()
     }
 
-    /// Returns the ID of the leader, or 0 if this member knows none.
-    pub fn leader(&self) -> u64 {
-        self.requests.status.borrow().leader.unwrap_or(0)
-    }
-
-    /// Returns true if this member leads.
-    pub fn is_leader(&self) -> bool {
-        self.requests.status.borrow().role == Role::Leader
-    }
-
-    /// Returns true if this member is a learner, which has no vote.
-    pub fn is_learner(&self) -> bool {
-        self.requests.status.borrow().role == Role::Learner
-    }
-
-    /// Returns the last log index that this member has applied.
-    pub fn applied_index(&self) -> u64 {
-        *self.requests.applied.borrow()
-    }
-
-    /// Returns the time limit of a request: 5 s and two election timeouts, as in etcd.
-    pub fn request_timeout(&self) -> Duration {
-        limits::REQUEST_TIMEOUT_BASE + 2 * self.config.election_timeout
-    }
-
     /// Makes a response header for a store revision. Revision 0 is left out on the wire.
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id,
             member_id: self.member_id,
             revision,
-            raft_term: self.requests.status.borrow().term,
+            raft_term: self.raft.status.borrow().term,
         }
     }
 
@@ -286,8 +249,8 @@ impl MemberContext {
         if self.is_stopped() {
             return Err(WireError::ServerStopped.into());
         }
-        let committed = self.requests.status.borrow().commit_index;
-        if committed > self.applied_index() + limits::APPLY_GAP_MAX {
+        let committed = self.raft.status.borrow().commit_index;
+        if committed > self.raft.applied_index() + limits::APPLY_GAP_MAX {
             return Err(Overload::Apply.refuse().into());
         }
         let row = commands::row(&request);
@@ -318,7 +281,7 @@ impl MemberContext {
     ) -> Result<Reply> {
         let _span = traces::span("raft.propose");
         // The revisions in the snapshot of an upstream are older than their copy.
-        let time = if row.is_timed && self.has_complete_data() {
+        let time = if row.is_timed && self.upstream.has_complete_data() {
             (self.requests.clock).stamp(unix_seconds(), self.store.current_revision())
         } else {
             0
@@ -330,7 +293,7 @@ impl MemberContext {
             return Err(WireError::RequestIsTooLarge.into());
         }
         let pending = self.metrics.proposal_started();
-        let timeout = self.request_timeout();
+        let timeout = self.config.request_timeout();
         let deadline = Instant::now() + timeout;
         match self.node.propose(request_id, command, deadline) {
             Err(kvd_raft::Error::Overloaded) => return Err(Overload::Proposals.refuse().into()),
@@ -364,7 +327,7 @@ impl MemberContext {
         }
         let _span = traces::span("raft.read_index");
         let index_here = self.node.own_read_index();
-        if index_here.is_some_and(|index| *self.requests.applied.borrow() >= index) {
+        if index_here.is_some_and(|index| self.raft.applied_index() >= index) {
             return Ok(());
         }
         let barrier = async {
@@ -378,10 +341,10 @@ impl MemberContext {
                 }
                 Err(error) => return Err(error.into()),
             };
-            self.wait_applied(index).await
+            self.raft.wait_applied(index).await
         };
         ticks::before_limit();
-        let result = match tokio::time::timeout(self.request_timeout(), barrier).await {
+        let result = match tokio::time::timeout(self.config.request_timeout(), barrier).await {
             Ok(result) => result,
             Err(_) => Err(WireError::Timeout.into()),
         };
@@ -391,31 +354,6 @@ impl MemberContext {
             Err(_) => self.metrics.read_indexes_failed.inc(),
         }
         result
-    }
-
-    /// Waits until this member has applied the log up to `index`.
-    ///
-    /// Errors: [`WireError::ServerStopped`] if the member stops first.
-    pub async fn wait_applied(&self, index: u64) -> Result<()> {
-        if *self.requests.applied.borrow() >= index {
-            return Ok(());
-        }
-        let mut applied = self.requests.applied.clone();
-        match applied.wait_for(|applied| *applied >= index).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(WireError::ServerStopped.into()),
-        }
-    }
-
-    /// Waits until `is_reached` returns true. It is asked after every step of applying the log.
-    ///
-    /// Errors: [`WireError::ServerStopped`] if the member stops first.
-    pub(crate) async fn wait_until(&self, is_reached: impl Fn() -> bool) -> Result<()> {
-        let mut applied = self.requests.applied.clone();
-        match applied.wait_for(|_| is_reached()).await {
-            Ok(_) => Ok(()),
-            Err(_) => Err(WireError::ServerStopped.into()),
-        }
     }
 
     /// Makes the address of a question to member `to`, which refuses one that is meant for another.
@@ -436,11 +374,6 @@ impl MemberContext {
             Some(_) => Err(peer_refused("a question for another member")),
             None => Err(peer_malformed("a question that names no receiver")),
         }
-    }
-
-    /// Lists the active alarms.
-    pub fn active_alarms(&self) -> Vec<AlarmMember> {
-        self.alarms.list(AlarmType::None)
     }
 
     /// Refuses new requests with `server stopped` and ends all streams.
@@ -464,11 +397,6 @@ impl MemberContext {
 
     fn is_stopped(&self) -> bool {
         self.requests.is_stopped.load(Ordering::Acquire)
-    }
-
-    /// Returns the number of requests that wait for their result.
-    pub fn waiting(&self) -> usize {
-        self.requests.waiters.len()
     }
 }
 

@@ -114,7 +114,7 @@ impl MemberContext {
     async fn stays_full(&self, cost: u64) -> Result<bool> {
         let may_overdraw = self.may_overdraw(cost);
         let is_overdrawn = self.requests.is_overdrawn.load(Ordering::Relaxed);
-        if self.is_leader() && !is_overdrawn || self.alarms.is_active(AlarmType::Nospace) {
+        if self.raft.is_leader() && !is_overdrawn || self.alarms.is_active(AlarmType::Nospace) {
             return Ok(true);
         }
         if may_overdraw && self.store.is_compacting() {
@@ -127,7 +127,7 @@ impl MemberContext {
         }
         while is_full() && self.store.is_compacting() {
             if Instant::now() > deadline {
-                if self.is_leader() {
+                if self.raft.is_leader() {
                     return Ok(true);
                 }
                 return Err(Overload::Compaction.refuse().into());

@@ -44,7 +44,7 @@ impl MemberContext {
         self.collect_sizes();
         let metrics = &self.metrics;
         // The signal for new indexes comes late.
-        metrics.raft_status(&self.subscribe_raft_status().borrow(), self.member_id);
+        metrics.raft_status(&self.raft.subscribe().borrow(), self.member_id);
         if let Some(last) = self.node.last_entry() {
             metrics.log_last_index.set(gauge(last.index));
             metrics.log_last_term.set(gauge(last.term));
@@ -78,7 +78,7 @@ impl MemberContext {
         let longest_turn = kvd_raft::longest_turn::get().as_micros();
         metrics.longest_turn.set(gauge(longest_turn as u64));
         metrics.client_memory.set(gauge(self.budget.shared()));
-        metrics.set_alarms(&self.active_alarms());
+        metrics.set_alarms(&self.alarms.active());
         metrics
             .protocol_level
             .set(apply::protocol_level(&self.store).into());

@@ -89,7 +89,7 @@ impl MemberContext {
             name: &self.config.name,
             status: &status(self)?,
             members: &apply::members(&self.store)?,
-            alarms: Some(&self.active_alarms()),
+            alarms: Some(&self.alarms.active()),
             lagging_watchers: lagging.map(|(_, watchers)| watchers.unsigned_abs()),
             slow_reader: slowest.map(|claim| {
                 claim

@@ -1,20 +1,20 @@
 //! Clients of the other members' `Lessor` service, and renewals that wait for a quorum.
 
 use kvd_api::pb::kvdpeerpb::lessor_client::LessorClient;
+use kvd_raft::Node;
 use kvd_raft::PeerHandle;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::context::MemberContext;
 use crate::limits;
 
 /// A client of another member's `Lessor` service.
 pub(crate) type Client = LessorClient<PeerHandle>;
 
 /// Returns a client of the member `id`, or `None` if it is not in the cluster.
-pub(crate) fn client(member: &MemberContext, id: u64) -> Option<Client> {
-    let client = LessorClient::new(member.node.peer(id)?);
+pub(crate) fn client(node: &Node, id: u64) -> Option<Client> {
+    let client = LessorClient::new(node.peer(id)?);
     Some(client.max_decoding_message_size(limits::LEASE_REPLY_BYTES_MAX))
 }
 

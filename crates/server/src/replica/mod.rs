@@ -20,7 +20,7 @@ pub(crate) mod leaderless;
 pub(crate) mod lease_link;
 pub(crate) mod off_thread;
 pub(crate) mod protocol;
-pub mod rate_limiter;
+pub mod raft_view;
 pub(crate) mod shortage;
 pub(crate) mod standings;
 pub(crate) mod status;

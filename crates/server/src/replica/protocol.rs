@@ -71,7 +71,9 @@ impl MemberContext {
         // Asks again and again, because a member may just be coming back.
         let reached = async {
             loop {
-                let applied = self.wait_until(|| apply::protocol_level(&self.store) >= level);
+                let applied = self
+                    .raft
+                    .wait_until(|| apply::protocol_level(&self.store) >= level);
                 if let Ok(result) = timeout(limits::STANDING_FRESH, applied).await {
                     return result;
                 }

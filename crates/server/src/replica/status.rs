@@ -19,7 +19,7 @@ pub(crate) fn status(member: &MemberContext) -> Result<StatusResponse> {
     if status.leader.is_none() {
         errors.push(WireError::NoLeader.message().to_owned());
     }
-    for alarm in member.active_alarms() {
+    for alarm in member.alarms.active() {
         errors.push(alarm_text(&alarm));
     }
     // An empty store of etcd has some pages, and etcdctl divides by this.
@@ -31,10 +31,10 @@ pub(crate) fn status(member: &MemberContext) -> Result<StatusResponse> {
         leader: status.leader.unwrap_or(0),
         raft_index: status.commit_index,
         raft_term: status.term,
-        raft_applied_index: member.applied_index(),
+        raft_applied_index: member.raft.applied_index(),
         errors,
         db_size_in_use: i64::try_from(store.size_in_use()).unwrap_or(i64::MAX),
-        is_learner: member.is_learner(),
+        is_learner: member.raft.is_learner(),
         storage_version: storage_version(store),
         db_size_quota: member.config.quota(),
         downgrade_info: Some(DowngradeInfo {

@@ -1,6 +1,6 @@
 //! The one place where the core asks which cluster owns the data.
 //!
-//! Nearly always this cluster does, and [`MemberContext::upstream`] returns `None` after reading one flag.
+//! Nearly always this cluster does, and [`UpstreamLink::get`] returns `None` after reading one flag.
 //! Otherwise each request asks the [`Upstream`], which answers it or leaves it to this cluster.
 
 use std::collections::HashMap;
@@ -115,7 +115,7 @@ pub(crate) trait Upstream: Send + Sync {
 }
 
 /// A member's link to its [`Upstream`].
-pub(crate) struct UpstreamLink {
+pub struct UpstreamLink {
     /// False while this cluster owns the data for good.
     is_in_use: Arc<AtomicBool>,
     /// Weak, because the upstream holds the member.
@@ -132,54 +132,49 @@ impl UpstreamLink {
             upstream,
         }
     }
-}
 
-impl MemberContext {
     /// Returns the other cluster if a request may concern it.
-    pub(crate) fn upstream(&self) -> Option<Arc<dyn Upstream>> {
-        let link = &self.upstream_link;
-        link.is_in_use
+    pub(crate) fn get(&self) -> Option<Arc<dyn Upstream>> {
+        self.is_in_use
             .load(Ordering::Acquire)
-            .then(|| link.upstream.upgrade())?
+            .then(|| self.upstream.upgrade())?
     }
 
     /// Returns the time for which a lease must not expire, because its holder renews it at a former owner of
     /// the data.
-    pub(crate) async fn lease_time_upstream(&self, id: i64) -> Option<Duration> {
-        self.upstream_link
-            .upstream
-            .upgrade()?
-            .lease_time_left(id)
-            .await
+    pub(crate) async fn lease_time_left(&self, id: i64) -> Option<Duration> {
+        self.upstream.upgrade()?.lease_time_left(id).await
     }
 
     /// Returns true if this cluster takes the writes.
-    pub(crate) fn owns_data(&self) -> bool {
-        self.upstream().is_none_or(|upstream| !upstream.owns_data())
+    pub(crate) fn is_data_ours(&self) -> bool {
+        self.get().is_none_or(|upstream| !upstream.owns_data())
     }
 
     /// Returns false while the store is an incomplete copy of another cluster.
     pub(crate) fn has_complete_data(&self) -> bool {
-        self.upstream().is_none_or(|upstream| upstream.is_copied())
+        self.get().is_none_or(|upstream| upstream.is_copied())
     }
 
     /// Refuses a call while the member cannot tell what its caller may do.
     ///
     /// Errors: those of [`Upstream::check_users_known`].
     pub fn check_users_known(&self) -> Result<()> {
-        self.upstream()
+        self.get()
             .map_or(Ok(()), |upstream| upstream.check_users_known())
     }
+}
 
+impl MemberContext {
     /// Waits until the local store is fresh enough for a read.
     ///
     /// Errors: those of [`MemberContext::read_barrier`] and of the upstream.
     pub(crate) async fn wait_readable(&self, freshness: Freshness) -> Result<()> {
         // The barrier may apply the entry with which another cluster takes the writes.
-        if freshness == Freshness::Linearizable && self.upstream().is_none() {
+        if freshness == Freshness::Linearizable && self.upstream.get().is_none() {
             self.read_barrier().await?;
         }
-        match self.upstream() {
+        match self.upstream.get() {
             Some(upstream) => upstream.wait_readable(freshness).await,
             None => Ok(()),
         }
@@ -190,8 +185,8 @@ impl MemberContext {
     /// Errors: those of [`MemberContext::read_barrier`] and of the upstream.
     pub async fn check_serves(&self) -> Result<()> {
         self.read_barrier().await?;
-        self.check_users_known()?;
-        match self.upstream() {
+        self.upstream.check_users_known()?;
+        match self.upstream.get() {
             Some(upstream) => upstream.check_serves().await,
             None => Ok(()),
         }

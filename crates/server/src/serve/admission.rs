@@ -44,7 +44,7 @@ impl Head {
         count: &mut Count,
     ) -> Result<Call, Status> {
         let member = &host.member;
-        if self.rpc.on == On::Voters && member.is_learner() {
+        if self.rpc.on == On::Voters && member.raft.is_learner() {
             return Err(WireError::NotSupportedForLearner.into());
         }
         self.requests.inc();
@@ -54,7 +54,7 @@ impl Head {
         if let Some(id) = self.migration_id {
             host.features.migration.refuse_loop(id)?;
         }
-        if self.wants_leader && member.leader() == 0 {
+        if self.wants_leader && member.raft.leader() == 0 {
             Box::pin(leader_check::led(member)).await?;
         }
         let auth = &member.auth;
@@ -62,7 +62,7 @@ impl Head {
             token: self.token.clone(),
             common_name: Credentials::name(&peer, auth.by_certificate()),
         };
-        let rule = match (member.check_users_known(), self.rpc.rule) {
+        let rule = match (member.upstream.check_users_known(), self.rpc.rule) {
             (Ok(()), rule) => rule,
             (Err(_), Rule::Public | Rule::AdminIfKnown) => Rule::Public,
             (Err(_), rule) if RESCUE_RPCS.contains(&self.rpc.path) && auth.view().is_locked() => {

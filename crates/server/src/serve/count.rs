@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::Code;
 
 use super::head::{Head, Host};
-use crate::replica::rate_limiter::Bill;
+use crate::admission::rate_limiter::Bill;
 use crate::services::call::Call;
 use crate::state::auth::Caller;
 use crate::telemetry::audit::{About, Describe, Pending};

@@ -114,7 +114,8 @@ impl Head {
                 token: self.token.clone(),
                 common_name: None,
             };
-            auth.identify(&credentials, member.applied_index()).ok()?
+            auth.identify(&credentials, member.raft.applied_index())
+                .ok()?
         };
         let caller = (self.token.is_some() && auth.is_enabled())
             .then(identify)

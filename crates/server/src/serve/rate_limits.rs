@@ -12,8 +12,8 @@ use prost::Message;
 
 use super::count::Count;
 use super::head::Head;
+use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
-use crate::replica::rate_limiter::Bill;
 use crate::services::call::Call;
 use crate::state::auth::{Caller, Rule};
 use crate::state::rate_limits::{Cost, Sender};
@@ -23,7 +23,7 @@ const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 impl Head {
     /// Waits until a call with this message fits into the rates of its client. Has `count` charge the answer.
     ///
-    /// Errors: those of [`throttle`](crate::replica::context::MemberContext::throttle).
+    /// Errors: those of [`throttle`](crate::admission::rate_limiter::RateLimiter::throttle).
     pub(super) async fn throttle(
         &self,
         call: &Call,
@@ -34,15 +34,18 @@ impl Head {
             return Ok(());
         }
         // The name is not proven, so a login must not use up the rate of that user.
-        call.member.check_not_shut_out(|| Sender {
+        call.member.rate_limiter.check_not_shut_out(|| Sender {
             user: login_name(call, message),
             address: None,
         })?;
         let sender = call.sender();
         let cost = Cost::Request(message.len() as u64);
         let deadline = self.deadline();
-        call.member.throttle(&sender, cost, deadline).await?;
-        count.bill = Some(Bill::new(&call.member, sender, deadline));
+        call.member
+            .rate_limiter
+            .throttle(&sender, cost, deadline)
+            .await?;
+        count.bill = Some(Bill::new(&call.member.rate_limiter, sender, deadline));
         Ok(())
     }
 }

@@ -218,7 +218,7 @@ impl Opening {
             let request = request.await?;
             let admitted = head.admit(&host, peer, &mut count).await;
             let mut call = admitted.inspect_err(|_| count.note_refused(|| describe(&request)))?;
-            if host.member.rate_limits.is_any() {
+            if host.member.rate_limiter.is_on() {
                 let throttled = Box::pin(head.throttle(&call, &[], &mut count)).await;
                 throttled.inspect_err(|_| count.note_throttled(&call, || describe(&request)))?;
                 call.bill = count.bill.clone().filter(|_| head.rpc.path != OBSERVE);

@@ -190,7 +190,7 @@ impl Route {
                 };
                 let admitted = head.admit(host, peer, &mut count).await;
                 let mut call = admitted.inspect_err(|_| count.note_refused(describe))?;
-                if host.member.rate_limits.is_any() {
+                if host.member.rate_limiter.is_on() {
                     let throttled = Box::pin(head.throttle(&call, &message, &mut count)).await;
                     throttled.inspect_err(|_| count.note_throttled(&call, describe))?;
                     call.bill.clone_from(&count.bill);

@@ -43,7 +43,7 @@ async fn read(member: &MemberContext) -> Result<(Arc<View>, Option<ResponseHeade
 async fn change(call: Call, mut change: command::Request) -> Result<Option<ResponseHeader>> {
     let member = &call.member;
     let client = call.client();
-    let changed_by = match member.upstream() {
+    let changed_by = match member.upstream.get() {
         Some(upstream) => upstream.change_users(call.caller.as_ref(), &change).await?,
         None => ChangedBy::Here,
     };
@@ -175,13 +175,13 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
     let mut adopted = None;
-    if let Some(upstream) = member.upstream()
+    if let Some(upstream) = member.upstream.get()
         && let Routed::Answered(token) = upstream.log_in(&name, &password).await?
     {
         adopted = Some(token);
     }
     let auth = &member.auth;
-    let give_up = Instant::now() + member.request_timeout();
+    let give_up = Instant::now() + member.config.request_timeout();
     // The hash that the password matched.
     let mut checked: Option<Bytes> = None;
     while Instant::now() < give_up {
@@ -221,7 +221,7 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         });
         match member.propose(request).await {
             // After the take-over, members wait only for tokens of their own.
-            Ok(_) if adopted.is_some() && member.owns_data() => adopted = None,
+            Ok(_) if adopted.is_some() && member.upstream.is_data_ours() => adopted = None,
             Ok(reply) if adopted.is_some() => return Ok((secret, reply.revision)),
             Ok(Reply {
                 revision,

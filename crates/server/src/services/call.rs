@@ -13,10 +13,10 @@ use tonic::Status;
 
 use crate::admission::ClientId;
 use crate::admission::loans::Lender;
+use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
-use crate::replica::rate_limiter::Bill;
 use crate::state::auth::{Caller, Credentials, Rule};
 use crate::state::rate_limits::Sender;
 use crate::telemetry::audit::{About, Pending};
@@ -108,7 +108,7 @@ impl Call {
         if !auth.is_enabled() || auth.view().fresh(self.caller.as_ref()).is_ok() {
             return Ok(self.caller.clone());
         }
-        Ok(auth.identify(&self.credentials, self.member.applied_index())?)
+        Ok(auth.identify(&self.credentials, self.member.raft.applied_index())?)
     }
 
     /// Returns the names under which the client may have rate limits.

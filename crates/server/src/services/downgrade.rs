@@ -7,6 +7,7 @@ use kvd_api::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use kvd_api::pb::etcdserverpb::{DowngradeRequest, DowngradeResponse};
 use kvd_api::pb::kvdcommandpb::DowngradeInfoSet;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_mvcc::Store;
 
 use super::call::Call;
 use crate::error::Result;
@@ -46,7 +47,7 @@ impl Version {
 pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<DowngradeResponse> {
     let member = &call.member;
     // The answer has the version before the job, because etcd changes it some seconds later.
-    let before = cluster_version(member);
+    let before = cluster_version(&member.store);
     let mut revision = None;
     match DowngradeAction::try_from(request.action) {
         Ok(DowngradeAction::Validate) => {
@@ -80,10 +81,10 @@ pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<D
 /// Checks that `target` is one minor version below the current one and that there is no job.
 async fn validate(member: &MemberContext, target: &str) -> Result<Version> {
     let target = Version::parse(target).ok_or(WireError::WrongDowngradeTargetVersionFormat)?;
-    cluster_version(member)?;
+    cluster_version(&member.store)?;
     // Another member may have started a job just now.
     member.read_barrier().await?;
-    let current = cluster_version(member)?;
+    let current = cluster_version(&member.store)?;
     let allowed = current.minor.checked_sub(1).map(|minor| Version {
         major: current.major,
         minor,
@@ -97,9 +98,8 @@ async fn validate(member: &MemberContext, target: &str) -> Result<Version> {
     Ok(target)
 }
 
-fn cluster_version(member: &MemberContext) -> Result<Version> {
-    let version =
-        apply::cluster_version(&member.store).and_then(|version| Version::parse(&version));
+fn cluster_version(store: &Store) -> Result<Version> {
+    let version = apply::cluster_version(store).and_then(|version| Version::parse(&version));
     Ok(version.ok_or(WireError::ClusterVersionUnavailable)?)
 }
 

@@ -30,6 +30,7 @@ use super::call::Call;
 use super::leader_check::Replies;
 use super::{header, range_stream, rate_limit, validate};
 use crate::admission::budget::Share;
+use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -69,7 +70,7 @@ async fn read_range(call: Call, request: RangeRequest) -> Result<Answer<RangeRes
 async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<RangeResponse>> {
     let _span = traces::span("storage.range");
     let member = &call.member;
-    hide_v2(member, &mut request);
+    hide_v2(&member.config, &mut request);
     member.metrics.mvcc_range.inc();
     let is_small = request.range_end.is_empty() || Work::new(true).range(&member.store, &request);
     if is_small && let Some(response) = read_within(member, &request, limits::SHORT_ANSWER_BYTES)? {
@@ -144,7 +145,7 @@ pub(crate) async fn range_stream(
     })?;
     reading.finish(&member.auth)?;
     let held = Held::new(&member.auth, caller)?;
-    hide_v2(member, &mut request);
+    hide_v2(&member.config, &mut request);
     // One chunk is sent while the next one is read.
     let chunks = member.config.request_bytes_max.min(limits::PIECE_BYTES / 2) as u64 * 4;
     let share = reads::reserve(&call, false, chunks).await?;
@@ -343,8 +344,8 @@ pub(crate) async fn compact(call: Call, request: CompactionRequest) -> Result<Co
 }
 
 /// Cuts the v2 tree off a range, unless a flag shows it.
-fn hide_v2(member: &MemberContext, request: &mut RangeRequest) {
-    if !member.config.v2_keys_visible {
+fn hide_v2(config: &Config, request: &mut RangeRequest) {
+    if !config.v2_keys_visible {
         v2::hide(&request.key, &mut request.range_end);
     }
 }
@@ -362,11 +363,11 @@ async fn prepare_read(
     if is_serializable {
         return member.wait_readable(Freshness::Serializable).await;
     }
-    if member.is_learner() {
+    if member.raft.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
     member.wait_readable(Freshness::Linearizable).await?;
-    match member.upstream() {
+    match member.upstream.get() {
         Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,
         None => Ok(()),
     }

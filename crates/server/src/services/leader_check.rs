@@ -73,7 +73,7 @@ impl LeaderCheck {
     pub(crate) async fn lost(mut self) {
         while self.missed < NO_LEADER_MAX {
             self.ticks.tick().await;
-            self.missed = match self.member.leader() {
+            self.missed = match self.member.raft.leader() {
                 0 => self.missed + 1,
                 _ => 0,
             };

@@ -136,7 +136,7 @@ pub(crate) async fn leases(
     _: LeaseLeasesRequest,
 ) -> Result<Answer<LeaseLeasesResponse>> {
     let Call { member, caller, .. } = &call;
-    let routed = match member.upstream() {
+    let routed = match member.upstream.get() {
         Some(upstream) => upstream.leases().await?,
         None => Routed::Here,
     };
@@ -203,14 +203,14 @@ pub(crate) async fn keep_alive(
 async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     let Call { member, caller, .. } = &call;
     // A delay would cost the client its lease, so renewals are free.
-    member.check_not_shut_out(|| call.sender())?;
+    member.rate_limiter.check_not_shut_out(|| call.sender())?;
     let header = header(member);
     let check = |view: &View| {
         view.somebody(caller.as_ref())?;
         view.lease(caller.as_ref(), id, &*member.leases)
     };
     member.authorize(check).await?;
-    if let Some(upstream) = member.upstream() {
+    if let Some(upstream) = member.upstream.get() {
         upstream.authorize_renewal(caller.as_ref(), id).await?;
     }
     let ttl = lease::renew(member, id).await?;

@@ -99,7 +99,7 @@ pub(crate) async fn move_leader(
 /// Hands leadership to the member `target`.
 pub(crate) async fn hand_over(member: &MemberContext, target: u64) -> Result<()> {
     let status = member.status();
-    if !member.is_leader() {
+    if !member.raft.is_leader() {
         return Err(WireError::NotLeader.into());
     }
     if !status.voters.contains(&target) {
@@ -109,7 +109,7 @@ pub(crate) async fn hand_over(member: &MemberContext, target: u64) -> Result<()>
         return Ok(());
     }
     let transfer = member.node.transfer_leadership(Some(target));
-    match tokio::time::timeout(member.request_timeout(), transfer).await {
+    match tokio::time::timeout(member.config.request_timeout(), transfer).await {
         Ok(Ok(leader)) if leader == target => Ok(()),
         // Another member became leader first. The target may be down.
         Ok(Ok(_) | Err(kvd_raft::Error::Timeout)) | Err(_) => {

@@ -14,7 +14,7 @@ use super::call::Call;
 use crate::cluster::protocol;
 use crate::error::Result;
 use crate::features::migration;
-use crate::replica::context::MemberContext;
+use crate::telemetry::busiest::Busiest;
 use crate::telemetry::busiest::Load;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
@@ -28,12 +28,12 @@ pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {
 
 /// Answers Busiest.
 pub(crate) async fn busiest(call: Call, _: ReportRequest) -> Result<Report> {
-    Ok(busiest_names(&call.member))
+    Ok(busiest_names(&call.member.busiest))
 }
 
 /// Reports the busiest names. Prefixes may be any bytes, so they are Base64 as in the JSON gateway.
-pub(crate) fn busiest_names(member: &MemberContext) -> Report {
-    let busiest = member.busiest.report();
+pub(crate) fn busiest_names(busiest: &Busiest) -> Report {
+    let busiest = busiest.report();
     report(&json!({
         "seconds": busiest.covered.as_secs_f64(),
         "prefixes": loads(&busiest.prefixes, |name| STANDARD.encode(name)),

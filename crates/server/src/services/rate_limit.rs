@@ -15,9 +15,9 @@ use prost::Message;
 use super::call::{Call, Requests};
 use super::leader_check::Replies;
 use crate::admission::ClientId;
+use crate::admission::rate_limiter::Bill;
 use crate::error::{Error, Result};
 use crate::limits::LIMIT_NAME_BYTES_MAX;
-use crate::replica::rate_limiter::Bill;
 use crate::state::apply::Applied;
 use crate::state::rate_limits::{self, Cost};
 
@@ -126,7 +126,7 @@ pub(crate) fn throttle_watchers(
     let call = call.clone();
     let throttled = requests.and_then(move |request| {
         let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
-        if !creates || !call.member.rate_limits.is_any() {
+        if !creates || !call.member.rate_limiter.is_on() {
             return Either::Left(ready(Ok(request)));
         }
         let mut call = call.clone();
@@ -134,7 +134,10 @@ pub(crate) fn throttle_watchers(
             // The session refuses a watcher with wrong credentials. Only its address has a limit here.
             drop(call.identify().await);
             let cost = Cost::Request(request.encoded_len() as u64);
-            call.member.throttle_patiently(&call.sender(), cost).await;
+            call.member
+                .rate_limiter
+                .throttle_patiently(&call.sender(), cost)
+                .await;
             Ok(request)
         };
         Either::Right(waiting.boxed())

@@ -56,7 +56,7 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
 
 async fn run(member: &MemberContext, task: Task) -> Result<Report> {
     match task {
-        Task::Busiest(_) => return Ok(operations::busiest_names(member)),
+        Task::Busiest(_) => return Ok(operations::busiest_names(&member.busiest)),
         Task::Defragment(_) => maintenance::defragment_store(member).await?,
         Task::MoveLeader(request) => maintenance::hand_over(member, request.target_id).await?,
     }

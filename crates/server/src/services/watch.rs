@@ -28,6 +28,7 @@ use kvd_api::pb::etcdserverpb::watch_create_request::FilterType;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
+use kvd_mvcc::Store;
 use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
 use tokio::sync::watch;
 use tokio_stream::wrappers;
@@ -43,7 +44,6 @@ use super::rate_limit;
 use crate::admission::ClientId;
 use crate::error::Result;
 use crate::limits;
-use crate::replica::context::MemberContext;
 use crate::replica::upstream::Freshness;
 use crate::state::apply::v2;
 use crate::state::auth::Held;
@@ -138,7 +138,7 @@ impl Session {
         rare.push(requests.map(Happened::Request).boxed());
         let changes = wrappers::WatchStream::from_changes(auth_changes.clone());
         rare.push(changes.map(|_| Happened::AuthChanged).boxed());
-        let ticks = every(period + jitter(member, period));
+        let ticks = every(period + jitter(&member.store, period));
         let ticks = stream::unfold(ticks, |mut ticks| async move {
             ticks.tick().await;
             Some((Happened::Progress, ticks))
@@ -547,8 +547,8 @@ impl Drop for Session {
 }
 
 /// Up to a tenth of the period, so that not all streams tell their progress at once.
-fn jitter(member: &MemberContext, period: Duration) -> Duration {
-    let streams = member.store.watch_streams().unsigned_abs();
+fn jitter(store: &Store, period: Duration) -> Duration {
+    let streams = store.watch_streams().unsigned_abs();
     // Neighbours in the order of their opening are far apart.
     let part = streams.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     period.mul_f64(part as f64 / f64::from(1 << 16) / 10.0)

@@ -42,6 +42,11 @@ pub struct Alarms {
 }
 
 impl Alarms {
+    /// Lists the active alarms of all kinds.
+    pub fn active(&self) -> Vec<AlarmMember> {
+        self.list(AlarmType::None)
+    }
+
     /// Reads the alarms from `store`.
     ///
     /// Errors: [`Error::Internal`] if a stored alarm cannot be decoded.

@@ -8,6 +8,8 @@ use crate::error::{Error, Result};
 
 /// Default of `--bcrypt-cost`, as in etcd.
 pub const COST: u32 = 10;
+/// Longest password, in bytes. Go's bcrypt refuses longer ones, because it would ignore the rest.
+pub const BYTES_MAX: usize = 72;
 
 /// Decodes the result of [`hash`]. Returns `None` if the text is not base64.
 pub fn decode(hashed: &str) -> Option<Vec<u8>> {

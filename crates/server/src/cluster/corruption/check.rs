@@ -6,6 +6,7 @@ use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_mvcc::HashKv;
+use kvd_mvcc::Store;
 
 use super::peers;
 use super::tally::{HashVerdict, differing, suspect, verdict};
@@ -23,7 +24,7 @@ pub async fn initial(member: &MemberContext) -> Result<()> {
         local_member_id = own_id,
         "starting initial corruption check"
     );
-    let hash_here = hash(member, 0).await?;
+    let hash_here = hash(&member.store, 0).await?;
     let peers = peers::hashes(member, &hash_here).await?;
     let differing = differing(&hash_here, &peers);
     if differing.is_empty() {
@@ -56,7 +57,7 @@ pub async fn periodic(member: Arc<MemberContext>) {
     };
     loop {
         tokio::time::sleep(interval).await;
-        if !member.is_leader() {
+        if !member.raft.is_leader() {
             continue;
         }
         if let Err(error) = check_all(&member).await {
@@ -66,10 +67,10 @@ pub async fn periodic(member: Arc<MemberContext>) {
 }
 
 async fn check_all(member: &MemberContext) -> Result<()> {
-    let first = hash(member, 0).await?;
+    let first = hash(&member.store, 0).await?;
     let peers = peers::hashes(member, &first).await?;
     member.read_barrier().await?;
-    let then = hash(member, 0).await?;
+    let then = hash(&member.store, 0).await?;
     let changed = then.revision == first.revision
         && then.compact_revision == first.compact_revision
         && then.hash != first.hash;
@@ -97,7 +98,7 @@ pub async fn compaction(member: Arc<MemberContext>) {
     let mut checked = 0;
     loop {
         tokio::time::sleep(interval).await;
-        if !member.is_leader() {
+        if !member.raft.is_leader() {
             continue;
         }
         if let Err(error) = check_compactions(&member, &mut checked).await {
@@ -150,14 +151,15 @@ async fn check_compactions(member: &MemberContext, checked: &mut i64) -> Result<
     Ok(())
 }
 
-async fn hash(member: &MemberContext, revision: i64) -> Result<HashKv> {
-    off_thread(&member.store, move |store| Ok(store.hash_kv(revision)?)).await
+async fn hash(store: &Store, revision: i64) -> Result<HashKv> {
+    off_thread(store, move |store| Ok(store.hash_kv(revision)?)).await
 }
 
 /// Raises CORRUPT for a member, unless it is raised.
 pub(crate) async fn alarm(member: &MemberContext, id: u64, what: &str) -> Result<()> {
     let is_raised = member
-        .active_alarms()
+        .alarms
+        .active()
         .iter()
         .any(|alarm| alarm.member_id == id && alarm.alarm == AlarmType::Corrupt as i32);
     if is_raised {

@@ -9,6 +9,7 @@ use kvd_api::pb::kvdpeerpb::{
     DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
 };
 use kvd_mvcc::HashKv;
+use kvd_mvcc::Store;
 use tonic::{Request, Response, Status};
 
 use super::tally::{PeerHash, Refusal};
@@ -27,7 +28,7 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
         .map(|member| member.id)
         .filter(|id| *id != member.member_id);
     let hashing = Duration::from_secs(member.store.size() / limits::HASHED_BYTES_PER_SECOND);
-    let limit = member.request_timeout() + hashing;
+    let limit = member.config.request_timeout() + hashing;
     let asking = others.map(|id| async move {
         let answer = tokio::time::timeout(limit, ask(member, id, own_hash))
             .await
@@ -87,15 +88,15 @@ async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashK
 /// Returns true if a difference between `hash` and a peer's is no reason for an alarm.
 fn may_differ(member: &MemberContext, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
     let Some(peer_has_keys) = peer.has_keys else {
-        return may_differ_from_older(member, hash);
+        return may_differ_from_older(&member.store, hash);
     };
     (hash.compact_revision > 0 && !hash.has_keys && !peer_has_keys)
         || peer.has_kept_replaced_key != member.store.has_kept_replaced_key()
 }
 
 /// The same for a peer of 0.2.0 or earlier.
-fn may_differ_from_older(member: &MemberContext, hash: &HashKv) -> bool {
-    hash.compact_revision > 0 && (!hash.has_keys || member.store.may_keep_replaced_key())
+fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
+    hash.compact_revision > 0 && (!hash.has_keys || store.may_keep_replaced_key())
 }
 
 /// Answers requests of other members for the hash, the digest and the store of this one.
@@ -150,7 +151,7 @@ impl Integrity for IntegrityService {
             ..HashKvPeerReply::default()
         };
         Ok(Response::new(match hashed {
-            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member, &hash) => {
+            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
                 refused(HashOutcome::HashCompacted)
             }
             Ok(hash) => HashKvPeerReply {

@@ -83,7 +83,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>) -> Damage {
     loop {
         sleep(pause).await;
         pause = INTERVAL.min(2 * pause);
-        let index = member.applied_index();
+        let index = member.raft.applied_index();
         if index == agreed_index {
             continue;
         }
@@ -203,7 +203,7 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
 ///
 /// Errors: faults of this member.
 pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestReply> {
-    let digest = match timeout(APPLY_WAIT, member.wait_applied(index)).await {
+    let digest = match timeout(APPLY_WAIT, member.raft.wait_applied(index)).await {
         Ok(Ok(())) => {
             off_thread(&member.store, move |store| Ok(store.logical_digest(index)?)).await?
         }

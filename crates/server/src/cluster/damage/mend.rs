@@ -106,7 +106,7 @@ async fn hand_over_while_stuck(member: &MemberContext) {
     loop {
         sleep(RETRY).await;
         if member.store.is_awaiting_record()
-            && member.is_leader()
+            && member.raft.is_leader()
             && member.status().voters.len() > 1
         {
             match member.node.transfer_leadership(None).await {

@@ -184,7 +184,7 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
 
 /// Keeps the URLs of the other members on the disk, for a repair, until the task is aborted.
 pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
-    let mut status = member.subscribe_raft_status();
+    let mut status = member.raft.subscribe();
     let mut saved = None;
     loop {
         let peers = peers(&member);

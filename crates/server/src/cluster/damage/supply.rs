@@ -101,7 +101,7 @@ fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option
             Some("its own store has failed")
         } else if *member.tie.is_on.borrow() {
             Some("its data differs from that of other members")
-        } else if member.applied_index() < request.purged_index {
+        } else if member.raft.applied_index() < request.purged_index {
             Some("it is too far behind")
         } else {
             None

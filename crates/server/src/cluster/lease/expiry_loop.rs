@@ -20,6 +20,7 @@ use super::renewals;
 use crate::error::Error;
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::state::leases::Leases;
 use crate::state::leases::memory::Recalled;
 
 /// Manages the leases whenever this member leads. Returns when the member stops.
@@ -32,7 +33,7 @@ pub async fn run(member: Arc<MemberContext>) {
         };
         tokio::select! {
             () = lead(&member, term) => {}
-            () = wind_clock(&member) => {}
+            () = wind_clock(&member.leases) => {}
             _ = status.wait_for(|status| status.role != Role::Leader || status.term != term) => {}
         }
         member.leases.demote();
@@ -65,11 +66,11 @@ async fn lead(member: &Arc<MemberContext>, term: u64) {
 
 /// Winds the clock of leases, and never returns. It runs on the thread of consensus, so it stalls whenever
 /// that thread cannot take renewals.
-async fn wind_clock(member: &MemberContext) {
+async fn wind_clock(leases: &Leases) {
     let mut ticks = kvd_raft::ticks::ticks(limits::LEASE_CLOCK_TICK);
     loop {
         ticks.tick().await;
-        let stall = member.leases.wind_clock(Instant::now());
+        let stall = leases.wind_clock(Instant::now());
         if stall >= limits::LEASE_STALL_LONG {
             tracing::warn!(
                 ?stall,
@@ -142,7 +143,7 @@ async fn revoke_expired(member: &MemberContext, term: u64) {
     }
     stream::iter(expired)
         .for_each_concurrent(limits::LEASE_EXPIRIES_IN_FLIGHT, |id| async move {
-            if let Some(left) = member.lease_time_upstream(id).await {
+            if let Some(left) = member.upstream.lease_time_left(id).await {
                 member.leases.prolong(id, left, Instant::now());
             }
             if !member.leases.is_expired(id, Instant::now()) {

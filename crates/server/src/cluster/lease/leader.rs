@@ -5,6 +5,7 @@ use tonic::{Response, Status};
 
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::{self, Client};
+use crate::replica::raft_view::RaftView;
 use crate::state::leases::TimeToLive;
 
 /// The answer of a member that was taken for the leader.
@@ -24,7 +25,7 @@ pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<Here<i64>> 
         address: Some(member.address(to)),
         id,
     };
-    let reply = answer(member, to, client.renew(request)).await?;
+    let reply = answer(&member.raft, to, client.renew(request)).await?;
     Some(match reply.outcome() {
         LeaseOutcome::LeaseNotLeader => Here::NotLeader,
         LeaseOutcome::LeaseUnknown => Here::Unknown,
@@ -43,7 +44,7 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
         id,
         keys,
     };
-    let Some(reply) = answer(member, to, client.time_to_live(request)).await else {
+    let Some(reply) = answer(&member.raft, to, client.time_to_live(request)).await else {
         return TimeToLive::NotPrimary;
     };
     match reply.outcome() {
@@ -59,20 +60,20 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
 
 /// Returns a client of the leader, and its ID.
 fn leader(member: &MemberContext) -> Option<(Client, u64)> {
-    let to = member.leader();
+    let to = member.raft.leader();
     if to == member.member_id {
         return None;
     }
-    Some((lease_link::client(member, to)?, to))
+    Some((lease_link::client(&member.node, to)?, to))
 }
 
 /// Waits for the answer of the leader `to`, at most until another member leads.
 async fn answer<T>(
-    member: &MemberContext,
+    raft: &RaftView,
     to: u64,
     reply: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Option<T> {
-    let mut status = member.subscribe_raft_status();
+    let mut status = raft.subscribe();
     let deposed = status.wait_for(|status| status.leader.is_some_and(|leader| leader != to));
     tokio::select! {
         reply = reply => match reply {

@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::Noted;
+use crate::replica::raft_view::RaftView;
 use crate::replica::upstream::{Routed, Upstream};
 use crate::state::leases::{Renewal, TimeToLive};
 
@@ -26,14 +27,14 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Errors: [`WireError::NoLeader`] if there is no leader for too long; [`WireError::Timeout`] if
 /// the leader does not answer in time; [`WireError::TimeoutWaitAppliedIndex`].
 pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> {
-    if let Some(upstream) = member.upstream()
+    if let Some(upstream) = member.upstream.get()
         && let Routed::Answered(ttl) = upstream.renew(id).await?
     {
         return Ok(ttl);
     }
     let renewing = async {
         loop {
-            if member.is_leader() {
+            if member.raft.is_leader() {
                 match renew_here(member, id).await? {
                     Here::NotLeader => {}
                     Here::Unknown => return Ok(None),
@@ -46,11 +47,11 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
                     Some(Here::NotLeader) | None => {}
                 }
             }
-            pause(member).await;
+            pause(&member.raft).await;
         }
     };
-    let renewed = tokio::time::timeout(member.request_timeout(), renewing).await;
-    let ttl = renewed.unwrap_or_else(|_| Err(out_of_time(member)))?;
+    let renewed = tokio::time::timeout(member.config.request_timeout(), renewing).await;
+    let ttl = renewed.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
     if ttl.is_none()
         && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
         && let Routed::Answered(ttl) = upstream.renew(id).await?
@@ -64,14 +65,14 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
 ///
 /// Errors: those of [`renew`].
 pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result<TimeToLive> {
-    if let Some(upstream) = member.upstream()
+    if let Some(upstream) = member.upstream.get()
         && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
     {
         return Ok(left);
     }
     let asking = async {
         loop {
-            let remaining = if member.is_leader() {
+            let remaining = if member.raft.is_leader() {
                 time_to_live_here(member, id, keys).await?
             } else {
                 leader::time_to_live(member, id, keys).await
@@ -79,11 +80,11 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
             if remaining != TimeToLive::NotPrimary {
                 return Ok(remaining);
             }
-            pause(member).await;
+            pause(&member.raft).await;
         }
     };
-    let asked = tokio::time::timeout(member.request_timeout(), asking).await;
-    let remaining = asked.unwrap_or_else(|_| Err(out_of_time(member)))?;
+    let asked = tokio::time::timeout(member.config.request_timeout(), asking).await;
+    let remaining = asked.unwrap_or_else(|_| Err(out_of_time(&member.raft)))?;
     if remaining == TimeToLive::Unknown
         && let Some(upstream) = Box::pin(upstream_after_barrier(member)).await?
         && let Routed::Answered(left) = upstream.time_to_live(id, keys).await?
@@ -94,9 +95,9 @@ pub async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> Result
 }
 
 /// Waits before the next try, at most until the leader changes.
-async fn pause(member: &MemberContext) {
-    let leader = member.leader();
-    let mut status = member.subscribe_raft_status();
+async fn pause(raft: &RaftView) {
+    let leader = raft.leader();
+    let mut status = raft.subscribe();
     let changed = status.wait_for(|status| status.leader.unwrap_or(0) != leader);
     // The pause ends either way.
     drop(tokio::time::timeout(RETRY, changed).await);
@@ -104,16 +105,19 @@ async fn pause(member: &MemberContext) {
 
 /// Returns the upstream if it owns the data by now. The leader then knows no lease, although they all live.
 async fn upstream_after_barrier(member: &MemberContext) -> Result<Option<Arc<dyn Upstream>>> {
-    if member.upstream().is_some() {
+    if member.upstream.get().is_some() {
         member.read_barrier().await?;
     }
-    Ok(member.upstream().filter(|upstream| upstream.owns_data()))
+    Ok(member
+        .upstream
+        .get()
+        .filter(|upstream| upstream.owns_data()))
 }
 
 /// Returns the error of a request that the leader did not answer in time. As in etcd, a missing
 /// leader has an error of its own.
-fn out_of_time(member: &MemberContext) -> Error {
-    match member.leader() {
+fn out_of_time(raft: &RaftView) -> Error {
+    match raft.leader() {
         0 => WireError::NoLeader.into(),
         _ => WireError::Timeout.into(),
     }
@@ -124,7 +128,7 @@ fn out_of_time(member: &MemberContext) -> Error {
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
 pub(super) async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64>> {
     let is_known = member.leases.contains(id);
-    let has_others = member.subscribe_raft_status().borrow().voters.len() > 1;
+    let has_others = member.raft.subscribe().borrow().voters.len() > 1;
     // A quorum that notes the renewal also confirms the leadership.
     let noting = member
         .leases
@@ -238,7 +242,7 @@ pub(super) async fn verify_leadership(member: &MemberContext, wait: bool) -> Res
         return Ok(None);
     }
     if wait {
-        let applied = member.wait_applied(index);
+        let applied = member.raft.wait_applied(index);
         match tokio::time::timeout(limits::LEASE_APPLIED_WAIT, applied).await {
             Ok(applied) => applied?,
             Err(_) => return Err(WireError::TimeoutWaitAppliedIndex.into()),

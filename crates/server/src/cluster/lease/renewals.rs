@@ -23,12 +23,14 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, Renewals, command};
 use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
+use kvd_raft::Node;
 use tokio::sync::oneshot;
 use tonic::{Code, Response, Status};
 
 use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::lease_link::LeaseLink;
 use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
 use crate::state::leases::memory::{Memory, Recalled};
 
@@ -48,7 +50,7 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Not
         let member = Arc::clone(member);
         let runtime = member.lease_link.runtime().clone();
         runtime.spawn(async move {
-            while let Some(batch) = take(&member) {
+            while let Some(batch) = take(&member.lease_link) {
                 let outcome = ask_to_note(&member, batch.term, batch.ids).await;
                 for caller in batch.callers {
                     // The caller may have stopped waiting.
@@ -62,8 +64,8 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Not
 
 /// Takes all renewals that wait. Returns `None` if there are none; the task that asks must then
 /// end.
-fn take(member: &MemberContext) -> Option<PendingRenewals> {
-    let mut waiting = member.lease_link.waiting();
+fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
+    let mut waiting = lease_link.waiting();
     let is_running = !waiting.callers.is_empty();
     let batch = std::mem::take(&mut *waiting);
     waiting.is_running = is_running;
@@ -72,13 +74,13 @@ fn take(member: &MemberContext) -> Option<PendingRenewals> {
 
 /// Returns true unless this member has voted for, or followed, a leader of a later term than
 /// `term`.
-pub(super) async fn is_current(member: &MemberContext, term: u64) -> bool {
-    let promised = member.node.promised_term().await;
+pub(super) async fn is_current(node: &Node, term: u64) -> bool {
+    let promised = node.promised_term().await;
     promised.is_ok_and(|promised| promised <= term)
 }
 
 async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> Noted {
-    if !is_current(member, term).await || !member.leases.note(term, &ids, Instant::now()) {
+    if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
         return Noted::No;
     }
     let request = |to| LeaseNoteRequest {
@@ -98,7 +100,7 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> N
 /// This member must lead in `term` and have applied an entry of it.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: u64) -> Option<Recalled> {
     let (memory_here, reigns) = member.leases.recall(term, Instant::now())?;
-    let index = member.applied_index();
+    let index = member.raft.applied_index();
     let question = ask_others(member, |mut client, to| {
         let request = LeaseRecallRequest {
             address: Some(member.address(to)),
@@ -152,7 +154,7 @@ where
     T: Send + 'static,
     A: Future<Output = ReplyResult<T>> + Send + 'static,
 {
-    let mut voters = member.subscribe_raft_status().borrow().voters.clone();
+    let mut voters = member.raft.subscribe().borrow().voters.clone();
     let needed = voters.len() / 2;
     voters.retain(|voter| *voter != member.member_id);
     let is_reached = |voter: &u64| member.node.connected_since(*voter).is_some();
@@ -161,7 +163,7 @@ where
     }
     let answers = FuturesUnordered::new();
     for to in voters {
-        let Some(client) = lease_link::client(member, to) else {
+        let Some(client) = lease_link::client(&member.node, to) else {
             continue;
         };
         let asking = ask(client, to);

@@ -29,7 +29,7 @@ impl LessorService {
     }
 
     async fn is_current(&self, term: u64) -> bool {
-        renewals::is_current(&self.member, term).await
+        renewals::is_current(&self.member.node, term).await
     }
 }
 
@@ -100,7 +100,7 @@ impl Lessor for LessorService {
         } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         // The answer depends on what the log says about earlier leaders.
-        self.member.wait_applied(index).await?;
+        self.member.raft.wait_applied(index).await?;
         let recalled = self.member.leases.recall(term, Instant::now());
         Ok(Response::new(match recalled {
             Some((reply, _)) if self.is_current(term).await => reply,

@@ -15,6 +15,7 @@ use crate::datadir::identity;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
+use crate::replica::raft_view::RaftView;
 use crate::state::apply;
 
 /// Returns the record of a member to add. As in etcd, its ID is a hash of the URLs and the time.
@@ -39,7 +40,7 @@ pub async fn change(member: &Arc<MemberContext>, change: Change) -> Result<Vec<M
     if !matches!(change, Change::Promote(_)) {
         check_quorum(member, &members, &change)?;
     }
-    let deadline = Instant::now() + member.request_timeout();
+    let deadline = Instant::now() + member.config.request_timeout();
     match timeout_at(deadline, through_leader(member, &change)).await {
         Ok(done) => Ok(done?.members),
         Err(_) => Err(WireError::Timeout.into()),
@@ -47,7 +48,7 @@ pub async fn change(member: &Arc<MemberContext>, change: Change) -> Result<Vec<M
 }
 
 async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
-    let mut status = member.subscribe_raft_status();
+    let mut status = member.raft.subscribe();
     loop {
         let leader = match status.wait_for(|status| status.leader.is_some()).await {
             Ok(status) => status.leader.unwrap_or(0),
@@ -56,13 +57,13 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
         let outcome = if leader == member.member_id {
             as_leader(member, change).await
         } else {
-            service::ask(member, leader, change).await
+            service::ask(&member.node, leader, change).await
         };
         match outcome {
             // Nothing was done, and another member leads or soon will.
             Err(Error::Wire(WireError::NotLeader)) => sleep(limits::CHANGE_PAUSE).await,
             Ok(done) if leader != member.member_id => {
-                seen_here(member, done.index).await;
+                seen_here(&member.raft, done.index).await;
                 return Ok(done);
             }
             other => return other,
@@ -72,11 +73,11 @@ async fn through_leader(member: &Arc<MemberContext>, change: &Change) -> Result<
 
 /// Waits until this member has applied a change, so that the client sees it here. A removed member
 /// never applies its own removal.
-async fn seen_here(member: &MemberContext, index: u64) {
-    let mut status = member.subscribe_raft_status();
+async fn seen_here(raft: &RaftView, index: u64) {
+    let mut status = raft.subscribe();
     tokio::select! {
         // If the member stops, the caller gets the leader's answer all the same.
-        applied = member.wait_applied(index) => drop(applied),
+        applied = raft.wait_applied(index) => drop(applied),
         removed = status.wait_for(|status| status.removed) => drop(removed),
         () = sleep(VOTE_PATIENCE) => {}
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_raft::Node;
 use kvd_raft::{Basis, Change};
 use tokio::time::{sleep, timeout};
 
@@ -27,7 +28,7 @@ pub struct Done {
 ///
 /// Errors: [`WireError::NotLeader`] if this member does not lead, and then nothing was done.
 pub(super) async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
-    let done = match timeout(member.request_timeout(), commit(member, change)).await {
+    let done = match timeout(member.config.request_timeout(), commit(member, change)).await {
         Ok(done) => done,
         Err(_) => Err(WireError::Timeout.into()),
     };
@@ -60,7 +61,7 @@ pub(crate) async fn as_leader_if(
     member: &Arc<MemberContext>,
     pick: &(dyn Fn() -> Option<Change> + Send + Sync),
 ) -> Result<Option<Done>> {
-    match timeout(member.request_timeout(), commit_picked(member, pick)).await {
+    match timeout(member.config.request_timeout(), commit_picked(member, pick)).await {
         Ok(done) => done,
         Err(_) => Err(WireError::Timeout.into()),
     }
@@ -83,11 +84,11 @@ async fn commit_picked(
         check_quorum(member, &members, &change)?;
         validate(member, &members, &change)?;
         if change == Change::Remove(member.member_id) {
-            return leave(member).await.map(Some);
+            return leave(&member.node).await.map(Some);
         }
         match member.node.change(&basis, change.clone()).await {
             Ok(index) => {
-                member.wait_applied(index).await?;
+                member.raft.wait_applied(index).await?;
                 log(member, &change);
                 if let Change::Promote(id) = change {
                     wait_for_vote(member, id).await;
@@ -106,7 +107,7 @@ async fn commit_picked(
 async fn current_basis(member: &MemberContext) -> Result<Basis> {
     member.read_barrier().await?;
     let basis = member.node.basis()?;
-    member.wait_applied(basis.index()).await?;
+    member.raft.wait_applied(basis.index()).await?;
     Ok(basis)
 }
 
@@ -169,8 +170,8 @@ fn check_ready(member: &MemberContext, id: u64) -> Result<()> {
 
 /// Hands leadership over, because a leader cannot remove itself. The new leader then makes the
 /// change.
-async fn leave(member: &MemberContext) -> Result<Done> {
-    match member.node.transfer_leadership(None).await {
+async fn leave(node: &Node) -> Result<Done> {
+    match node.transfer_leadership(None).await {
         Ok(leader) => {
             let new_leader = format!("{leader:x}");
             tracing::info!(

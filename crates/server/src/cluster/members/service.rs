@@ -9,6 +9,7 @@ use kvd_api::pb::kvdpeerpb::member_change_request::Change as Message;
 use kvd_api::pb::kvdpeerpb::members_client::MembersClient;
 use kvd_api::pb::kvdpeerpb::members_server::{Members, MembersServer};
 use kvd_raft::Change;
+use kvd_raft::Node;
 use tonic::{Request, Response, Status};
 
 use super::leader::{Done, as_leader};
@@ -19,8 +20,8 @@ use crate::replica::context::MemberContext;
 ///
 /// Errors: [`WireError::NotLeader`] if nothing was done and another try may help; the leader's own
 /// errors; [`WireError::TimeoutDueToConnectionLost`] if the answer was lost.
-pub(super) async fn ask(member: &MemberContext, leader: u64, change: &Change) -> Result<Done> {
-    let Some(peer) = member.node.peer(leader) else {
+pub(super) async fn ask(node: &Node, leader: u64, change: &Change) -> Result<Done> {
+    let Some(peer) = node.peer(leader) else {
         return Err(WireError::NotLeader.into());
     };
     let mut client = MembersClient::new(peer);

@@ -143,7 +143,7 @@ fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Standin
     for reporter in member.reporters.all() {
         reporter.add_standing(&mut reply);
     }
-    if let Some(upstream) = member.upstream().filter(|_| request.with_renewals) {
+    if let Some(upstream) = member.upstream.get().filter(|_| request.with_renewals) {
         reply.forwarded_renewals = upstream.forwarded_renewals();
     }
     Ok(reply)

@@ -23,7 +23,7 @@ pub fn identity(autopilot: &Autopilot) -> PeerIdentity {
         tracing::error!(%error, "the member records cannot be read");
         Vec::new()
     });
-    let leader = match member.leader() {
+    let leader = match member.raft.leader() {
         0 => String::new(),
         id => format!("{id:x}"),
     };
@@ -112,7 +112,7 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
             request.protocol_level
         ));
     }
-    if !member.is_leader() {
+    if !member.raft.is_leader() {
         return Some(JoinReply::Wait {
             reason: "this member does not lead any more".to_owned(),
         });

@@ -40,7 +40,7 @@ async fn read_desired(autopilot: &Autopilot) {
     let mut ticks = kvd_raft::ticks::ticks(TICK);
     loop {
         ticks.tick().await;
-        let pause = if member.is_leader() {
+        let pause = if member.raft.is_leader() {
             DESIRED_LEADER
         } else {
             DESIRED_OTHERS

@@ -124,7 +124,9 @@ impl Reporter for Backup {
     fn conditions(&self) -> Vec<Condition> {
         match &self.settings {
             None => Vec::new(),
-            Some(settings) if self.member.has_complete_data() => self.running_conditions(settings),
+            Some(settings) if self.member.upstream.has_complete_data() => {
+                self.running_conditions(settings)
+            }
             Some(_) => vec![Condition::unknown(
                 "backup_age",
                 "the backup waits for the copy of the source cluster",

@@ -154,7 +154,7 @@ impl<'a> Monitor<'a> {
         if needs_delta || retention.quiet > 0 && self.has_notice(&catalog).await {
             let uploaded = self.show_life(head).await;
             let status = &self.uploader.backup.status;
-            status.note(&self.uploader.member, UPLOAD_CHANGES, &uploaded);
+            status.note(&self.uploader.member.metrics, UPLOAD_CHANGES, &uploaded);
         }
         if let Err(error) = self.clean_up(&catalog, head, retention, is_sound).await
             && self

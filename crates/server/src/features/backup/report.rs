@@ -84,7 +84,7 @@ impl Backup {
             "history": Some(&state.history).filter(|name| !name.is_empty()),
             "branch": has_forked.then(|| format!("{:016x}", state.link)),
             "key": (key != KeyId::NONE).then(|| key.to_string()),
-            "waits_for_take_over": !self.member.has_complete_data(),
+            "waits_for_take_over": !self.member.upstream.has_complete_data(),
             "age_seconds": self.age(&state),
             "is_checked": is_checked,
             "is_complete": is_checked && !self.member.store.has_changed(state.revision, state.index),

@@ -27,7 +27,7 @@ impl Backup {
             uploader
                 .backup
                 .status
-                .note(&uploader.member, Work::Full.name(), &done);
+                .note(&uploader.member.metrics, Work::Full.name(), &done);
             done?;
             uploader.wait_for_audit().await
         })
@@ -46,7 +46,7 @@ impl Backup {
             uploader
                 .backup
                 .status
-                .note(&uploader.member, Work::Verify.name(), &done);
+                .note(&uploader.member.metrics, Work::Verify.name(), &done);
             done
         })
         .await

@@ -106,7 +106,7 @@ impl Uploader {
             }
             self.backup
                 .status
-                .note(&self.member, UPLOAD_CHANGES, &uploaded);
+                .note(&self.member.metrics, UPLOAD_CHANGES, &uploaded);
         }
     }
 
@@ -141,7 +141,9 @@ impl Uploader {
                 Work::Verify => verification::verify(self, Scope::Share).await,
             };
             let failed = done.is_err();
-            self.backup.status.note(&self.member, work.name(), &done);
+            self.backup
+                .status
+                .note(&self.member.metrics, work.name(), &done);
             if failed {
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);

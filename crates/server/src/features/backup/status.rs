@@ -10,7 +10,7 @@ use kvd_base::clock::unix_seconds;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::replica::context::MemberContext;
+use crate::telemetry::metrics::Metrics;
 
 /// Time between two warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -179,7 +179,7 @@ impl Status {
     }
 
     /// Notes the outcome of an action.
-    pub(super) fn note(&self, member: &MemberContext, action: &'static str, done: &Result<()>) {
+    pub(super) fn note(&self, metrics: &Metrics, action: &'static str, done: &Result<()>) {
         let mut failure = self.failure.lock();
         let same = failure.take_if(|failure| failure.action == action);
         let Err(error) = done else {
@@ -188,7 +188,7 @@ impl Status {
             }
             return;
         };
-        member.metrics.backup_failures.inc();
+        metrics.backup_failures.inc();
         let text = error.to_string();
         let logged_at = same
             .map(|same| same.logged_at)

@@ -223,7 +223,7 @@ pub(crate) fn phase(migration: &Migration) -> Condition {
 /// Fails if this cluster would take no writes afterwards.
 fn room(migration: &Migration) -> Condition {
     let member = &migration.member;
-    if let Some(alarm) = member.active_alarms().first() {
+    if let Some(alarm) = member.alarms.active().first() {
         let cause = format!("this cluster has the alarm {}", alarm.alarm().as_str_name());
         return Condition::bad("room", cause, "see kvctl doctor");
     }

@@ -96,7 +96,7 @@ async fn check_source(migration: &Migration, source: &SourceCluster) {
 }
 
 async fn lead_in_each_term(migration: &Migration, source: &SourceCluster) {
-    let mut status = migration.member.subscribe_raft_status();
+    let mut status = migration.member.raft.subscribe();
     loop {
         let leads = status.wait_for(|status| status.role == Role::Leader).await;
         let Ok(term) = leads.map(|status| status.term) else {

@@ -86,7 +86,7 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
                 it.is_none_or(|it| !it.needs_old_cluster)
             })
         });
-    if timeout(migration.member.request_timeout(), join_all(waits))
+    if timeout(migration.member.config.request_timeout(), join_all(waits))
         .await
         .is_err()
     {
@@ -335,7 +335,7 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
     }
     let mut states = migration.following.subscribe();
     let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
-    match timeout(migration.member.request_timeout(), lifted).await {
+    match timeout(migration.member.config.request_timeout(), lifted).await {
         Ok(_) => Ok(()),
         Err(_) => Err(failed(
             "the source cluster does not answer: it continues when it does",

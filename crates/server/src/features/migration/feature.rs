@@ -224,7 +224,11 @@ impl Upstream for Migration {
         }
         Box::pin(async {
             // The probe's own time limit would hide the cause.
-            let answer = timeout(self.member.request_timeout() / 2, reads::catch_up(self)).await;
+            let answer = timeout(
+                self.member.config.request_timeout() / 2,
+                reads::catch_up(self),
+            )
+            .await;
             answer.unwrap_or(Err(Error::Unavailable(
                 "kvd: the other cluster does not answer, or the copy is far behind: see kvctl follow status",
             )))
@@ -331,7 +335,7 @@ impl Reporter for Migration {
             )
         } else if self.check_has_copy().is_err() {
             Condition::unknown(CONDITION, "the copy of the source cluster is incomplete")
-        } else if !self.member.is_leader() {
+        } else if !self.member.raft.is_leader() {
             Condition::unknown(CONDITION, "only the leader copies the source cluster")
         } else {
             Condition::good(CONDITION)

@@ -116,7 +116,7 @@ impl V2Keys {
         self.member.tie.check()?;
         let path = v2::clean(path);
         if quorum {
-            if self.member.is_learner() {
+            if self.member.raft.is_learner() {
                 return Err(WireError::NotSupportedForLearner.into());
             }
             self.member.read_barrier().await?;
@@ -161,7 +161,10 @@ impl V2Keys {
     pub fn leader_stats(&self) -> Option<String> {
         let counters = &self.member.metrics.v2;
         let id = self.member.member_id;
-        self.member.is_leader().then(|| counters.leader_json(id))
+        self.member
+            .raft
+            .is_leader()
+            .then(|| counters.leader_json(id))
     }
 }
 

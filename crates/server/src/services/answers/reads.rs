@@ -164,7 +164,7 @@ pub(crate) async fn reserve_long(call: &Call, reads: Vec<RangeRequest>) -> Resul
 
 /// Does the same for the branches of `txn` that it would take at once.
 pub(crate) async fn reserve_likely(call: &Call, txn: TxnRequest) -> Result<Option<Share>> {
-    if call.member.upstream().is_none() {
+    if call.member.upstream.get().is_none() {
         // A stale state would choose other branches.
         call.member.read_barrier().await?;
     }

@@ -42,7 +42,7 @@ pub(crate) async fn catch_up(migration: &Migration) -> Result<()> {
             }
         }
     };
-    timeout(migration.member.request_timeout(), catching_up)
+    timeout(migration.member.config.request_timeout(), catching_up)
         .await
         .map_err(|_| WireError::Timeout)?
 }
@@ -58,7 +58,7 @@ pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
     divergence::check(migration)?;
     let revision = migration.notes.revision.load(Ordering::Acquire);
     timeout(
-        migration.member.request_timeout(),
+        migration.member.config.request_timeout(),
         wait_for_revision(migration, revision),
     )
     .await
@@ -69,6 +69,7 @@ pub(crate) async fn wait_for_own_writes(migration: &Migration) -> Result<()> {
 pub(crate) async fn wait_for_revision(migration: &Migration, revision: i64) -> Result<()> {
     migration
         .member
+        .raft
         .wait_until(|| {
             migration.member.store.current_revision() >= revision
                 || migration.following.owner() != Owner::Source { has_copy: true }

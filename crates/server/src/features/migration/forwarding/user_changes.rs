@@ -65,7 +65,7 @@ async fn is_following(migration: &Migration) -> Result<bool> {
     migration.member.read_barrier().await?;
     let mut states = migration.following.subscribe();
     let decided = states.wait_for(|state| state.phase() != Phase::Fencing);
-    if timeout(migration.member.request_timeout(), decided)
+    if timeout(migration.member.config.request_timeout(), decided)
         .await
         .is_err()
     {

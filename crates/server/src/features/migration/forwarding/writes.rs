@@ -46,7 +46,7 @@ pub(crate) async fn write(
         migration.check_has_copy()?;
         return migration.member.propose_as(caller, request).await;
     }
-    let deadline = Instant::now() + migration.member.request_timeout();
+    let deadline = Instant::now() + migration.member.config.request_timeout();
     let mut state = migration.following.subscribe();
     while Instant::now() < deadline {
         let phase = state.borrow_and_update().phase();

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::context::MemberContext;
 use crate::admission::refusal::Overload;
 use crate::error::Result;
 use crate::limits::RATE_WAIT_MAX;
-use crate::state::rate_limits::{Cost, Sender};
+use crate::state::rate_limits::{Cost, RateLimits, Sender};
+use crate::telemetry::metrics::Metrics;
 
 /// Time between two tries of work that is never refused, because its limit may change.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Charges the answers of one call to the rates of its client.
 pub struct Bill {
-    member: Arc<MemberContext>,
+    limiter: Arc<RateLimiter>,
     sender: Sender,
     deadline: Option<Instant>,
     /// Bytes that were charged before the answer.
@@ -27,12 +27,12 @@ pub struct Bill {
 impl Bill {
     /// Makes the bill of a call that ends at `deadline`.
     pub(crate) fn new(
-        member: &Arc<MemberContext>,
+        limiter: &Arc<RateLimiter>,
         sender: Sender,
         deadline: Option<Instant>,
     ) -> Arc<Bill> {
         Arc::new(Bill {
-            member: Arc::clone(member),
+            limiter: Arc::clone(limiter),
             sender,
             deadline,
             prepaid: AtomicU64::new(0),
@@ -42,13 +42,13 @@ impl Bill {
     /// Waits until a long answer fits into the rate, and charges it before it is read. Otherwise any number
     /// of lists could begin before the first one is charged.
     ///
-    /// Errors: those of [`MemberContext::throttle`].
+    /// Errors: those of [`RateLimiter::throttle`].
     pub(crate) async fn prepay(&self, bytes: u64) -> Result<()> {
         if self.prepaid.load(Ordering::Relaxed) > 0 {
             return Ok(());
         }
         let cost = Cost::Answer(bytes);
-        self.member
+        self.limiter
             .throttle(&self.sender, cost, self.deadline)
             .await?;
         self.prepaid.store(bytes, Ordering::Relaxed);
@@ -59,22 +59,40 @@ impl Bill {
     ///
     /// Errors: `too many requests` if the client is shut out.
     pub(crate) async fn wait_until_paid(&self) -> Result<()> {
-        let Bill { member, sender, .. } = self;
-        while !member.pay(sender, Cost::Answer(0), RETRY).await {
-            member.check_not_shut_out(|| sender.clone())?;
+        let Bill {
+            limiter, sender, ..
+        } = self;
+        while !limiter.pay(sender, Cost::Answer(0), RETRY).await {
+            limiter.check_not_shut_out(|| sender.clone())?;
             sleep(RETRY).await;
         }
-        member.check_not_shut_out(|| sender.clone())
+        limiter.check_not_shut_out(|| sender.clone())
     }
 
     /// Charges an answer, less what was prepaid.
     pub(crate) fn charge(&self, bytes: u64) {
         let unpaid = bytes.saturating_sub(self.prepaid.swap(0, Ordering::Relaxed));
-        self.member.charge_answer(&self.sender, unpaid);
+        self.limiter.charge_answer(&self.sender, unpaid);
     }
 }
 
-impl MemberContext {
+/// Holds clients to their rate limits.
+pub struct RateLimiter {
+    limits: Arc<RateLimits>,
+    metrics: Arc<Metrics>,
+}
+
+impl RateLimiter {
+    pub(crate) fn new(limits: Arc<RateLimits>, metrics: &Arc<Metrics>) -> Arc<RateLimiter> {
+        let metrics = Arc::clone(metrics);
+        Arc::new(RateLimiter { limits, metrics })
+    }
+
+    /// Returns true if any client has a limit.
+    pub fn is_on(&self) -> bool {
+        self.limits.is_any()
+    }
+
     /// Waits until `cost` fits into the rates of `sender`, and charges it.
     ///
     /// Errors: `too many requests` at once, if the wait would pass `deadline` or [`RATE_WAIT_MAX`].
@@ -102,7 +120,7 @@ impl MemberContext {
     /// Charges the bytes of an answer to its receiver.
     pub fn charge_answer(&self, receiver: &Sender, bytes: u64) {
         let now = Instant::now().into_std();
-        self.rate_limits
+        self.limits
             .reserve(receiver, Cost::Answer(bytes), now, Duration::MAX);
     }
 
@@ -110,7 +128,7 @@ impl MemberContext {
     ///
     /// Errors: `too many requests`.
     pub(crate) fn check_not_shut_out(&self, sender: impl FnOnce() -> Sender) -> Result<()> {
-        if self.rate_limits.is_any() && self.rate_limits.shuts_out(&sender()) {
+        if self.limits.is_any() && self.limits.shuts_out(&sender()) {
             self.refuse_for_rate()
         } else {
             Ok(())
@@ -120,7 +138,7 @@ impl MemberContext {
     /// Charges `cost` and waits for it. Returns false at once if that would take more than `delay_max`.
     async fn pay(&self, sender: &Sender, cost: Cost, delay_max: Duration) -> bool {
         let now = Instant::now().into_std();
-        let delay = self.rate_limits.reserve(sender, cost, now, delay_max);
+        let delay = self.limits.reserve(sender, cost, now, delay_max);
         if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
             self.metrics.rate_limit_delays.inc();
             sleep(delay).await;
