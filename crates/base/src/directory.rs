@@ -1,4 +1,4 @@
-//! Syncs directories, and replaces files so that a power cut leaves the old content or the new.
+//! Reads files, syncs directories, and replaces files so that a power cut leaves the old or new content.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -15,6 +15,18 @@ pub enum NameSync {
     Required,
     /// A user has chosen the folder, which may be write-only or on a file system without that sync.
     IfPossible,
+}
+
+/// Reads a file. After an error it reads once more, because one failed read is no proof of damage.
+///
+/// Errors: that of the second read.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    fs::read(path).or_else(|_| fs::read(path))
+}
+
+/// Reads a file of UTF-8 as [`read`] does.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    fs::read_to_string(path).or_else(|_| fs::read_to_string(path))
 }
 
 /// Durably replaces the file `path` by one with `bytes`. The umask applies to `mode`.

@@ -27,9 +27,8 @@ impl Image {
             if path.is_dir() {
                 paths.extend(engine_files(&path)?);
             } else {
-                let bytes = fs::read(&path)
-                    .or_else(|_| fs::read(&path))
-                    .map_err(|error| read_error(&path, error))?;
+                let bytes =
+                    kvd_base::directory::read(&path).map_err(|error| read_error(&path, error))?;
                 let name = path.strip_prefix(dir).expect("listed below it");
                 files.push((name.to_owned(), bytes));
             }

@@ -497,7 +497,7 @@ fn lock(
 }
 
 fn read(path: &Path) -> Result<Option<String>> {
-    match fs::read(path).or_else(|_| fs::read(path)) {
+    match kvd_base::directory::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(Error::io(path, error)),

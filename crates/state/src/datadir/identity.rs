@@ -360,7 +360,7 @@ pub(crate) fn first_members(
 }
 
 fn read(path: &Path) -> Result<Option<Identity>> {
-    let text = match fs::read_to_string(path).or_else(|_| fs::read_to_string(path)) {
+    let text = match kvd_base::directory::read_text(path) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(source) => {

@@ -195,7 +195,7 @@ fn record_path(config: &Config) -> PathBuf {
 /// Returns the directory that the last start used, or `None` if the file names none.
 fn recorded(config: &Config) -> Result<Option<PathBuf>> {
     let path = record_path(config);
-    match fs::read(&path).or_else(|_| fs::read(&path)) {
+    match kvd_base::directory::read(&path) {
         Ok(line) => {
             let line = line.strip_suffix(b"\n").unwrap_or(&line);
             let dir = Some(config.member_dir().join(OsStr::from_bytes(line)));

@@ -110,7 +110,7 @@ fn hash(store: &Store) -> Result<u64> {
 /// Errors: [`Error::Io`]; [`Error::Identity`] if the file is damaged.
 pub fn read(member_dir: &Path) -> Result<Option<u64>> {
     let path = member_dir.join(FILE);
-    match std::fs::read_to_string(&path).or_else(|_| std::fs::read_to_string(&path)) {
+    match kvd_base::directory::read_text(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(source) => Err(Error::Io { path, source }),
         Ok(text) => u64::from_str_radix(text.trim(), 16)
