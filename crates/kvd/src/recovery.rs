@@ -1,12 +1,10 @@
 //! Runs `--restore-from` before the first member of a new cluster starts.
 
-use std::convert::Infallible;
-use std::future::{Ready, ready};
-use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use http::{Request, Response};
+use axum::extract::State;
+use http::{HeaderMap, Response};
 use kvd_server::Config;
 use kvd_server::datadir::identity;
 use kvd_server::features::backup::Recovery;
@@ -62,7 +60,7 @@ async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
     };
     let serving = serve::start(
         ports.listeners.try_clone()?.peer,
-        &Services::alike(PeerCalls(sender)),
+        &Services::alike(axum::Router::new().fallback(refuse).with_state(sender)),
         options.for_peers(),
         ports.workers,
         &limits::peer_connections(),
@@ -74,27 +72,14 @@ async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
 }
 
 /// Refuses all requests, and reports those of peers.
-#[derive(Clone)]
-struct PeerCalls(mpsc::Sender<()>);
-
-impl<B> tower_service::Service<Request<B>> for PeerCalls {
-    type Response = Response<tonic::body::Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<tonic::body::Body> {
+    if headers.contains_key(kvd_raft::SENDER_HEADER) {
+        // A full queue has the news already.
+        let _ = calls.try_send(());
     }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        if request.headers().contains_key(kvd_raft::SENDER_HEADER) {
-            // A full queue has the news already.
-            let _ = self.0.try_send(());
-        }
-        let mut response = kvd_api::error::peer_unavailable("this member has no data").into_http();
-        *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
-        ready(Ok(response))
-    }
+    let mut response = kvd_api::error::peer_unavailable("this member has no data").into_http();
+    *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
+    response
 }
 
 /// Restores the data of the only member in `config.initial_cluster`.

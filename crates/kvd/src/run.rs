@@ -357,7 +357,8 @@ impl Run<'_> {
         let member = self.served_member(server);
         let autopilot = Arc::new(MemberPeer::new(Arc::clone(&server.features().autopilot)));
         let services = Services {
-            grpc: peer_routes(server.member()),
+            // As a router, it shares its compiled code with the other ports.
+            grpc: peer_routes(server.member()).into_axum_router(),
             http: kvd_gateway::peer_router(member)
                 .merge(kvd_gateway::autopilot_peer_router(autopilot)),
             short: None,

@@ -3,10 +3,12 @@
 //! Their threads have a lower priority, because puts and small reads should not wait for them when the
 //! CPUs are busy. Clients take turns at them.
 
+use std::any::Any;
 use std::sync::{Arc, LazyLock};
 
 use kvd_mvcc::Store;
 use tokio::runtime::Runtime;
+use tokio::task::JoinError;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::MemberContext;
@@ -37,6 +39,14 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     threads.expect("a runtime without drivers asks the system for nothing")
 });
 
+/// Work without its type. Otherwise tokio's code for tasks would be compiled once for each caller.
+type Work = Box<dyn FnOnce() -> Output + Send>;
+type Output = Result<Box<dyn Any + Send>>;
+
+fn erase<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Work {
+    Box::new(|| Ok(Box::new(work()?)))
+}
+
 /// Runs a part of a long read on a thread that may block, when it is the client's turn. `bytes` is about as
 /// much as it handles. `read` must not wait for anything but the disk.
 pub(crate) async fn in_turn<T: Send + 'static>(
@@ -44,9 +54,17 @@ pub(crate) async fn in_turn<T: Send + 'static>(
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
+    finished(spawn_in_turn(client, bytes, erase(read)).await.flatten())
+}
+
+fn spawn_in_turn(
+    client: ClientId,
+    bytes: u64,
+    read: Work,
+) -> AbortOnDropHandle<Result<Output, JoinError>> {
     // A task of its own, because the caller is not polled while its client does not read. It would keep
     // its place, and no other long read could begin.
-    let reading = AbortOnDropHandle::new(tokio::spawn(async move {
+    AbortOnDropHandle::new(tokio::spawn(async move {
         let turn = PLACES.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
         let read = move || {
@@ -54,8 +72,7 @@ pub(crate) async fn in_turn<T: Send + 'static>(
             read()
         };
         THREADS.spawn_blocking(read).await
-    }));
-    finished(reading.await.flatten())
+    }))
 }
 
 /// Runs a read of unknown size [in its turn](in_turn).
@@ -102,13 +119,12 @@ pub(crate) async fn off_thread<T: Send + 'static>(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    finished(tokio::task::spawn_blocking(work).await)
+    finished(tokio::task::spawn_blocking(erase(work)).await)
 }
 
-fn finished<T>(read: std::result::Result<Result<T>, tokio::task::JoinError>) -> Result<T> {
-    read.unwrap_or_else(|error| {
-        Err(Error::Internal(format!(
-            "work on another thread did not finish: {error}"
-        )))
-    })
+fn finished<T: 'static>(output: Result<Output, JoinError>) -> Result<T> {
+    let value = output.map_err(|error| {
+        Error::Internal(format!("work on another thread did not finish: {error}"))
+    })??;
+    Ok(*value.downcast().expect("the caller has erased this type"))
 }
