@@ -24,7 +24,8 @@ jobs:
           # .ci/released builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - run: .ci/run --all
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" KVD_CI_COMPLETE=1 .ci/run
 
   musl:
     strategy:
