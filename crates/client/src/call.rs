@@ -1,5 +1,7 @@
 //! A request that can be sent several times.
 
+pub(crate) mod encoded;
+
 use std::sync::{Mutex, PoisonError};
 
 use futures_util::FutureExt as _;

@@ -8,7 +8,6 @@ use futures_util::future::BoxFuture;
 use kvd_api::ETCD_VERSION;
 use kvd_api::pb::etcdserverpb::WatchRequest;
 use kvd_api::pb::etcdserverpb::auth_client::AuthClient;
-use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -18,11 +17,12 @@ use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
+use tonic::client::Grpc;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::call::{Call, Repeat};
+use crate::call::{Call, Repeat, encoded};
 use crate::channel::{Balancer, Connection, DialOptions};
 use crate::dial::{Connector, Verifier};
 use crate::endpoint::Endpoint;
@@ -351,12 +351,6 @@ impl Client {
             .max_encoding_message_size(self.send_bytes_max)
     }
 
-    pub(crate) fn cluster_stub(&self, channel: Channel) -> ClusterClient<Channel> {
-        ClusterClient::new(channel)
-            .max_decoding_message_size(self.receive_bytes_max)
-            .max_encoding_message_size(self.send_bytes_max)
-    }
-
     pub(crate) fn lease_stub(&self, channel: Channel) -> LeaseClient<Channel> {
         LeaseClient::new(channel)
             .max_decoding_message_size(self.receive_bytes_max)
@@ -367,6 +361,23 @@ impl Client {
         MaintenanceClient::new(channel)
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max)
+    }
+
+    /// Calls the RPC at `path` under `rule`. It copies the message once more than [`Client::unary`] with a
+    /// stub does, but all RPCs share its compiled code.
+    pub(crate) async fn call<T: Message + Default + 'static>(
+        &self,
+        rule: Rule,
+        path: &'static str,
+        message: impl Message + Clone + 'static,
+    ) -> Result<T> {
+        self.unary(rule, message, |channel, request| {
+            let grpc = Grpc::new(channel)
+                .max_decoding_message_size(self.receive_bytes_max)
+                .max_encoding_message_size(self.send_bytes_max);
+            encoded::call(grpc, path, request)
+        })
+        .await
     }
 
     /// Sends one message under `rule` and waits for its answer.

@@ -17,10 +17,11 @@ impl Client {
     /// may be outdated.
     pub async fn member_list(&self, linearizable: bool) -> Result<MemberListResponse> {
         let request = MemberListRequest { linearizable };
-        self.unary(Rule::Repeatable, request, |channel, request| {
-            let mut stub = self.cluster_stub(channel);
-            async move { stub.member_list(request).await }
-        })
+        self.call(
+            Rule::Repeatable,
+            "/etcdserverpb.Cluster/MemberList",
+            request,
+        )
         .await
     }
 
@@ -35,20 +36,18 @@ impl Client {
             peer_ur_ls: peer_urls,
             is_learner,
         };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.cluster_stub(channel);
-            async move { stub.member_add(request).await }
-        })
-        .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Cluster/MemberAdd", request)
+            .await
     }
 
     /// Removes a member. Its ID is never used again.
     pub async fn member_remove(&self, id: u64) -> Result<MemberRemoveResponse> {
         let request = MemberRemoveRequest { id };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.cluster_stub(channel);
-            async move { stub.member_remove(request).await }
-        })
+        self.call(
+            Rule::AtMostOnce,
+            "/etcdserverpb.Cluster/MemberRemove",
+            request,
+        )
         .await
     }
 
@@ -62,20 +61,22 @@ impl Client {
             id,
             peer_ur_ls: peer_urls,
         };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.cluster_stub(channel);
-            async move { stub.member_update(request).await }
-        })
+        self.call(
+            Rule::AtMostOnce,
+            "/etcdserverpb.Cluster/MemberUpdate",
+            request,
+        )
         .await
     }
 
     /// Gives a vote to a learner that has caught up.
     pub async fn member_promote(&self, id: u64) -> Result<MemberPromoteResponse> {
         let request = MemberPromoteRequest { id };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.cluster_stub(channel);
-            async move { stub.member_promote(request).await }
-        })
+        self.call(
+            Rule::AtMostOnce,
+            "/etcdserverpb.Cluster/MemberPromote",
+            request,
+        )
         .await
     }
 }

@@ -43,10 +43,7 @@ impl Client {
         let granting = async move {
             let request = LeaseGrantRequest { ttl, id };
             client
-                .unary(Rule::AtMostOnce, request, |channel, request| {
-                    let mut stub = client.lease_stub(channel);
-                    async move { stub.lease_grant(request).await }
-                })
+                .call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseGrant", request)
                 .await
         };
         if id != 0 {
@@ -69,11 +66,8 @@ impl Client {
     /// Ends a lease and deletes its keys.
     pub async fn lease_revoke(&self, id: i64) -> Result<LeaseRevokeResponse> {
         let request = LeaseRevokeRequest { id };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.lease_stub(channel);
-            async move { stub.lease_revoke(request).await }
-        })
-        .await
+        self.call(Rule::AtMostOnce, "/etcdserverpb.Lease/LeaseRevoke", request)
+            .await
     }
 
     /// Returns the remaining TTL of a lease. It is -1 if there is no such lease. With `keys` the
@@ -81,10 +75,11 @@ impl Client {
     pub async fn lease_time_to_live(&self, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
         let request = LeaseTimeToLiveRequest { id, keys };
         let mut answer = self
-            .unary(Rule::Repeatable, request, |channel, request| {
-                let mut stub = self.lease_stub(channel);
-                async move { stub.lease_time_to_live(request).await }
-            })
+            .call::<LeaseTimeToLiveResponse>(
+                Rule::Repeatable,
+                "/etcdserverpb.Lease/LeaseTimeToLive",
+                request,
+            )
             .await?;
         answer.keys.retain(|key| self.space().holds(key));
         for key in &mut answer.keys {
@@ -95,13 +90,10 @@ impl Client {
 
     /// Returns all leases that the member knows.
     pub async fn leases(&self) -> Result<LeaseLeasesResponse> {
-        self.unary(
+        self.call(
             Rule::Repeatable,
+            "/etcdserverpb.Lease/LeaseLeases",
             LeaseLeasesRequest {},
-            |channel, request| {
-                let mut stub = self.lease_stub(channel);
-                async move { stub.lease_leases(request).await }
-            },
         )
         .await
     }

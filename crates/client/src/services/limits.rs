@@ -3,8 +3,9 @@
 //! The prefix of a quota is a whole key: a client's namespace is not added to it.
 
 use bytes::Bytes;
-use kvd_api::pb::kvdpb::operations_client::OperationsClient;
-use kvd_api::pb::kvdpb::{ListLimitsRequest, Prefix, Quota, QuotaUsage, RateLimit};
+use kvd_api::pb::kvdpb::{
+    Deletion, ListLimitsRequest, Prefix, Quota, QuotaUsage, Quotas, RateLimit, RateLimits,
+};
 
 use crate::client::Client;
 use crate::error::Result;
@@ -15,19 +16,17 @@ impl Client {
     ///
     /// Counting millions of keys can take seconds. A call after a timeout continues the count.
     pub async fn quota_set(&self, quota: Quota) -> Result<QuotaUsage> {
-        self.unary(Rule::AtMostOnce, quota, |channel, request| async {
-            OperationsClient::new(channel).set_quota(request).await
-        })
-        .await
+        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetQuota", quota)
+            .await
     }
 
     /// Deletes the quota of a prefix. Returns false if it had none. Needs the role root.
     pub async fn quota_delete(&self, prefix: impl AsRef<[u8]>) -> Result<bool> {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
-        let reply = self.unary(
+        let reply = self.call::<Deletion>(
             Rule::AtMostOnce,
+            "/kvdpb.Operations/DeleteQuota",
             Prefix { prefix },
-            |channel, request| async { OperationsClient::new(channel).delete_quota(request).await },
         );
         Ok(reply.await?.existed)
     }
@@ -36,40 +35,33 @@ impl Client {
     /// member needs no quorum, but may be stale.
     pub async fn quota_list(&self, serializable: bool) -> Result<Vec<QuotaUsage>> {
         let request = ListLimitsRequest { serializable };
-        let reply = self.unary(Rule::Repeatable, request, |channel, request| async {
-            OperationsClient::new(channel).list_quotas(request).await
-        });
+        let reply = self.call::<Quotas>(Rule::Repeatable, "/kvdpb.Operations/ListQuotas", request);
         Ok(reply.await?.quotas)
     }
 
     /// Sets the rate limit of a user or an address, or replaces it. Returns it as it is stored. Needs the
     /// role root.
     pub async fn rate_limit_set(&self, limit: RateLimit) -> Result<RateLimit> {
-        self.unary(Rule::AtMostOnce, limit, |channel, request| async {
-            OperationsClient::new(channel).set_rate_limit(request).await
-        })
-        .await
+        self.call(Rule::AtMostOnce, "/kvdpb.Operations/SetRateLimit", limit)
+            .await
     }
 
     /// Deletes the rate limit of the user or the address in `limit`. Returns false if there was none. Needs
     /// the role root.
     pub async fn rate_limit_delete(&self, limit: RateLimit) -> Result<bool> {
-        let reply = self.unary(Rule::AtMostOnce, limit, |channel, request| async {
-            OperationsClient::new(channel)
-                .delete_rate_limit(request)
-                .await
-        });
+        let reply =
+            self.call::<Deletion>(Rule::AtMostOnce, "/kvdpb.Operations/DeleteRateLimit", limit);
         Ok(reply.await?.existed)
     }
 
     /// Returns all rate limits. `serializable` is as in [`Client::quota_list`]. Needs the role root.
     pub async fn rate_limit_list(&self, serializable: bool) -> Result<Vec<RateLimit>> {
         let request = ListLimitsRequest { serializable };
-        let reply = self.unary(Rule::Repeatable, request, |channel, request| async {
-            OperationsClient::new(channel)
-                .list_rate_limits(request)
-                .await
-        });
+        let reply = self.call::<RateLimits>(
+            Rule::Repeatable,
+            "/kvdpb.Operations/ListRateLimits",
+            request,
+        );
         Ok(reply.await?.limits)
     }
 }

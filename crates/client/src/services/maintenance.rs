@@ -25,10 +25,11 @@ impl Client {
 
     /// Returns the state of any member that answers. Unlike [`Client::status`], it makes no new connection.
     pub async fn any_status(&self) -> Result<StatusResponse> {
-        self.unary(Rule::Repeatable, StatusRequest {}, |channel, request| {
-            let mut stub = self.maintenance_stub(channel);
-            async move { stub.status(request).await }
-        })
+        self.call(
+            Rule::Repeatable,
+            "/etcdserverpb.Maintenance/Status",
+            StatusRequest {},
+        )
         .await
     }
 
@@ -36,13 +37,10 @@ impl Client {
     /// the current revision. Members with the same history have the same hash.
     pub async fn hash_kv(&self, endpoint: &str, revision: i64) -> Result<HashKvResponse> {
         let one = self.only(endpoint)?;
-        one.unary(
+        one.call(
             Rule::Repeatable,
+            "/etcdserverpb.Maintenance/HashKV",
             HashKvRequest { revision },
-            |channel, request| {
-                let mut stub = one.maintenance_stub(channel);
-                async move { stub.hash_kv(request).await }
-            },
         )
         .await
     }
@@ -88,23 +86,17 @@ impl Client {
     }
 
     async fn alarm(&self, rule: Rule, request: AlarmRequest) -> Result<AlarmResponse> {
-        self.unary(rule, request, |channel, request| {
-            let mut stub = self.maintenance_stub(channel);
-            async move { stub.alarm(request).await }
-        })
-        .await
+        self.call(rule, "/etcdserverpb.Maintenance/Alarm", request)
+            .await
     }
 
     /// Makes the member behind `endpoint` return free space to its file system.
     pub async fn defragment(&self, endpoint: &str) -> Result<DefragmentResponse> {
         let one = self.only(endpoint)?;
-        one.unary(
+        one.call(
             Rule::AtMostOnce,
+            "/etcdserverpb.Maintenance/Defragment",
             DefragmentRequest {},
-            |channel, request| {
-                let mut stub = one.maintenance_stub(channel);
-                async move { stub.defragment(request).await }
-            },
         )
         .await
     }
@@ -112,10 +104,11 @@ impl Client {
     /// Hands leadership to the member `target_id`. Only the leader can do so: see [`Client::only`].
     pub async fn move_leader(&self, target_id: u64) -> Result<MoveLeaderResponse> {
         let request = MoveLeaderRequest { target_id };
-        self.unary(Rule::AtMostOnce, request, |channel, request| {
-            let mut stub = self.maintenance_stub(channel);
-            async move { stub.move_leader(request).await }
-        })
+        self.call(
+            Rule::AtMostOnce,
+            "/etcdserverpb.Maintenance/MoveLeader",
+            request,
+        )
         .await
     }
 
@@ -133,11 +126,8 @@ impl Client {
             DowngradeAction::Validate => Rule::Repeatable,
             DowngradeAction::Enable | DowngradeAction::Cancel => Rule::AtMostOnce,
         };
-        self.unary(rule, request, |channel, request| {
-            let mut stub = self.maintenance_stub(channel);
-            async move { stub.downgrade(request).await }
-        })
-        .await
+        self.call(rule, "/etcdserverpb.Maintenance/Downgrade", request)
+            .await
     }
 
     /// Begins to fetch the store of a member. Only connecting has a time limit.

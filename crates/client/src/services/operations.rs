@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use kvd_api::follow::{QUIET_FOR, millis};
-use kvd_api::pb::kvdpb::operations_client::OperationsClient;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
-    CheckFollowRequest, Condition, InspectRequest, Inspection, RelayRequest, ReportRequest,
-    TakeOverRequest, UpgradeStatus,
+    CheckFollowRequest, CheckFollowResponse, Condition, InspectRequest, Inspection, RelayRequest,
+    Report, ReportRequest, TakeOverRequest, TakeOverResponse, UpgradeStatus,
 };
 use tonic::Code;
 
@@ -52,19 +51,15 @@ impl Client {
     ///
     /// Errors: [`Code::Unimplemented`] from an etcd.
     pub async fn report(&self, subject: Subject) -> Result<String> {
-        let reply = self.unary(Rule::Repeatable, ReportRequest {}, |channel, request| {
-            let mut stub = OperationsClient::new(channel).max_decoding_message_size(usize::MAX);
-            async move {
-                match subject {
-                    Subject::Times => stub.times(request).await,
-                    Subject::Busiest => stub.busiest(request).await,
-                    Subject::Metrics => stub.metrics(request).await,
-                    Subject::Backup => stub.backup(request).await,
-                    Subject::Follow => stub.follow(request).await,
-                    Subject::Conditions => stub.conditions(request).await,
-                }
-            }
-        });
+        let rpc = match subject {
+            Subject::Times => "/kvdpb.Operations/Times",
+            Subject::Busiest => "/kvdpb.Operations/Busiest",
+            Subject::Metrics => "/kvdpb.Operations/Metrics",
+            Subject::Backup => "/kvdpb.Operations/Backup",
+            Subject::Follow => "/kvdpb.Operations/Follow",
+            Subject::Conditions => "/kvdpb.Operations/Conditions",
+        };
+        let reply = self.call::<Report>(Rule::Repeatable, rpc, ReportRequest {});
         match reply.await {
             // Earlier versions of kvd have only the page.
             Err(error) if error.code() == Some(Code::Unimplemented) => {
@@ -96,10 +91,8 @@ impl Client {
     /// Errors: [`Code::Unimplemented`] from an etcd, and from earlier versions of kvd.
     pub async fn inspect(&self, member_id: u64) -> Result<Inspection> {
         let request = InspectRequest { member_id };
-        self.unary(Rule::Repeatable, request, |channel, request| async {
-            OperationsClient::new(channel).inspect(request).await
-        })
-        .await
+        self.call(Rule::Repeatable, "/kvdpb.Operations/Inspect", request)
+            .await
     }
 
     /// Has any member do a task. The member that answers passes it on. Returns the task's report, which may
@@ -109,9 +102,7 @@ impl Client {
     pub async fn relay(&self, member_id: u64, task: Task) -> Result<String> {
         let task = Some(task);
         let request = RelayRequest { member_id, task };
-        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
-            OperationsClient::new(channel).relay(request).await
-        });
+        let reply = self.call::<Report>(Rule::AtMostOnce, "/kvdpb.Operations/Relay", request);
         Ok(reply.await?.text)
     }
 
@@ -135,10 +126,10 @@ impl Client {
     /// Makes a member upload a full backup, and waits until that can be restored. Returns the text of
     /// [`Subject::Backup`].
     pub async fn backup_now(&self) -> Result<String> {
-        let reply = self.unary(
+        let reply = self.call::<Report>(
             Rule::AtMostOnce,
+            "/kvdpb.Operations/BackupNow",
             ReportRequest {},
-            |channel, request| async { OperationsClient::new(channel).backup_now(request).await },
         );
         Ok(reply.await?.text)
     }
@@ -147,22 +138,20 @@ impl Client {
     ///
     /// Errors: the backup is damaged, differs from the member's data, or cannot be read.
     pub async fn verify_backup(&self) -> Result<String> {
-        let reply = self.unary(
+        let reply = self.call::<Report>(
             Rule::AtMostOnce,
+            "/kvdpb.Operations/VerifyBackup",
             ReportRequest {},
-            |channel, request| async {
-                OperationsClient::new(channel).verify_backup(request).await
-            },
         );
         Ok(reply.await?.text)
     }
 
     /// Tells if the last upgrade of the cluster can be rolled back.
     pub async fn upgrade_status(&self) -> Result<UpgradeStatus> {
-        let reply = self.unary(
+        let reply = self.call::<UpgradeStatus>(
             Rule::Repeatable,
+            "/kvdpb.Operations/Upgrade",
             ReportRequest {},
-            |channel, request| async { OperationsClient::new(channel).upgrade(request).await },
         );
         reply.await
     }
@@ -171,14 +160,10 @@ impl Client {
     ///
     /// Errors: a member is not upgraded, or does not answer.
     pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus> {
-        let reply = self.unary(
+        let reply = self.call::<UpgradeStatus>(
             Rule::Repeatable,
+            "/kvdpb.Operations/FinalizeUpgrade",
             ReportRequest {},
-            |channel, request| async {
-                OperationsClient::new(channel)
-                    .finalize_upgrade(request)
-                    .await
-            },
         );
         reply.await
     }
@@ -188,9 +173,11 @@ impl Client {
         let request = CheckFollowRequest {
             quiet_for_ms: Some(millis(quiet_for)),
         };
-        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
-            OperationsClient::new(channel).check_follow(request).await
-        });
+        let reply = self.call::<CheckFollowResponse>(
+            Rule::AtMostOnce,
+            "/kvdpb.Operations/CheckFollow",
+            request,
+        );
         Ok(reply.await?.conditions)
     }
 
@@ -225,18 +212,17 @@ impl Client {
     }
 
     async fn send_take_over(&self, request: TakeOverRequest) -> Result<i64> {
-        let reply = self.unary(Rule::AtMostOnce, request, |channel, request| async {
-            OperationsClient::new(channel).take_over(request).await
-        });
+        let reply =
+            self.call::<TakeOverResponse>(Rule::AtMostOnce, "/kvdpb.Operations/TakeOver", request);
         Ok(reply.await?.revision)
     }
 
     /// Lets the cluster that was taken over from continue.
     pub async fn give_back(&self) -> Result<()> {
-        let reply = self.unary(
+        let reply = self.call::<Report>(
             Rule::AtMostOnce,
+            "/kvdpb.Operations/GiveBack",
             ReportRequest {},
-            |channel, request| async { OperationsClient::new(channel).give_back(request).await },
         );
         reply.await.map(drop)
     }
@@ -244,12 +230,10 @@ impl Client {
     /// Ends a migration after the take-over. The cluster no longer keeps the other one fenced, and cannot be
     /// given back.
     pub async fn finish_follow(&self) -> Result<()> {
-        let reply = self.unary(
+        let reply = self.call::<Report>(
             Rule::Repeatable,
+            "/kvdpb.Operations/FinishFollow",
             ReportRequest {},
-            |channel, request| async {
-                OperationsClient::new(channel).finish_follow(request).await
-            },
         );
         reply.await.map(drop)
     }
