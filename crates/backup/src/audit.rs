@@ -9,7 +9,6 @@ use std::sync::Arc;
 use crate::catalog::{Catalog, DamageMark};
 use crate::error::{Error, Result};
 use crate::legacy_keys::LegacyKeys;
-use crate::lineage::Branch;
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Planner, RestorableRange};
@@ -106,12 +105,15 @@ impl Auditor {
         let needs_delta = needs_delta(catalog, head);
         let mut cause = None;
         let recent = catalog.last_written().unwrap_or(0) - ACTIVE;
-        let is_active = |branch: &&Branch| branch.end.written > recent;
         loop {
             let planner = self.planner(catalog, head);
             let mut audit = Audit {
                 ranges: planner.ranges(),
-                branches: planner.branches().iter().filter(is_active).count(),
+                branches: planner
+                    .branches()
+                    .iter()
+                    .filter(|branch| branch.end.written > recent)
+                    .count(),
                 has_forked: !planner.branches().is_empty(),
                 needs_delta,
                 ..Audit::default()
@@ -224,11 +226,11 @@ impl Auditor {
         }
         let damaged = self.find_damage(due.clone()).await?;
         for (mark, error) in &damaged {
-            let is_old = |stored: &Arc<StoredSegment>| {
-                stored.segment.id == mark.id && stored.written < start
-            };
             // A cleanup may have removed it since the listing.
-            let has_expired = matches!(error, Error::Missing(_)) && due.iter().any(is_old);
+            let has_expired = matches!(error, Error::Missing(_))
+                && due
+                    .iter()
+                    .any(|stored| stored.segment.id == mark.id && stored.written < start);
             if !is_marked(mark.id) && !has_expired {
                 self.repository.mark(&self.history, *mark).await?;
                 findings.push(error.to_string());

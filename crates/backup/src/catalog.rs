@@ -106,9 +106,9 @@ impl Catalog {
             stored.chunks.sort_unstable();
             catalog.segments.push(Arc::new(stored));
         }
-        let order =
-            |stored: &Arc<StoredSegment>| (stored.segment.index, stored.written, stored.segment.id);
-        catalog.segments.sort_by_key(order);
+        catalog
+            .segments
+            .sort_by_key(|stored| (stored.segment.index, stored.written, stored.segment.id));
         catalog
     }
 

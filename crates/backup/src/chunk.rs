@@ -222,12 +222,8 @@ pub(crate) fn open(
     keys: &Keyring,
     named: Option<KeyId>,
 ) -> Result<Chunk> {
-    let damaged = |problem: &str| Error::Damaged {
-        name: name.to_owned(),
-        problem: problem.to_owned(),
-    };
     if object.len() < MAGIC.len() + 2 || object.split_to(MAGIC.len())[..] != MAGIC[..] {
-        return Err(damaged("it is no chunk of a backup"));
+        return Err(damaged(name, "it is no chunk of a backup"));
     }
     let version = object.get_u8();
     let flags = object.get_u8();
@@ -238,12 +234,12 @@ pub(crate) fn open(
     let is_encrypted = flags & ENCRYPTED != 0;
     let body = match named {
         Some(key) if is_encrypted == (key == KeyId::NONE) => {
-            return Err(damaged("its header contradicts its name"));
+            return Err(damaged(name, "its header contradicts its name"));
         }
         _ if !is_encrypted && keys.accepts(KeyId::NONE) => object.to_vec(),
         _ if !is_encrypted => return Err(Error::Unencrypted(name.to_owned())),
         _ => keys.open(name, &object).ok_or_else(|| match named {
-            Some(key) if keys.accepts(key) => damaged("it is cut short or changed"),
+            Some(key) if keys.accepts(key) => damaged(name, "it is cut short or changed"),
             Some(key) => Error::WrongKey {
                 name: name.to_owned(),
                 key,
@@ -252,7 +248,7 @@ pub(crate) fn open(
         })?,
     };
     let Some((crc, packed)) = body.split_first_chunk::<4>() else {
-        return Err(damaged("it is cut short"));
+        return Err(damaged(name, "it is cut short"));
     };
     drop(object);
     // A vector that grew would need twice the memory.
@@ -265,14 +261,21 @@ pub(crate) fn open(
         let mut bounded = std::io::Read::take(decoder, BYTES_MAX as u64);
         std::io::Read::read_to_end(&mut bounded, &mut entries)
     });
-    unpacked.map_err(|error| damaged(&format!("it cannot be decompressed: {error}")))?;
+    unpacked.map_err(|error| damaged(name, &format!("it cannot be decompressed: {error}")))?;
     if checksum(name, &entries) != u32::from_be_bytes(*crc) {
-        return Err(damaged("its checksum does not match"));
+        return Err(damaged(name, "its checksum does not match"));
     }
     Ok(Chunk {
         name: name.to_owned(),
         entries: entries.into(),
     })
+}
+
+fn damaged(name: &str, problem: &str) -> Error {
+    Error::Damaged {
+        name: name.to_owned(),
+        problem: problem.to_owned(),
+    }
 }
 
 /// The entries of an object that have not been read.

@@ -25,8 +25,10 @@ fn read_date(text: &str) -> Option<i64> {
         utc.or_else(|_| NaiveDateTime::parse_from_str(in_utc, form))
             .ok()
     });
-    let midnight = || NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into);
-    let seconds = with_time.or_else(midnight)?.and_utc().timestamp();
+    let seconds = with_time
+        .or_else(|| NaiveDate::parse_from_str(in_utc, "%F").ok().map(Into::into))?
+        .and_utc()
+        .timestamp();
     (seconds >= 0).then_some(seconds)
 }
 

@@ -34,10 +34,11 @@ impl LegacyKeys {
     ///
     /// Errors: [`Error::Store`].
     pub(crate) async fn locked(&mut self, catalog: &Catalog) -> Result<Vec<u64>> {
-        let is_legacy =
-            |stored: &&Arc<StoredSegment>| stored.segment.key().is_none() && stored.is_whole();
-        let legacy: Vec<_> = catalog.segments.iter().filter(is_legacy).collect();
-        let is_delta = |stored: &StoredSegment| stored.segment.kind == Kind::Delta;
+        let legacy: Vec<_> = catalog
+            .segments
+            .iter()
+            .filter(|stored| stored.segment.key().is_none() && stored.is_whole())
+            .collect();
         let mut runs: Vec<_> = legacy.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();
         let mut locked = Vec::new();
         while let Some(run) = runs.pop() {
@@ -70,4 +71,8 @@ impl LegacyKeys {
         self.is_locked.insert(stored.segment.id, is_locked);
         Ok(is_locked)
     }
+}
+
+fn is_delta(stored: &StoredSegment) -> bool {
+    stored.segment.kind == Kind::Delta
 }

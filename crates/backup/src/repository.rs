@@ -31,32 +31,28 @@ impl Location {
     /// Errors: [`Error::Url`], without the password that a URL may have.
     pub fn parse(url: &str) -> Result<Location> {
         let url = url.trim_end_matches('/');
-        let wrong = |safe_url: &str, problem: &str| Error::Url {
-            url: safe_url.to_owned(),
-            problem: problem.to_owned(),
-        };
         let Some((scheme, rest)) = url.split_once("://") else {
-            return Err(wrong(url, "it has no scheme"));
+            return Err(refuse_url(url, "it has no scheme"));
         };
         let scheme = &*scheme.to_ascii_lowercase();
         let location = Location(format!("{scheme}://{rest}"));
         if !["s3", "gs", "az", "file"].contains(&scheme) {
-            return Err(wrong(scheme, "the scheme is unknown"));
+            return Err(refuse_url(scheme, "the scheme is unknown"));
         }
         let host = rest.split('/').next().unwrap_or_default();
         if scheme == "file" {
             return if rest.starts_with('/') {
                 Ok(location)
             } else {
-                Err(wrong(url, "the folder must be an absolute path"))
+                Err(refuse_url(url, "the folder must be an absolute path"))
             };
         }
         if rest.contains(['?', '#', '@']) {
             let problem = "credentials and options come from the environment, not from the URL";
-            return Err(wrong(&format!("{scheme}://…"), problem));
+            return Err(refuse_url(&format!("{scheme}://…"), problem));
         }
         if host.is_empty() {
-            Err(wrong(url, "it names no bucket"))
+            Err(refuse_url(url, "it names no bucket"))
         } else {
             Ok(location)
         }
@@ -72,6 +68,13 @@ impl Location {
         let (_, rest) = self.0.split_once("://").unwrap_or_default();
         let (_, path) = rest.split_once('/').unwrap_or_default();
         Ok(Arc::new(Cloud::open(&self.0, path)?))
+    }
+}
+
+fn refuse_url(safe_url: &str, problem: &str) -> Error {
+    Error::Url {
+        url: safe_url.to_owned(),
+        problem: problem.to_owned(),
     }
 }
 

@@ -88,9 +88,8 @@ fn base(planner: &Planner, start: i64) -> Option<&Arc<StoredSegment>> {
 
 /// Returns the IDs of the segments that the plans of the window need.
 fn needed(planner: &Planner, start: i64) -> Vec<u64> {
-    let oldest = || planner.chains(Link::Exact).next().map(|chain| chain.full);
     let Some(base) = base(planner, start)
-        .or_else(oldest)
+        .or_else(|| planner.chains(Link::Exact).next().map(|chain| chain.full))
         .map(|base| base.segment)
     else {
         return Vec::new();

@@ -76,19 +76,18 @@ impl Segment {
         };
         let (name, chunk) = name.split_once('.')?;
         let mut fields = name.split('-');
-        let mut next = || fields.next();
         let segment = Segment {
             kind,
-            index: next()?.parse().ok()?,
-            revision: next()?.parse().ok()?,
-            since: next()?.parse().ok()?,
-            seconds: next()?.parse().ok()?,
-            parent: u64::from_str_radix(next()?, 16).ok()?,
-            id: u64::from_str_radix(next()?, 16).ok()?,
+            index: fields.next()?.parse().ok()?,
+            revision: fields.next()?.parse().ok()?,
+            since: fields.next()?.parse().ok()?,
+            seconds: fields.next()?.parse().ok()?,
+            parent: u64::from_str_radix(fields.next()?, 16).ok()?,
+            id: u64::from_str_radix(fields.next()?, 16).ok()?,
         };
         let numbers = [segment.revision, segment.since, segment.seconds];
         // Larger numbers are not kvd's, and sums of them would overflow.
-        (next().is_none()
+        (fields.next().is_none()
             && numbers.iter().all(|number| *number < i64::MAX)
             && segment.seconds < 1 << 40)
             .then_some(())?;

@@ -53,7 +53,8 @@ impl StoredSegment {
     /// Returns the names of its objects.
     pub(crate) fn chunks(&self) -> Vec<String> {
         let chunks = self.chunks.iter();
-        let name = |(number, is_last): &(u32, bool)| self.segment.chunk(*number, *is_last);
-        chunks.map(name).collect()
+        chunks
+            .map(|(number, is_last)| self.segment.chunk(*number, *is_last))
+            .collect()
     }
 }

@@ -24,8 +24,11 @@ pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
         let domain = domain.trim_end_matches('.');
         match srv_records(&format!("_{service}{suffix}._tcp.{domain}.")).await {
             Ok(records) => {
-                let endpoint = |(host, port): &(String, u16)| format!("{scheme}://{host}:{port}");
-                endpoints.extend(records.iter().map(endpoint));
+                endpoints.extend(
+                    records
+                        .iter()
+                        .map(|(host, port)| format!("{scheme}://{host}:{port}")),
+                );
             }
             Err(error) => errors.push(error),
         }

@@ -46,17 +46,13 @@ impl Endpoint {
     ///
     /// Errors: [`Error::BadEndpoint`] for another scheme, a bad port, or a missing host or path.
     pub fn parse(text: &str) -> Result<Self> {
-        let bad = |reason: &str| Error::BadEndpoint {
-            endpoint: text.to_owned(),
-            reason: reason.to_owned(),
-        };
         let socket = [("unix:", Security::Never), ("unixs:", Security::Always)]
             .into_iter()
             .find_map(|(scheme, security)| Some((text.strip_prefix(scheme)?, security)));
         let (address, security) = if let Some((rest, security)) = socket {
             let path = rest.strip_prefix("//").unwrap_or(rest).to_owned();
             if path.is_empty() {
-                return Err(bad("no socket path"));
+                return Err(refuse_endpoint(text, "no socket path"));
             }
             (Address::Unix { path }, security)
         } else {
@@ -64,9 +60,10 @@ impl Endpoint {
                 Some(("http", _)) => (Security::Never, 80, text.to_owned()),
                 Some(("https", _)) => (Security::Always, 443, text.to_owned()),
                 Some((scheme, _)) => {
-                    return Err(bad(&format!(
-                        "scheme {scheme:?} is not http, https, unix or unixs"
-                    )));
+                    return Err(refuse_endpoint(
+                        text,
+                        &format!("scheme {scheme:?} is not http, https, unix or unixs"),
+                    ));
                 }
                 None => (Security::IfConfigured, 80, format!("http://{text}")),
             };
@@ -74,18 +71,20 @@ impl Endpoint {
             let parsed: Uri = url
                 .replacen("://:", "://127.0.0.1:", 1)
                 .parse()
-                .map_err(|err: InvalidUri| bad(&err.to_string()))?;
-            let authority = parsed.authority().ok_or_else(|| bad("no host"))?;
+                .map_err(|err: InvalidUri| refuse_endpoint(text, &err.to_string()))?;
+            let authority = parsed
+                .authority()
+                .ok_or_else(|| refuse_endpoint(text, "no host"))?;
             let host = authority.host().to_ascii_lowercase();
             if host.is_empty() {
-                return Err(bad("no host"));
+                return Err(refuse_endpoint(text, "no host"));
             }
             let port = match authority.as_str().rsplit_once(authority.host()) {
                 // As in gRPC's and Go's dialers.
                 None | Some((_, "" | ":")) => default_port,
                 Some(_) => authority
                     .port_u16()
-                    .ok_or_else(|| bad("invalid port number"))?,
+                    .ok_or_else(|| refuse_endpoint(text, "invalid port number"))?,
             };
             (Address::Tcp { host, port }, security)
         };
@@ -178,6 +177,13 @@ impl Endpoint {
                 .keep_alive_timeout(timeout);
         }
         Ok(dialer)
+    }
+}
+
+fn refuse_endpoint(text: &str, reason: &str) -> Error {
+    Error::BadEndpoint {
+        endpoint: text.to_owned(),
+        reason: reason.to_owned(),
     }
 }
 

@@ -18,7 +18,7 @@
 //!
 //! Source: etcd `client/v3/retry.go`, `retry_interceptor.go`.
 
-use std::error::Error as StdError;
+use std::error::Error as _;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -72,7 +72,6 @@ fn may_retry(rule: Rule, fate: Fate) -> bool {
 
 fn fate_of(status: &Status) -> Fate {
     let mut source = status.source();
-    let sent_nothing = |err: &(dyn StdError + 'static)| err.is::<ConnectError>();
     if source.is_none() {
         // An answer of a server has no source. The one local failure without a source is
         // tonic's, when its own queue is gone before the request was put there.
@@ -84,7 +83,7 @@ fn fate_of(status: &Status) -> Fate {
         };
     }
     while let Some(err) = source {
-        if sent_nothing(err) {
+        if err.is::<ConnectError>() {
             return Fate::NotSent;
         }
         source = err.source();

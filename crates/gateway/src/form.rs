@@ -50,9 +50,8 @@ pub(crate) fn unescape(text: &[u8], is_form: bool) -> Result<Vec<u8>, String> {
         match byte {
             b'%' => {
                 let digits = after.get(..2).and_then(|two| std::str::from_utf8(two).ok());
-                let is_hex = |digits: &&str| digits.bytes().all(|byte| byte.is_ascii_hexdigit());
                 let value = digits
-                    .filter(is_hex)
+                    .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
                     .and_then(|digits| u8::from_str_radix(digits, 16).ok());
                 let Some(value) = value else {
                     let escape = String::from_utf8_lossy(&rest[..rest.len().min(3)]);

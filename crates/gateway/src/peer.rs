@@ -43,14 +43,16 @@ struct MemberInfo {
 }
 
 fn infos(members: Vec<etcdserverpb::Member>) -> Vec<MemberInfo> {
-    let info = |member: etcdserverpb::Member| MemberInfo {
-        id: member.id,
-        peer_urls: member.peer_ur_ls,
-        is_learner: member.is_learner,
-        name: member.name,
-        client_urls: member.client_ur_ls,
-    };
-    members.into_iter().map(info).collect()
+    members
+        .into_iter()
+        .map(|member| MemberInfo {
+            id: member.id,
+            peer_urls: member.peer_ur_ls,
+            is_learner: member.is_learner,
+            name: member.name,
+            client_urls: member.client_ur_ls,
+        })
+        .collect()
 }
 
 /// Answers `/members` with the members of the cluster.

@@ -183,8 +183,8 @@ fn deadline(headers: &HeaderMap) -> Result<Option<Instant>> {
         return Ok(None);
     };
     let value = value.as_bytes();
-    let bad = || Error::BadTimeout(String::from_utf8_lossy(value).into_owned());
-    let timeout = parse_timeout(value).ok_or_else(bad)?;
+    let timeout = parse_timeout(value)
+        .ok_or_else(|| Error::BadTimeout(String::from_utf8_lossy(value).into_owned()))?;
     // A time outside of the clock's range never comes.
     Ok(Instant::now().checked_add(timeout))
 }

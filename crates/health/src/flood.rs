@@ -68,15 +68,8 @@ fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Opt
 
 pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgement) {
     let Judgement { findings, notes } = judgement;
-    let exceeds = |row: &LoadRow, (calls, bytes)| row.calls() > calls || row.bytes > bytes;
-    let dominant = |rows: &[LoadRow]| {
-        let mut largest = rows.iter().take_while(|row| row.share > MOST);
-        largest
-            .find(|row| !row.name.is_empty() && exceeds(row, BUSY))
-            .cloned()
-    };
-    let user = dominant(&load.users);
-    let address = dominant(&load.addresses);
+    let user = find_dominant(&load.users);
+    let address = find_dominant(&load.addresses);
     let is_named =
         |row: &Option<LoadRow>, name: &str| row.as_ref().is_some_and(|it| it.name == name);
     let applies = |it: &&RateLimit| is_named(&user, &it.user) || is_named(&address, &it.address);
@@ -104,7 +97,8 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
         (None, Some(address)) => (format!("the client {}", address.name), address),
         (None, None) => return,
     };
-    let prefix = dominant(&load.prefixes).map(|prefix| format!(", mostly for {}", prefix.name));
+    let prefix =
+        find_dominant(&load.prefixes).map(|prefix| format!(", mostly for {}", prefix.name));
     let problem = format!(
         "{client} takes {:.0} % of the load: {:.0} calls and {} a second{}",
         row.share * 100.0,
@@ -128,6 +122,17 @@ pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgeme
         }),
         Some(_) => notes.push(problem),
     }
+}
+
+fn find_dominant(rows: &[LoadRow]) -> Option<LoadRow> {
+    let mut largest = rows.iter().take_while(|row| row.share > MOST);
+    largest
+        .find(|row| !row.name.is_empty() && exceeds(row, BUSY))
+        .cloned()
+}
+
+fn exceeds(row: &LoadRow, (calls, bytes): (f64, f64)) -> bool {
+    row.calls() > calls || row.bytes > bytes
 }
 
 #[cfg(test)]

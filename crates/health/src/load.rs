@@ -107,18 +107,21 @@ fn rows(
     }
     let calls: f64 = sums.values().map(|(row, ..)| row.calls()).sum();
     let bytes: f64 = sums.values().map(|(row, ..)| row.bytes).sum();
-    let share = |part: f64, all: f64| if all > 0.0 { part / all } else { 0.0 };
     let mut rows: Vec<LoadRow> = sums
         .into_iter()
         .map(|(name, (row, timed, microseconds))| LoadRow {
             name: text(name),
             latency_ms: (timed > 0.0).then(|| microseconds / timed / 1000.0),
-            share: share(row.calls(), calls).max(share(row.bytes, bytes)),
+            share: divide_or_zero(row.calls(), calls).max(divide_or_zero(row.bytes, bytes)),
             ..row
         })
         .collect();
     rows.sort_by(|a, b| b.share.total_cmp(&a.share));
     rows
+}
+
+fn divide_or_zero(part: f64, all: f64) -> f64 {
+    if all > 0.0 { part / all } else { 0.0 }
 }
 
 #[cfg(test)]

@@ -193,15 +193,17 @@ fn parity(members: &[MemberView], has_quorum: bool) -> Option<Finding> {
     if voters % 2 == 1 || voters == 0 || has_learner {
         return None;
     }
-    let is_settled = |it: &MemberView| {
+    let have_all_joined = members.iter().all(|it| {
         it.presence.is_running()
             && !it.member.name.is_empty()
             && it.inspection.received_percent.is_none()
-    };
-    let remedy = match has_quorum && members.iter().all(is_settled) {
-        true if voters == 2 => "Add a third member, so that one may fail.",
-        true => "Add or remove one, so that the number is odd.",
-        false => "Wait until all members run and have joined. Only then make the number odd.",
+    });
+    let remedy = if !has_quorum || !have_all_joined {
+        "Wait until all members run and have joined. Only then make the number odd."
+    } else if voters == 2 {
+        "Add a third member, so that one may fail."
+    } else {
+        "Add or remove one, so that the number is odd."
     };
     Some(Finding {
         problem: format!(

@@ -11,8 +11,6 @@ const NEARLY_FULL: u64 = 90;
 
 pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
     let levels = quota.levels();
-    // A limit of 0 forbids keys on purpose.
-    let is_tight = |level: &Level| level.used > 0 && level.percent() >= NEARLY_FULL;
     let tight = levels.iter().find(|level| is_tight(level))?;
     let prefix = shell_word(quota.prefix());
     let mut raise = "kvctl quota set".to_owned();
@@ -48,4 +46,9 @@ pub(crate) fn of_quota(quota: &QuotaUsage) -> Option<Finding> {
         runbook: None,
         remedy: format!("{free}, or raise the quota: `{raise} -- {prefix}`."),
     })
+}
+
+fn is_tight(level: &Level) -> bool {
+    // A limit of 0 forbids keys on purpose.
+    level.used > 0 && level.percent() >= NEARLY_FULL
 }

@@ -208,11 +208,14 @@ pub(crate) fn advice(error: &Error) -> String {
         advice.push_str(&format!("  {}: {}\n", at.endpoint, at.reason));
     }
     // Only a server fails a handshake.
-    let is_about_tls = |reason: &str| reason.contains("TLS") || reason.contains("certificate");
     if !tried.iter().any(|at| is_about_tls(&at.reason)) {
         advice.push_str(QUESTION);
     }
     advice
+}
+
+fn is_about_tls(reason: &str) -> bool {
+    reason.contains("TLS") || reason.contains("certificate")
 }
 
 /// Advice for an answer that ends in the middle.

@@ -112,13 +112,15 @@ pub(crate) fn check_flags(name: &str, profile: &Profile, flags: &[&str]) -> Resu
 
 /// Returns the user's file, or `None` without a home.
 fn path() -> Option<PathBuf> {
-    let folder = |name| {
-        std::env::var_os(name)
-            .filter(|value| !value.is_empty())
-            .map(PathBuf::from)
-    };
-    let settings = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?;
+    let settings = read_folder_variable("XDG_CONFIG_HOME")
+        .or_else(|| Some(read_folder_variable("HOME")?.join(".config")))?;
     Some(settings.join("kvd/profiles.json"))
+}
+
+fn read_folder_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
 #[cfg(test)]

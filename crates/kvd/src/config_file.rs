@@ -233,12 +233,7 @@ fn check_harmless(key: &str) -> Result<()> {
         .chain(["data-dir", "wal-dir"])
         .chain(TRANSPORT);
     let (map, inner) = key.rsplit_once('.').unwrap_or(("", key));
-    let plain = |name: &str| name.replace(['-', '_', ' '], "");
-    let near = |name: &str| {
-        let name = plain(name);
-        levenshtein(&name, &plain(inner)) <= (name.len() / 5).min(2)
-    };
-    let meant = guarded.into_iter().find(|name| near(name));
+    let meant = guarded.into_iter().find(|name| is_near(inner, name));
     if meant.is_none() && !TRANSPORT.contains(&map) {
         return Ok(());
     }
@@ -247,6 +242,15 @@ fn check_harmless(key: &str) -> Result<()> {
         "config file: unknown key {key}, which may concern security or the location of the data, so the \
          member does not start{hint}"
     )))
+}
+
+fn is_near(key: &str, name: &str) -> bool {
+    let name = strip_separators(name);
+    levenshtein(&name, &strip_separators(key)) <= (name.len() / 5).min(2)
+}
+
+fn strip_separators(name: &str) -> String {
+    name.replace(['-', '_', ' '], "")
 }
 
 /// Turns a value into the text of a flag. Returns `None` if it is empty and etcd then uses the

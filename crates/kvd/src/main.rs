@@ -93,13 +93,6 @@ fn reasons(error: &anyhow::Error) -> String {
 
 /// Returns advice if a service cannot write, because systemd's protection looks like a broken disk.
 fn sandbox_hint(error: &anyhow::Error) -> &'static str {
-    let is_denied = |cause: &(dyn std::error::Error + 'static)| {
-        let cause = cause.downcast_ref::<io::Error>().map(io::Error::kind);
-        matches!(
-            cause,
-            Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
-        )
-    };
     // systemd sets the variable for each service.
     if std::env::var_os("INVOCATION_ID").is_some() && error.chain().any(is_denied) {
         "; the directory must belong to the user of the service, and the unit must not protect it: see \
@@ -107,6 +100,14 @@ fn sandbox_hint(error: &anyhow::Error) -> &'static str {
     } else {
         ""
     }
+}
+
+fn is_denied(cause: &(dyn std::error::Error + 'static)) -> bool {
+    let cause = cause.downcast_ref::<io::Error>().map(io::Error::kind);
+    matches!(
+        cause,
+        Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
+    )
 }
 
 /// Reports the error as etcd does: one about the form of the command line as text with the usage,

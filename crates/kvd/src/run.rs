@@ -550,8 +550,10 @@ fn texts(urls: &[Url]) -> Vec<String> {
 }
 
 fn members(cluster: &Members) -> BTreeMap<String, Vec<String>> {
-    let entry = |(name, urls): (&String, &Vec<Url>)| (name.clone(), texts(urls));
-    cluster.iter().map(entry).collect()
+    cluster
+        .iter()
+        .map(|(name, urls)| (name.clone(), texts(urls)))
+        .collect()
 }
 
 /// Adds the values that are known only at the start to the member's configuration.

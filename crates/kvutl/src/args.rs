@@ -264,6 +264,6 @@ pub(crate) struct NewMember {
 
 /// Parses the value of a boolean flag as Go does.
 fn boolean(text: &str) -> Result<bool, String> {
-    let complaint = || format!("strconv.ParseBool: parsing {text:?}: invalid syntax");
-    kvd_base::go::parse_bool(text.as_bytes()).ok_or_else(complaint)
+    kvd_base::go::parse_bool(text.as_bytes())
+        .ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
 }

@@ -78,13 +78,16 @@ fn refused(error: &clap::Error) -> ExitCode {
 
 /// Reports whether `--write-out` names an unknown format, which has an exit code of its own.
 fn names_no_format(error: &clap::Error) -> bool {
-    let text = |kind| match error.get(kind) {
+    error.kind() == ErrorKind::InvalidValue
+        && read_context(error, ContextKind::InvalidArg).starts_with("--write-out")
+        && !read_context(error, ContextKind::InvalidValue).is_empty()
+}
+
+fn read_context(error: &clap::Error, kind: ContextKind) -> &str {
+    match error.get(kind) {
         Some(ContextValue::String(text)) => &text[..],
         _ => "",
-    };
-    error.kind() == ErrorKind::InvalidValue
-        && text(ContextKind::InvalidArg).starts_with("--write-out")
-        && !text(ContextKind::InvalidValue).is_empty()
+    }
 }
 
 /// Returns the one file that a command of `snapshot` takes.

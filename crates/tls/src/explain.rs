@@ -92,14 +92,7 @@ fn of_certificate(error: &CertificateError) -> String {
             expected,
             presented,
         } => {
-            // rustls wraps each name in that of its type: `DnsName("a")`.
-            let bare = |name: &String| {
-                name.split(['(', ')'])
-                    .nth(1)
-                    .unwrap_or(name)
-                    .replace('"', "")
-            };
-            let names: Vec<String> = presented.iter().map(bare).collect();
+            let names: Vec<String> = presented.iter().map(|name| strip_name_type(name)).collect();
             let names = if names.is_empty() {
                 "no name".to_owned()
             } else {
@@ -129,6 +122,14 @@ fn of_certificate(error: &CertificateError) -> String {
         other => return format!("the certificate is refused ({other})"),
     };
     text.to_owned()
+}
+
+fn strip_name_type(name: &str) -> String {
+    // rustls wraps each name in that of its type: `DnsName("a")`.
+    name.split(['(', ')'])
+        .nth(1)
+        .unwrap_or(name)
+        .replace('"', "")
 }
 
 const UNKNOWN_EXTENSION: &str =

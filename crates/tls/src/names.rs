@@ -63,18 +63,19 @@ fn covers(pattern: &str, host: &str) -> bool {
     let Some(rest) = pattern.strip_prefix("*.") else {
         return false;
     };
-    let is_label = |label: &str| {
-        let mut bytes = label.bytes();
-        !label.starts_with('-')
-            && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-            && !label.is_empty()
-    };
     match host.split_once('.') {
         Some((first, behind)) => {
             is_label(first) && rest.split('.').all(is_label) && behind.eq_ignore_ascii_case(rest)
         }
         None => false,
     }
+}
+
+fn is_label(label: &str) -> bool {
+    let mut bytes = label.bytes();
+    !label.starts_with('-')
+        && bytes.all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        && !label.is_empty()
 }
 
 #[cfg(test)]

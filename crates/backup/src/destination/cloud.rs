@@ -328,17 +328,21 @@ fn describe(error: &object_store::Error) -> String {
     let (before, body) = text.split_once('<').unwrap_or((&text, ""));
     // The URL of an endpoint may have a password, and that of a request a signature.
     let before = kvd_base::secret::hide_credentials_in(before);
-    let field = |name: &str| {
-        let (_, rest) = body.split_once(&format!("{name}>"))?;
-        Some(rest.split_once('<')?.0.to_owned())
-    };
     let before = before.trim_end_matches([' ', ':']);
-    let details: Vec<String> = ["Code", "Message"].into_iter().filter_map(field).collect();
+    let details: Vec<String> = ["Code", "Message"]
+        .into_iter()
+        .filter_map(|name| find_element(body, name))
+        .collect();
     if details.is_empty() {
         before.to_owned()
     } else {
         format!("{before}: {}", details.join(": "))
     }
+}
+
+fn find_element(body: &str, name: &str) -> Option<String> {
+    let (_, rest) = body.split_once(&format!("{name}>"))?;
+    Some(rest.split_once('<')?.0.to_owned())
 }
 
 /// Adds a remedy for an unknown CA, and if the library has asked the machine for its identity, which is its

@@ -101,16 +101,17 @@ impl History {
             .head
             .iter()
             .chain(others.map(|branch| &branch.end));
-        let describe = |end: &Arc<StoredSegment>| {
-            let end = end.segment;
-            format!(
-                "{flag} {:016x} with revision {} of {}",
-                end.id,
-                end.revision,
-                time(end.seconds)
-            )
-        };
-        let ends: Vec<String> = ends.map(describe).collect();
+        let ends: Vec<String> = ends
+            .map(|end| {
+                let end = end.segment;
+                format!(
+                    "{flag} {:016x} with revision {} of {}",
+                    end.id,
+                    end.revision,
+                    time(end.seconds)
+                )
+            })
+            .collect();
         if ends.len() > 1 {
             return Err(Error::Unreachable(format!(
                 "two clusters have written to history {name}, because one was copied with its data. Choose an end: {}",

@@ -320,8 +320,9 @@ impl Planner {
     /// Returns the segments that the listing lacks, whole or in part, with the time of their upload or of
     /// the next one.
     pub fn lost(&self) -> Vec<(DamageMark, i64)> {
-        let is_partial = |stored: &&Arc<StoredSegment>| stored.is_finished() && !stored.is_whole();
-        let partial = self.segments().filter(is_partial);
+        let partial = self
+            .segments()
+            .filter(|stored| stored.is_finished() && !stored.is_whole());
         let mut lost: Vec<_> = partial
             .map(|stored| (DamageMark::of(&stored.segment), stored.written))
             .collect();

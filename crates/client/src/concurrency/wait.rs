@@ -46,8 +46,11 @@ async fn deleted(client: &Client, key: &Bytes, options: WatchOptions) -> Result<
     let mut watch = client.watch(key.clone(), options).await?;
     loop {
         let response = watch.next().await?;
-        let gone = |event: &crate::Event| event.r#type() == EventType::Delete;
-        if response.events.iter().any(gone) {
+        if response
+            .events
+            .iter()
+            .any(|event| event.r#type() == EventType::Delete)
+        {
             return Ok(());
         }
     }

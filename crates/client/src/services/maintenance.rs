@@ -138,8 +138,10 @@ impl Client {
                 async move { stub.snapshot(request).await }
             })
             .await?;
-        let failed = |status| stream_failed(&status, &self.endpoint_list());
-        let first = stream.message().await.map_err(failed)?;
+        let first = stream
+            .message()
+            .await
+            .map_err(|status| stream_failed(&status, &self.endpoint_list()))?;
         Ok(Snapshot {
             client: self.clone(),
             stream,

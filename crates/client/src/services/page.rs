@@ -97,15 +97,14 @@ impl Client {
     pub(crate) async fn fetch(&self, path: &str) -> Result<String> {
         let balancer = self.balancer();
         let route = balancer.first();
-        let lost = |reason: String| Error::ConnectionLost {
-            endpoint: route.endpoint.as_str().to_owned(),
-            reason,
-        };
         let asking = ask(route, path, self.dial_timeout());
         timeout(self.request_timeout(), asking)
             .await
             .map_err(|_| Error::DeadlineExceeded)?
-            .map_err(|err| lost(err.to_string()))
+            .map_err(|err| Error::ConnectionLost {
+                endpoint: route.endpoint.as_str().to_owned(),
+                reason: err.to_string(),
+            })
     }
 }
 

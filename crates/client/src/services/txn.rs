@@ -198,24 +198,21 @@ impl Txn {
 
     /// Converts the transaction into etcd's message.
     pub fn into_request(self) -> TxnRequest {
-        let ops = |list: Vec<Op>| {
-            list.into_iter()
-                .map(|op| RequestOp {
-                    request: Some(op.request),
-                })
-                .collect()
-        };
         TxnRequest {
             compare: self.when.into_iter().map(|one| one.compare).collect(),
-            success: ops(self.then),
-            failure: ops(self.otherwise),
+            success: wrap_ops(self.then),
+            failure: wrap_ops(self.otherwise),
         }
     }
 
     /// Returns the rule for sending it again: a transaction without writes may be repeated.
     fn rule(&self) -> Rule {
-        let reads = |op: &Op| matches!(op.request, Request::RequestRange(_));
-        if self.then.iter().chain(&self.otherwise).all(reads) {
+        if self
+            .then
+            .iter()
+            .chain(&self.otherwise)
+            .all(|op| matches!(op.request, Request::RequestRange(_)))
+        {
             Rule::Repeatable
         } else {
             Rule::AtMostOnce
@@ -223,20 +220,29 @@ impl Txn {
     }
 }
 
+fn wrap_ops(list: Vec<Op>) -> Vec<RequestOp> {
+    list.into_iter()
+        .map(|op| RequestOp {
+            request: Some(op.request),
+        })
+        .collect()
+}
+
 impl From<TxnRequest> for Txn {
     /// Takes over etcd's message. Leaves out empty operations.
     fn from(request: TxnRequest) -> Txn {
-        let ops = |list: Vec<RequestOp>| {
-            let requests = list.into_iter().filter_map(|op| op.request);
-            requests.map(|request| Op { request }).collect()
-        };
         let compares = request.compare.into_iter();
         Txn {
             when: compares.map(|compare| Compare { compare }).collect(),
-            then: ops(request.success),
-            otherwise: ops(request.failure),
+            then: unwrap_ops(request.success),
+            otherwise: unwrap_ops(request.failure),
         }
     }
+}
+
+fn unwrap_ops(list: Vec<RequestOp>) -> Vec<Op> {
+    let requests = list.into_iter().filter_map(|op| op.request);
+    requests.map(|request| Op { request }).collect()
 }
 
 impl Client {

@@ -62,7 +62,7 @@ fn probe_route(
     root: bool,
 ) -> axum::routing::MethodRouter {
     let member = member.clone();
-    let serve = move |method: Method, query: Parameters| async move {
+    any(move |method: Method, query: Parameters| async move {
         if method != Method::GET {
             return error::only_get();
         }
@@ -77,8 +77,7 @@ fn probe_route(
             .iter()
             .filter(|check| !excluded.contains(&check.name()));
         run(&*member, probe, checks, verbose).await
-    };
-    any(serve)
+    })
 }
 
 /// Returns the good answer of `/health`.

@@ -68,28 +68,16 @@ async fn count(v1: &V1, request: Request) -> Result<Value> {
 }
 
 fn read(query: &str) -> Result<FolderQuery> {
-    let invalid = |message| Error::Rpc {
-        code: Code::InvalidArgument,
-        message,
-    };
     let mut form = Form::default();
-    form.parse(query.as_bytes()).map_err(invalid)?;
+    form.parse(query.as_bytes()).map_err(refuse_argument)?;
     let bytes = |name| form.get(name).cloned().unwrap_or_default();
-    let number = |name, usual| match form.get(name) {
-        None => Ok(usual),
-        Some(text) => std::str::from_utf8(text)
-            .ok()
-            .and_then(|text| text.parse::<u32>().ok())
-            .map(|number| number as usize)
-            .ok_or_else(|| invalid(format!("{name} is no number: {text:?}"))),
-    };
     let prefix = bytes("prefix");
     let revision = match &bytes("revision")[..] {
         [] => 0,
         text => std::str::from_utf8(text)
             .ok()
             .and_then(|text| text.parse().ok())
-            .ok_or_else(|| invalid("revision is no number".to_owned()))?,
+            .ok_or_else(|| refuse_argument("revision is no number".to_owned()))?,
     };
     // As in etcd, a zero byte stands for the smallest key, and for no end.
     let smallest = Bytes::from_static(b"\0");
@@ -104,10 +92,28 @@ fn read(query: &str) -> Result<FolderQuery> {
         range_end: end,
         revision,
         skip: prefix.len(),
-        depth: number("depth", 1)?,
+        depth: read_number(&form, "depth", 1)?,
         containing: bytes("containing"),
-        most: number("limit", FOLDERS_MAX)?.clamp(1, FOLDERS_MAX),
+        most: read_number(&form, "limit", FOLDERS_MAX)?.clamp(1, FOLDERS_MAX),
     })
+}
+
+fn read_number(form: &Form, name: &str, usual: usize) -> Result<usize> {
+    match form.get(name) {
+        None => Ok(usual),
+        Some(text) => std::str::from_utf8(text)
+            .ok()
+            .and_then(|text| text.parse::<u32>().ok())
+            .map(|number| number as usize)
+            .ok_or_else(|| refuse_argument(format!("{name} is no number: {text:?}"))),
+    }
+}
+
+fn refuse_argument(message: String) -> Error {
+    Error::Rpc {
+        code: Code::InvalidArgument,
+        message,
+    }
 }
 
 /// Returns a transaction that only a caller who may read these keys can make. It reads none of them,

@@ -95,17 +95,21 @@ fn list(v1: &V1, standings: &[Standing]) -> Vec<Value> {
         .filter_map(|standing| standing.answer.as_ref().ok()?.status.as_ref());
     let committed = answers.map(|status| status.raft_index).max();
     let committed = committed.unwrap_or(0);
-    let describe = |standing: &Standing| {
-        let mut member = one(standing, committed);
-        if let (Err(_), Some(silence)) = (&standing.answer, v1.member.silence(standing.member.id)) {
-            member["silent_seconds"] = json!(silence.as_secs());
-        }
-        if standing.lacks_vote && !standing.member.is_learner {
-            member["lacks_vote"] = json!(true);
-        }
-        member
-    };
-    standings.iter().map(describe).collect()
+    standings
+        .iter()
+        .map(|standing| {
+            let mut member = one(standing, committed);
+            if let (Err(_), Some(silence)) =
+                (&standing.answer, v1.member.silence(standing.member.id))
+            {
+                member["silent_seconds"] = json!(silence.as_secs());
+            }
+            if standing.lacks_vote && !standing.member.is_learner {
+                member["lacks_vote"] = json!(true);
+            }
+            member
+        })
+        .collect()
 }
 
 /// An alarm in the text format of the errors in `Maintenance.Status`.

@@ -100,10 +100,6 @@ fn too_many_requests(cause: String) -> Response {
 
 /// Reads a request from its path, query and form.
 async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysRequest, V2Error> {
-    let invalid = |cause: String| V2Error {
-        code: INVALID_FORM,
-        cause: cause.into(),
-    };
     let (head, body) = request.into_parts();
     let mut form = Form::default();
     let is_form = head
@@ -126,7 +122,7 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
             error = api.rpcs.recalled(peer, length), if length > SHORT_BYTES => Err(error.message().into()),
         };
         let body = body.map_err(|error| {
-            invalid(if error.is::<http_body_util::LengthLimitError>() {
+            refuse_form(if error.is::<http_body_util::LengthLimitError>() {
                 "http: POST too large".to_owned()
             } else {
                 error.to_string()
@@ -141,13 +137,20 @@ async fn read(api: &Api, peer: &PeerInfo, request: Request) -> Result<KeysReques
             (run_long(&*api.rpcs, peer, length as u64, parse).await)
                 .unwrap_or_else(|status| Err(status.message().to_owned()))
         };
-        form = parsed.map_err(invalid)?;
+        form = parsed.map_err(refuse_form)?;
     }
     form.parse(head.uri.query().unwrap_or_default().as_bytes())
-        .map_err(invalid)?;
+        .map_err(refuse_form)?;
     let escaped = head.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-    let path = form::unescape(escaped.as_bytes(), false).map_err(invalid)?;
+    let path = form::unescape(escaped.as_bytes(), false).map_err(refuse_form)?;
     request::parse(&head.method, path.into(), &form)
+}
+
+fn refuse_form(cause: String) -> V2Error {
+    V2Error {
+        code: INVALID_FORM,
+        cause: cause.into(),
+    }
 }
 
 /// Answers a request within the rate limits of its client.

@@ -78,11 +78,11 @@ pub(super) async fn self_stats(State(api): State<Arc<Api>>, head: Parts) -> Resp
 
 /// Answers with the leader's followers.
 pub(super) async fn leader_stats(State(api): State<Arc<Api>>, head: Parts) -> Response {
-    let page = || match api.tree.leader_stats() {
+    stats(&api, &head, || match api.tree.leader_stats() {
         Some(stats) => json(stats),
         None => error::of_members(StatusCode::FORBIDDEN, "not current leader"),
-    };
-    stats(&api, &head, page).await
+    })
+    .await
 }
 
 /// Answers if users are enabled. The v2 API cannot change that.

@@ -22,10 +22,9 @@ pub(crate) fn revision(text: &str) -> Result<i64, String> {
 
 /// Reads seconds, or a duration such as `10m` or `3d`.
 pub(crate) fn time_to_live(text: &str) -> Result<i64, String> {
-    let duration = || i64::try_from(humantime::parse_duration(text).ok()?.as_secs()).ok();
     let seconds = decimal(text)
         .ok()
-        .or_else(duration)
+        .or_else(|| i64::try_from(humantime::parse_duration(text).ok()?.as_secs()).ok())
         .filter(|seconds| *seconds > 0);
     seconds.ok_or_else(|| "give one second or more, such as 10, 10m or 3d".to_owned())
 }

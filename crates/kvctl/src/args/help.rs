@@ -251,19 +251,20 @@ pub(crate) fn usage_of(name: &str) -> String {
 
 /// Suggests commands for a mistyped one.
 pub(super) fn similar(command: &Command, word: &str) -> String {
-    let near = |name: &str| {
-        let distance = levenshtein(name, word);
-        name.starts_with(word) || distance <= 2 && distance < name.len()
-    };
     let names: Vec<String> = command
         .get_subcommands()
-        .filter(|one| near(one.get_name()))
+        .filter(|one| is_near(word, one.get_name()))
         .map(|one| format!("\t{}\n", one.get_name()))
         .collect();
     if names.is_empty() {
         return String::new();
     }
     format!("\nDid you mean this?\n{}\n", names.concat())
+}
+
+fn is_near(word: &str, name: &str) -> bool {
+    let distance = levenshtein(name, word);
+    name.starts_with(word) || distance <= 2 && distance < name.len()
 }
 
 /// Suggests a flag for a mistyped one of the command at the end of `path`.

@@ -213,17 +213,20 @@ fn validity(args: &CertsArgs) -> Result<Duration, Failure> {
 
 /// Refuses a name that cannot be that of a file in the directory.
 fn check_name(name: &str) -> Outcome {
-    let is_allowed = |letter: char| letter.is_alphanumeric() || "-_.@:".contains(letter);
     if name.is_empty()
         || name.eq_ignore_ascii_case(CA)
         || name.starts_with('.')
-        || !name.chars().all(is_allowed)
+        || !name.chars().all(is_allowed_in_name)
     {
         return Err(Failure::bad_args(format!(
             "{name:?} cannot name a certificate: use letters, digits and -_.@:, and not {CA}"
         )));
     }
     Ok(())
+}
+
+fn is_allowed_in_name(letter: char) -> bool {
+    letter.is_alphanumeric() || "-_.@:".contains(letter)
 }
 
 /// Checks an IP address, or a DNS name that may begin with `*.`.

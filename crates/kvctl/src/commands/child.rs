@@ -118,9 +118,6 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
-        let listen = |kind| {
-            signal(kind).map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))
-        };
         Ok(Signals {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
@@ -133,4 +130,8 @@ impl Signals {
             _ = self.terminate.recv() => EndSignal::Terminate,
         }
     }
+}
+
+fn listen(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Failure> {
+    signal(kind).map_err(|err| Failure::error(format!("cannot listen to signals: {err}")))
 }

@@ -115,17 +115,7 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
     let Ok(members) = roster::contacts(client).await else {
         return format!("{endpoint} answers but has no leader: see `kvctl doctor`\n");
     };
-    let absence = |contact: &Contact| {
-        let reason = match &contact.presence {
-            Presence::Answers(_) | Presence::Connected => return None,
-            Presence::Unstarted => "it was never started".to_owned(),
-            Presence::Down(reason) | Presence::Unknown(reason) => {
-                format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
-            }
-        };
-        Some(format!("  {}: {reason}\n", contact.name()))
-    };
-    let missing: Vec<String> = members.iter().filter_map(absence).collect();
+    let missing: Vec<String> = members.iter().filter_map(describe_absence).collect();
     let all = members.len();
     let missing_count = missing.len();
     let mut text = format!("{endpoint} answers but has no leader");
@@ -138,6 +128,17 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
         text.push_str(", although all members can be reached: an election may be under way\n");
     }
     text
+}
+
+fn describe_absence(contact: &Contact) -> Option<String> {
+    let reason = match &contact.presence {
+        Presence::Answers(_) | Presence::Connected => return None,
+        Presence::Unstarted => "it was never started".to_owned(),
+        Presence::Down(reason) | Presence::Unknown(reason) => {
+            format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
+        }
+    };
+    Some(format!("  {}: {reason}\n", contact.name()))
 }
 
 /// Finds a member without a leader by its metrics. They need no login, which would need a quorum.

@@ -45,25 +45,28 @@ pub(crate) async fn password(prompt: &str, to: &mut Streams<'_>) -> Result<Strin
 
 /// Asks twice for a new password, which must not be empty.
 pub(crate) async fn new_password(name: &str, to: &mut Streams<'_>) -> Result<String, Failure> {
-    let explain = |failure: Failure| {
-        let message = format!("failed to ask password: {}", failure.message);
-        match failure.code {
-            INTERRUPTED => failure,
-            _ => Failure::bad_args(message),
-        }
-    };
     let first = password(&format!("Password of {name}: "), to)
         .await
-        .map_err(explain)?;
+        .map_err(explain_prompt_failure)?;
     if first.is_empty() {
         return Err(Failure::bad_args("empty password"));
     }
     let prompt = format!("Type password of {name} again for confirmation: ");
-    let second = password(&prompt, to).await.map_err(explain)?;
+    let second = password(&prompt, to)
+        .await
+        .map_err(explain_prompt_failure)?;
     if first != second {
         return Err(Failure::bad_args("given passwords are different"));
     }
     Ok(first)
+}
+
+fn explain_prompt_failure(failure: Failure) -> Failure {
+    let message = format!("failed to ask password: {}", failure.message);
+    match failure.code {
+        INTERRUPTED => failure,
+        _ => Failure::bad_args(message),
+    }
 }
 
 /// Returns the first word of standard input; empty if there is none.

@@ -23,7 +23,6 @@ pub(super) fn rows(status: &Status) -> Vec<Vec<String>> {
 }
 
 fn row(member: &MemberStatus) -> Vec<String> {
-    let or_unknown = |text: Option<String>| text.unwrap_or_else(|| "unknown".to_owned());
     vec![
         member.name.clone(),
         member.id.clone(),
@@ -35,6 +34,10 @@ fn row(member: &MemberStatus) -> Vec<String> {
         or_unknown(member.desired.map(|desired| desired.to_string())),
         member.peer_urls.join(","),
     ]
+}
+
+fn or_unknown(text: Option<String>) -> String {
+    text.unwrap_or_else(|| "unknown".to_owned())
 }
 
 fn time(millis: u64) -> String {

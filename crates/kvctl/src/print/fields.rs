@@ -72,10 +72,9 @@ impl Fields {
         let status = &one.status;
         self.header(to, status.header.as_ref())?;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
-        let text = |value: &str| quote(value.as_bytes());
         for (name, value) in [
-            ("Version", text(&status.version)),
-            ("StorageVersion", text(&status.storage_version)),
+            ("Version", quote(status.version.as_bytes())),
+            ("StorageVersion", quote(status.storage_version.as_bytes())),
             ("DBSize", status.db_size.to_string()),
             ("DBSizeInUse", status.db_size_in_use.to_string()),
             ("DBSizeQuota", status.db_size_quota.to_string()),
@@ -84,8 +83,11 @@ impl Fields {
             ("RaftIndex", status.raft_index.to_string()),
             ("RaftAppliedIndex", status.raft_applied_index.to_string()),
             ("Errors", format!("[{}]", status.errors.join(" "))),
-            ("Endpoint", text(&one.endpoint)),
-            ("DowngradeTargetVersion", text(&downgrade.target_version)),
+            ("Endpoint", quote(one.endpoint.as_bytes())),
+            (
+                "DowngradeTargetVersion",
+                quote(downgrade.target_version.as_bytes()),
+            ),
             ("DowngradeEnabled", downgrade.enabled.to_string()),
         ] {
             writeln!(to.out, "\"{name}\" : {value}")?;

@@ -84,15 +84,9 @@ impl Printer for Json {
     }
 
     fn alarm(&self, to: &mut Streams<'_>, answer: &AlarmResponse) -> Outcome {
-        let alarm = |one: &AlarmMember| {
-            Object::new()
-                .uint("memberID", one.member_id)
-                .int("alarm", one.alarm.into())
-                .finish()
-        };
         let text = Object::new()
             .optional("header", header(answer.header.as_ref()))
-            .list("alarms", answer.alarms.iter().map(alarm));
+            .list("alarms", answer.alarms.iter().map(format_alarm));
         line(to, &text.finish())
     }
 
@@ -183,16 +177,9 @@ impl Printer for Json {
     }
 
     fn role_get(&self, to: &mut Streams<'_>, _: &str, answer: &AuthRoleGetResponse) -> Outcome {
-        let permission = |one: &Permission| {
-            Object::new()
-                .int("permType", one.perm_type.into())
-                .bytes("key", &one.key)
-                .bytes("range_end", &one.range_end)
-                .finish()
-        };
         let text = Object::new()
             .optional("header", header(answer.header.as_ref()))
-            .list("perm", answer.perm.iter().map(permission));
+            .list("perm", answer.perm.iter().map(format_permission));
         line(to, &text.finish())
     }
 
@@ -244,6 +231,21 @@ impl Printer for Json {
                 .finish()
         })
     }
+}
+
+fn format_permission(one: &Permission) -> String {
+    Object::new()
+        .int("permType", one.perm_type.into())
+        .bytes("key", &one.key)
+        .bytes("range_end", &one.range_end)
+        .finish()
+}
+
+fn format_alarm(one: &AlarmMember) -> String {
+    Object::new()
+        .uint("memberID", one.member_id)
+        .int("alarm", one.alarm.into())
+        .finish()
 }
 
 fn line(to: &mut Streams<'_>, text: &str) -> Outcome {

@@ -44,17 +44,11 @@ struct Refusal {
 
 /// Reads an answer of `/v2/keys`. Returns `None` if its body is empty.
 pub(super) fn read(answer: &HttpResponse) -> Result<Option<Reply>, Error> {
-    let invalid = |_| {
-        Error::other(
-            "client: response is invalid json. The endpoint is probably not valid etcd cluster \
-             endpoint",
-        )
-    };
     if answer.status.is_success() {
         if answer.body.is_empty() {
             return Ok(None);
         }
-        let mut reply: Reply = serde_json::from_slice(&answer.body).map_err(invalid)?;
+        let mut reply: Reply = serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
         reply.index = answer.index;
         return Ok(Some(reply));
     }
@@ -63,10 +57,17 @@ pub(super) fn read(answer: &HttpResponse) -> Result<Option<Reply>, Error> {
         message,
         cause,
         index,
-    } = serde_json::from_slice(&answer.body).map_err(invalid)?;
+    } = serde_json::from_slice(&answer.body).map_err(refuse_reply)?;
     Err(Error::other(format!(
         "{error_code}: {message} ({cause}) [{index}]"
     )))
+}
+
+fn refuse_reply(_: serde_json::Error) -> Error {
+    Error::other(
+        "client: response is invalid json. The endpoint is probably not valid etcd cluster \
+             endpoint",
+    )
 }
 
 /// Prints a reply in the chosen format.

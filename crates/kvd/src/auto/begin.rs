@@ -218,10 +218,10 @@ impl<'a> Bootstrapper<'a> {
 
     fn has_any_started(&self, round: &Round) -> bool {
         let token = &self.settings.member.initial_cluster_token;
-        let has_started = |(_, answer): &(String, PeerIdentity)| {
-            answer.token == *token && answer.started.is_some()
-        };
-        round.answers.iter().any(has_started)
+        round
+            .answers
+            .iter()
+            .any(|(_, answer)| answer.token == *token && answer.started.is_some())
     }
 
     /// Waits while the data seems to belong to another cluster: members of the same set answer, all
@@ -356,8 +356,9 @@ impl<'a> Bootstrapper<'a> {
                 cluster_id,
                 member_id,
             }) => {
-                let id = |text: &str| u64::from_str_radix(text, 16).ok().filter(|id| *id != 0);
-                if let (Some(cluster_id), Some(member_id)) = (id(&cluster_id), id(&member_id)) {
+                if let (Some(cluster_id), Some(member_id)) =
+                    (parse_id(&cluster_id), parse_id(&member_id))
+                {
                     tracing::info!(
                         cluster_id = format!("{cluster_id:x}"),
                         local_member_id = format!("{member_id:x}"),
@@ -394,6 +395,10 @@ impl<'a> Bootstrapper<'a> {
         }
         Ok(None)
     }
+}
+
+fn parse_id(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok().filter(|id| *id != 0)
 }
 
 /// Returns the promise with which the cluster of `identity` began, if this disk was one of its

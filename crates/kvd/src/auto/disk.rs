@@ -162,8 +162,7 @@ fn move_aside(path: &Path) -> anyhow::Result<Option<PathBuf>> {
         return Ok(Some(aside));
     };
     // Renaming fails for a mount point, and in a directory of another user.
-    let why = || format!("setting {} aside ({error})", path.display());
-    move_content_aside(path).with_context(why)
+    move_content_aside(path).with_context(|| format!("setting {} aside ({error})", path.display()))
 }
 
 /// Moves the content of a directory into a subdirectory.

@@ -144,7 +144,8 @@ impl Finder {
                 continue;
             }
             let is_it = answer.peer_urls.iter().any(|its| its == url);
-            let (mut recent, mut last) = (self.recent.lock(), self.last.lock());
+            let mut recent = self.recent.lock();
+            let mut last = self.last.lock();
             for its in answer.peer_urls {
                 last.insert(its.clone(), place.clone());
                 recent.insert(its, (Instant::now(), Some(place.clone())));

@@ -14,7 +14,6 @@
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use bytes::Bytes;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_client::{Client, GetOptions, PutOptions, TlsOptions, WatchOptions};
 use tracing::{info, warn};
@@ -233,9 +232,8 @@ impl Registration {
 impl Listing {
     /// Adds a registration, unless it is known or invalid.
     fn add(&mut self, pair: &KeyValue) {
-        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).trim().to_owned();
-        let key = text(&pair.key);
-        let urls = text(&pair.value);
+        let key = decode_trimmed(&pair.key);
+        let urls = decode_trimmed(&pair.value);
         let is_known = self.members.iter().any(|member| member.key == key);
         if is_known || !urls.contains('=') {
             warn!(
@@ -267,14 +265,18 @@ impl Listing {
     }
 }
 
+fn decode_trimmed(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim().to_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn pair(key: &str, value: &str, create_revision: i64) -> KeyValue {
         KeyValue {
-            key: Bytes::from(key.to_owned()),
-            value: Bytes::from(value.to_owned()),
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
             create_revision,
             ..KeyValue::default()
         }

@@ -173,10 +173,10 @@ impl Search<'_> {
                 }
             };
             let port = port.to_string();
-            let is_here = |place: &&OwnUrl<'_>| {
-                place.port == port && !place.addresses.is_disjoint(&addresses)
-            };
-            let own_place = self.own_places.iter().find(is_here);
+            let own_place = self
+                .own_places
+                .iter()
+                .find(|place| place.port == port && !place.addresses.is_disjoint(&addresses));
             let url = if host.contains(':') {
                 format!("{}://[{host}]:{port}", self.scheme)
             } else {

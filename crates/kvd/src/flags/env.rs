@@ -21,8 +21,11 @@ pub type Environment = BTreeMap<String, String>;
 
 /// Returns the config file that a variable names.
 pub fn config_file(environment: &Environment) -> Option<&str> {
-    let named = |prefix: &&str| environment.get(&format!("{prefix}_CONFIG_FILE"));
-    let path = PREFIXES.iter().rev().find_map(named).map(String::as_str);
+    let path = PREFIXES
+        .iter()
+        .rev()
+        .find_map(|prefix| environment.get(&format!("{prefix}_CONFIG_FILE")))
+        .map(String::as_str);
     path.filter(|path| !path.is_empty())
 }
 

@@ -53,8 +53,10 @@ fn has_credentials(entry: &str) -> bool {
         Some((name, address)) if !name.contains([':', '?']) => address,
         _ => entry,
     };
-    let is_path = |scheme: &&str| address.trim_start().starts_with(*scheme);
-    address.contains(['@', '?']) && !["file:", "unix:", "unixs:"].iter().any(is_path)
+    address.contains(['@', '?'])
+        && !["file:", "unix:", "unixs:"]
+            .iter()
+            .any(|scheme| address.trim_start().starts_with(*scheme))
 }
 
 /// Returns the words of a command line without secrets. The line need not be valid: the value of an

@@ -214,8 +214,10 @@ async fn matched<'a>(
     let mut pairs = Vec::new();
     // Most entries match by their texts, which needs no DNS.
     entries.retain(|(name, urls)| {
-        let is_match = |member: &&Member| is_same_text(urls, &member.peer_urls);
-        let Some(place) = members.iter().position(is_match) else {
+        let Some(place) = members
+            .iter()
+            .position(|member| is_same_text(urls, &member.peer_urls))
+        else {
             return true;
         };
         pairs.push((*name, members.swap_remove(place)));

@@ -83,19 +83,24 @@ impl Fields {
     pub(super) fn finish(self, format: LogFormat, head: &Head<'_>) -> String {
         let time = humantime::format_rfc3339_micros(head.time);
         let caller = caller(head.file, head.line);
-        let text = |text: &str| json(&Value::from(text));
         let fields: Vec<String> = self
             .order
             .iter()
-            .filter_map(|name| Some(format!("{}:{}", text(name), json(self.fields.get(name)?))))
+            .filter_map(|name| {
+                Some(format!(
+                    "{}:{}",
+                    quote_text(name),
+                    json(self.fields.get(name)?)
+                ))
+            })
             .collect();
         match format {
             LogFormat::Json => {
                 let mut line = format!(
                     "{{\"level\":\"{}\",\"ts\":\"{time}\",\"caller\":{},\"msg\":{}",
                     head.level,
-                    text(&caller),
-                    text(&self.message)
+                    quote_text(&caller),
+                    quote_text(&self.message)
                 );
                 for field in fields {
                     line.push(',');
@@ -116,6 +121,10 @@ impl Fields {
             }
         }
     }
+}
+
+fn quote_text(text: &str) -> String {
+    json(&Value::from(text))
 }
 
 impl Fields {

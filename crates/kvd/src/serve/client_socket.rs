@@ -49,8 +49,10 @@ impl<S: Watched> ClientSocket<S> {
             self.stream = self.stream.take().map(S::register).transpose()?;
             self.runtime = runtime;
         }
-        let lost = || io::Error::new(io::ErrorKind::NotConnected, "the socket is lost");
-        self.stream.as_mut().map(Pin::new).ok_or_else(lost)
+        self.stream
+            .as_mut()
+            .map(Pin::new)
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the socket is lost"))
     }
 }
 

@@ -85,6 +85,7 @@ fn check_bind(urls: &[Url]) -> Result<()> {
 }
 
 fn without_host(urls: &[Url]) -> Option<String> {
-    let empty = |url: &&Url| url.host_and_port().is_some_and(|(host, _)| host.is_empty());
-    urls.iter().find(empty).map(Url::to_string)
+    urls.iter()
+        .find(|url| url.host_and_port().is_some_and(|(host, _)| host.is_empty()))
+        .map(Url::to_string)
 }

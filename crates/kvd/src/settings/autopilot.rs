@@ -160,11 +160,9 @@ fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
         Some((namespace, name)) => (Some(namespace), name),
         None => (None, set.as_str()),
     };
-    let is_name = |text: &str| {
-        let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
-        !text.is_empty() && text.chars().all(fits)
-    };
-    if !is_name(name) || namespace.is_some_and(|namespace| !is_name(namespace)) {
+    if !is_kubernetes_name(name)
+        || namespace.is_some_and(|namespace| !is_kubernetes_name(namespace))
+    {
         let why = format!("--autopilot-statefulset: {set:?} is neither NAME nor NAMESPACE/NAME");
         return Err(unusable(why));
     }
@@ -172,6 +170,13 @@ fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
         namespace: namespace.map(str::to_owned),
         name: name.to_owned(),
     }))
+}
+
+fn is_kubernetes_name(text: &str) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c))
 }
 
 /// Reads `http://HOST:PORT/PATH`.

@@ -34,15 +34,22 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
 
 /// Reads `--backup-owner`, which becomes the name of a folder.
 fn owner(read: &Reader<'_>) -> Result<Option<String>> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     match read.non_empty("backup-owner") {
-        Some(name) if name.len() > 200 || name.starts_with('.') || !name.chars().all(is_plain) => {
+        Some(name)
+            if name.len() > 200
+                || name.starts_with('.')
+                || !name.chars().all(is_allowed_in_name) =>
+        {
             Err(unusable(format!(
                 "--backup-owner {name:?}: use up to 200 letters, digits, '.', '_' and '-', and no '.' at the start"
             )))
         }
         name => Ok(name),
     }
+}
+
+fn is_allowed_in_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "._-".contains(c)
 }
 
 /// Returns the destination and the owner of `--restore-own-backup`, or `None` if it does not act.

@@ -82,8 +82,8 @@ fn load(path: &std::path::Path) -> Result<Vec<u8>> {
 fn asks_for_certificates(read: &Reader<'_>) -> bool {
     let urls = ["listen-client-urls", "listen-client-http-urls"].map(|flag| read.given.get(flag));
     let mut urls = urls.into_iter().flat_map(value::list);
-    let is_open = |url: String| url.starts_with("http:") || url.starts_with("unix:");
-    read.bool("client-cert-auth") && !urls.any(is_open)
+    read.bool("client-cert-auth")
+        && !urls.any(|url| url.starts_with("http:") || url.starts_with("unix:"))
 }
 
 fn account(read: &Reader<'_>) -> Result<Option<Account>> {

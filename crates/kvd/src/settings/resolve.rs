@@ -197,8 +197,9 @@ fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
     }
     let read = Reader { given };
     if given.get("audit-log-level") == "metadata" {
-        let default = || settings.member.data_dir.join("audit.log");
-        let path = read.path("audit-log-path").unwrap_or_else(default);
+        let path = read
+            .path("audit-log-path")
+            .unwrap_or_else(|| settings.member.data_dir.join("audit.log"));
         settings.member.audit = audit::Settings::Metadata(path);
     }
     advertise_default_host(settings, given);
@@ -240,14 +241,11 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
 
 /// Replaces `localhost` in default advertised URLs if the member listens on all addresses.
 fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
-    let everywhere = |urls: &[Url]| {
-        let (host, port) = urls.first()?.host_and_port()?;
-        (host == "0.0.0.0").then(|| port.to_owned())
-    };
     let open = |name| !given.is_set(name);
-    let peer = everywhere(&settings.listen_peer_urls)
+    let peer = find_wildcard_port(&settings.listen_peer_urls)
         .filter(|_| open("initial-advertise-peer-urls") && open("initial-cluster"));
-    let client = everywhere(&settings.listen_client_urls).filter(|_| open("advertise-client-urls"));
+    let client =
+        find_wildcard_port(&settings.listen_client_urls).filter(|_| open("advertise-client-urls"));
     if peer.is_none() && client.is_none() {
         return;
     }
@@ -266,4 +264,9 @@ fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
     }
     let host = host.to_string();
     given.note(move || info!(host, "detected default host for advertise"));
+}
+
+fn find_wildcard_port(urls: &[Url]) -> Option<String> {
+    let (host, port) = urls.first()?.host_and_port()?;
+    (host == "0.0.0.0").then(|| port.to_owned())
 }

@@ -156,16 +156,19 @@ impl Default for LogSettings {
 impl LogSettings {
     /// Returns the format of the lines: the given one, or else plain on a terminal and JSON elsewhere.
     pub fn line_format(&self) -> LogFormat {
-        let is_terminal = |output: &LogOutput| match output {
-            LogOutput::Stderr => std::io::stderr().is_terminal(),
-            LogOutput::Stdout => std::io::stdout().is_terminal(),
-            LogOutput::File(_) => false,
-        };
         match self.format {
             Some(format) => format,
             None if self.outputs.iter().all(is_terminal) => LogFormat::Plain,
             None => LogFormat::Json,
         }
+    }
+}
+
+fn is_terminal(output: &LogOutput) -> bool {
+    match output {
+        LogOutput::Stderr => std::io::stderr().is_terminal(),
+        LogOutput::Stdout => std::io::stdout().is_terminal(),
+        LogOutput::File(_) => false,
     }
 }
 

@@ -64,20 +64,21 @@ pub fn self_signed(dir: &Path, hosts: &[String], years: u64) -> Result<Options, 
 
 /// Reports whether an existing certificate is still valid, and belongs to the key.
 fn is_usable(cert_path: &Path, key_path: &Path) -> Result<bool, Error> {
-    let read = |path: &Path| {
-        fs::read(path).map_err(|source| Error::Read {
-            path: path.to_owned(),
-            source,
-        })
-    };
-    let cert_pem = read(cert_path)?;
-    let key_pem = read(key_path)?;
+    let cert_pem = read_file(cert_path)?;
+    let key_pem = read_file(key_path)?;
     let now = unix_time().as_secs();
     let is_usable = expiry(cert_path, &cert_pem, &key_pem).is_some_and(|end| end > now);
     if !is_usable {
         warn!(path = %cert_path.display(), "the generated certificate has expired or is damaged; creating a new one");
     }
     Ok(is_usable)
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
+    fs::read(path).map_err(|source| Error::Read {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// Returns the end of a certificate in seconds since 1970, or `None` if it or its key is damaged.

@@ -169,8 +169,9 @@ impl Material {
     ///
     /// Errors: the reason why there is none.
     pub(super) fn dialling(&self) -> Result<Dialling, String> {
-        let make = || self.parts.dialling().map_err(|error| error.to_string());
-        self.dialling.get_or_init(make).clone()
+        self.dialling
+            .get_or_init(|| self.parts.dialling().map_err(|error| error.to_string()))
+            .clone()
     }
 
     /// Returns the configuration for connections to other members if it was made before.

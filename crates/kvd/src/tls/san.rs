@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hickory_resolver::TokioResolver;
-use hickory_resolver::proto::rr::{RData, Record};
+use hickory_resolver::proto::rr::RData;
 use kvd_raft::lookup::{self, Lookups};
 use kvd_tls::Certificate;
 
@@ -86,21 +86,22 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
         let lookup = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address));
         Ok(lookup.await??)
     };
-    let is_allowed = |host: &str| {
-        let host = host.trim_end_matches('.');
-        names.iter().any(|name| is_name(name, host))
-    };
     match NAMES.join(&address.to_string(), ask).await {
-        Ok(host) if is_allowed(&host) => return Ok(true),
+        Ok(host) if is_among(names, &host) => return Ok(true),
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error.to_string())),
     }
     match names_of(address).await {
-        Ok(hosts) if hosts.iter().any(|host| is_allowed(host)) => return Ok(true),
+        Ok(hosts) if hosts.iter().any(|host| is_among(names, host)) => return Ok(true),
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error)),
     }
     failure.map_or(Ok(false), Err)
+}
+
+fn is_among(names: &[String], host: &str) -> bool {
+    let host = host.trim_end_matches('.');
+    names.iter().any(|name| is_name(name, host))
 }
 
 /// Returns all names that name servers have for `address`.
@@ -112,11 +113,14 @@ async fn names_of(address: IpAddr) -> Result<Vec<String>, String> {
         Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
         answer => answer.map_err(|error| error.to_string())?,
     };
-    let name = |record: &Record| match &record.data {
-        RData::PTR(name) => Some(name.to_utf8()),
-        _ => None,
-    };
-    Ok(answer.answers().iter().filter_map(name).collect())
+    Ok(answer
+        .answers()
+        .iter()
+        .filter_map(|record| match &record.data {
+            RData::PTR(name) => Some(name.to_utf8()),
+            _ => None,
+        })
+        .collect())
 }
 
 /// Returns true if `host` equals `name`, or matches its `*`.

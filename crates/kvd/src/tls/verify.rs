@@ -60,15 +60,12 @@ fn refuse(refusal: Refusal) -> Error {
 
 impl Rules {
     fn check(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let read = |der: &CertificateDer<'_>| {
-            Certificate::read(der).map_err(|why| refuse(Refusal::Malformed(why)))
-        };
-        let certificate = read(leaf)?;
+        let certificate = read_certificate(leaf)?;
         if !self.revoked.is_empty() {
             let is_revoked = |certificate: &Certificate| self.revoked.contains(&certificate.serial);
             let mut revoked = is_revoked(&certificate).then(|| certificate.serial.clone());
             for other in others {
-                let other = read(other)?;
+                let other = read_certificate(other)?;
                 revoked = revoked.or_else(|| is_revoked(&other).then_some(other.serial));
             }
             if let Some(serial) = revoked {
@@ -90,6 +87,10 @@ impl Rules {
         }
         Ok(())
     }
+}
+
+fn read_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Error> {
+    Certificate::read(der).map_err(|why| refuse(Refusal::Malformed(why)))
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {

@@ -133,14 +133,13 @@ fn check_log(
         );
         return report.wrong("log", &text).map(|()| None);
     }
-    let index = |id: Option<wal::LogId>| id.map_or(0, |id| id.index);
     let mut text = format!(
         "{} entries after {} up to {}, term {}, committed {}, {} segments",
         log.entries,
-        index(log.purged),
-        index(log.last),
+        index_of(log.purged),
+        index_of(log.last),
         log.vote.map_or(0, |vote| vote.term),
-        index(log.committed),
+        index_of(log.committed),
         log.segments.len()
     );
     if let Some(torn) = &log.torn {
@@ -148,6 +147,10 @@ fn check_log(
     }
     report.good("log", &text)?;
     Ok(Some(log))
+}
+
+fn index_of(id: Option<wal::LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
 }
 
 /// Runs `work`, and discards what it prints. A damaged engine panics, and sled prints a backtrace for each

@@ -41,7 +41,6 @@ pub(crate) fn wal(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
 }
 
 fn show(file: &str, at: u64, record: &Record, out: &mut dyn Write) -> Outcome {
-    let place = |id: &wal::LogId| format!("term {} index {}", id.term, id.index);
     match record {
         Record::Vote(vote) => writeln!(
             out,
@@ -50,13 +49,15 @@ fn show(file: &str, at: u64, record: &Record, out: &mut dyn Write) -> Outcome {
             vote.node,
             if vote.committed { ", who won" } else { "" }
         )?,
-        Record::Committed(id) => writeln!(out, "{file} {at:>9}  committed {}", place(id))?,
-        Record::Purge(id) => writeln!(out, "{file} {at:>9}  purge up to {}", place(id))?,
+        Record::Committed(id) => writeln!(out, "{file} {at:>9}  committed {}", format_log_id(id))?,
+        Record::Purge(id) => writeln!(out, "{file} {at:>9}  purge up to {}", format_log_id(id))?,
         Record::Repeat(frame) => writeln!(out, "{file} {at:>9}  frame {frame} once more")?,
-        Record::Truncate(Some(id)) => writeln!(out, "{file} {at:>9}  cut after {}", place(id))?,
+        Record::Truncate(Some(id)) => {
+            writeln!(out, "{file} {at:>9}  cut after {}", format_log_id(id))?
+        }
         Record::Truncate(None) => writeln!(out, "{file} {at:>9}  cut, all of it")?,
         Record::Entry(entry) => {
-            writeln!(out, "{file} {at:>9}  entry {}", place(&entry.id))?;
+            writeln!(out, "{file} {at:>9}  entry {}", format_log_id(&entry.id))?;
             match kvd_raft::read_entry(entry.clone())? {
                 Payload::Blank => writeln!(out, "    blank, of a new leader")?,
                 Payload::Membership(members) => {
@@ -90,6 +91,10 @@ fn show(file: &str, at: u64, record: &Record, out: &mut dyn Write) -> Outcome {
         }
     }
     Ok(())
+}
+
+fn format_log_id(id: &wal::LogId) -> String {
+    format!("term {} index {}", id.term, id.index)
 }
 
 /// Prints each record of the store, then the small tables.

@@ -36,8 +36,10 @@ pub(super) fn bump(args: &Bump) -> Outcome<u64> {
 
 /// The data directory to make.
 pub(crate) fn data_dir(member: &NewMember) -> PathBuf {
-    let name_after_member = || PathBuf::from(format!("{}.etcd", member.name));
-    member.data_dir.clone().unwrap_or_else(name_after_member)
+    member
+        .data_dir
+        .clone()
+        .unwrap_or_else(|| PathBuf::from(format!("{}.etcd", member.name)))
 }
 
 /// Returns the restore of `database` to the data directory of `member`.
@@ -131,10 +133,9 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
     let mut all: Vec<&String> = cluster.values().flatten().collect();
     all.sort();
     if all.windows(2).any(|pair| pair[0] == pair[1]) {
-        let entries = cluster.iter().flat_map(|(name, urls)| {
-            let entry = move |url| format!("{name}={url}");
-            urls.iter().map(entry)
-        });
+        let entries = cluster
+            .iter()
+            .flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
         let entries: Vec<String> = entries.collect();
         return Err(Failure::new(format!(
             "initial cluster {} has duplicate url",

@@ -61,13 +61,12 @@ pub(super) fn command(entry: &Entry, cluster: &mut Cluster) -> Outcome<Option<Co
 /// Reports whether an entry is a client's write of API version 2. Clients' keys are below `/1`;
 /// etcd's own are below `/0`.
 pub(super) fn changes_v2(entry: &Entry) -> bool {
-    let data = || entry.data.clone();
-    let request = match RaftRequest::decode(data()) {
+    let request = match RaftRequest::decode(entry.data.clone()) {
         Ok(request) => match request.request {
             Some(Request::V2(request)) => Some(request),
             _ => None,
         },
-        Err(_) => V2Request::decode(data()).ok(),
+        Err(_) => V2Request::decode(entry.data.clone()).ok(),
     };
     entry.kind == NORMAL
         && request.is_some_and(|request| {

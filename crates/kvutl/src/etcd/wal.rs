@@ -139,20 +139,13 @@ struct File {
 
 /// Returns the log's files in order. Ignores other files, such as the ones that etcd prepares.
 fn files(dir: &Path) -> Outcome<Vec<File>> {
-    let missing = || {
-        format!(
-            "{} has no log of etcd. If etcd ran with --wal-dir, name that directory with \
-             --from-wal-dir",
-            dir.display()
-        )
-    };
     let mut files = Vec::new();
-    for entry in fs::read_dir(dir).with_context(missing)? {
-        let path = entry.with_context(missing)?.path();
+    for entry in fs::read_dir(dir).with_context(|| describe_missing_log(dir))? {
+        let path = entry.with_context(|| describe_missing_log(dir))?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let numbers = name.strip_suffix(".wal").and_then(|n| n.split_once('-'));
-        let hex = |text| u64::from_str_radix(text, 16).ok();
-        let numbers = numbers.and_then(|(number, first)| Some((hex(number)?, hex(first)?)));
+        let numbers =
+            numbers.and_then(|(number, first)| Some((parse_hex(number)?, parse_hex(first)?)));
         if let Some((number, first)) = numbers {
             files.push(File {
                 path,
@@ -162,10 +155,22 @@ fn files(dir: &Path) -> Outcome<Vec<File>> {
         }
     }
     if files.is_empty() {
-        return Err(Failure::new(missing()));
+        return Err(Failure::new(describe_missing_log(dir)));
     }
     files.sort_by_key(|file| file.number);
     Ok(files)
+}
+
+fn parse_hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok()
+}
+
+fn describe_missing_log(dir: &Path) -> String {
+    format!(
+        "{} has no log of etcd. If etcd ran with --wal-dir, name that directory with \
+             --from-wal-dir",
+        dir.display()
+    )
 }
 
 #[derive(Default)]

@@ -37,8 +37,11 @@ async fn list(globals: &Globals, args: &MemberListArgs, to: &mut Streams<'_>) ->
     let session = Session::open(globals, to).await?;
     let answer = session.client.member_list(linearizable).await?;
     session.printer.member_list(to, &answer)?;
-    let is_new = |member: &Member| member.name.is_empty() || member.is_learner;
-    if answer.members.iter().any(is_new) {
+    if answer
+        .members
+        .iter()
+        .any(|member| member.name.is_empty() || member.is_learner)
+    {
         to.out.flush()?;
         for one in receiving::receiving(&session.client).await {
             writeln!(to.err, "{one}")?;
@@ -57,8 +60,9 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
         [] => return Err(Failure::bad_args("member name not provided")),
         [name] => name,
         _ => {
-            let url = |word: &&std::borrow::Cow<'_, str>| word.to_lowercase().starts_with("http");
-            let meant = words.iter().filter(url);
+            let meant = words
+                .iter()
+                .filter(|word| word.to_lowercase().starts_with("http"));
             let hints: String = meant
                 .map(|word| format!(", did you mean --peer-urls={word}"))
                 .collect();
@@ -74,21 +78,22 @@ async fn add(globals: &Globals, args: &MemberAddArgs, to: &mut Streams<'_>) -> O
     }
     let added = answer.member.map_or(0, |member| member.id);
     let cluster = initial_cluster(&answer.members, added, name);
-    // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
-    let quoted = |text: &str| {
-        if text.contains(['$', '`', '!']) {
-            kvd_base::escape::shell_word(text)
-        } else {
-            quote(text.as_bytes())
-        }
-    };
     writeln!(to.out)?;
-    writeln!(to.out, "ETCD_NAME={}", quoted(name))?;
-    writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quoted(&cluster))?;
-    let urls = quoted(&args.peer_urls);
+    writeln!(to.out, "ETCD_NAME={}", quote_variable(name))?;
+    writeln!(to.out, "ETCD_INITIAL_CLUSTER={}", quote_variable(&cluster))?;
+    let urls = quote_variable(&args.peer_urls);
     writeln!(to.out, "ETCD_INITIAL_ADVERTISE_PEER_URLS={urls}")?;
     writeln!(to.out, "ETCD_INITIAL_CLUSTER_STATE=\"existing\"")?;
     Ok(())
+}
+
+fn quote_variable(text: &str) -> String {
+    // Differs from etcd: a shell would expand these characters inside etcdctl's double quotes.
+    if text.contains(['$', '`', '!']) {
+        kvd_base::escape::shell_word(text)
+    } else {
+        quote(text.as_bytes())
+    }
 }
 
 async fn remove(globals: &Globals, words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -156,11 +161,13 @@ pub(crate) fn urls(flag: &str) -> Result<Vec<String>, Failure> {
     if flag.is_empty() {
         return Err(Failure::bad_args("member peer urls not provided"));
     }
-    let checked = |url: &str| {
-        let checked = check_url(url).map(|()| url.to_owned());
-        checked.map_err(Failure::error)
-    };
-    flag.split(',').map(checked).collect()
+    flag.split(',')
+        .map(|url| {
+            check_url(url)
+                .map(|()| url.to_owned())
+                .map_err(Failure::error)
+        })
+        .collect()
 }
 
 /// Refuses texts that cannot be a member's URL, in the words of etcd's client. A server checks the
@@ -232,8 +239,11 @@ pub(crate) async fn member_id(client: &Client, word: &str) -> Result<u64, Failur
 /// As [`member_id`]. A name such as `db` is also a number, so an ID counts first only if a member has it.
 pub(crate) fn id_among(members: &[Member], word: &str) -> Result<u64, Failure> {
     let id = number::parse_uint(word, 16);
-    let is_named = |member: &&Member| !word.is_empty() && member.name == word;
-    let named: Vec<u64> = members.iter().filter(is_named).map(|it| it.id).collect();
+    let named: Vec<u64> = members
+        .iter()
+        .filter(|member| !word.is_empty() && member.name == word)
+        .map(|it| it.id)
+        .collect();
     match (id, &named[..]) {
         (Ok(id), _) if named.is_empty() || members.iter().any(|it| it.id == id) => Ok(id),
         (_, [id]) => Ok(*id),

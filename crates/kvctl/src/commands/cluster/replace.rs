@@ -134,21 +134,24 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
     change: impl Fn() -> F,
 ) -> Result<T, Error> {
     let deadline = Instant::now() + PATIENCE;
-    let is_early = |error: &Error| {
-        matches!(
-            error.wire(),
-            Some(WireError::UnhealthyCluster | WireError::NoLeader)
-        )
-    };
     let attempts = async {
         loop {
             match change().await {
-                Err(error) if is_early(&error) && Instant::now() < deadline => sleep(PAUSE).await,
+                Err(error) if is_too_early(&error) && Instant::now() < deadline => {
+                    sleep(PAUSE).await
+                }
                 outcome => return outcome,
             }
         }
     };
     progress::during("changing the members", attempts).await
+}
+
+fn is_too_early(error: &Error) -> bool {
+    matches!(
+        error.wire(),
+        Some(WireError::UnhealthyCluster | WireError::NoLeader)
+    )
 }
 
 /// Disarms the alarm about the data of a member that was removed, because it stops all writes.

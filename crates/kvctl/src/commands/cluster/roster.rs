@@ -117,22 +117,30 @@ async fn find_url(
     cluster_id: u64,
     endpoints: &[Probe],
 ) -> Result<(String, StatusResponse), String> {
-    let check = |(url, answer): &Probe| {
-        let status = answer.as_ref().map_err(failure::reason)?;
-        let header = status.header.unwrap_or_default();
-        if (header.cluster_id, header.member_id) == (cluster_id, member.id) {
-            Ok((url.clone(), status.clone()))
-        } else {
-            Err("another server answers there".to_owned())
-        }
-    };
-    if let Some(answer) = endpoints.iter().find_map(|it| check(it).ok()) {
+    if let Some(answer) = endpoints
+        .iter()
+        .find_map(|it| check_identity(cluster_id, member, it).ok())
+    {
         return Ok(answer);
     }
     let url = member.client_ur_ls.first().ok_or("it has no URL")?;
     match endpoints.iter().find(|(endpoint, _)| endpoint == url) {
-        Some(endpoint) => check(endpoint),
-        None => check(&probe(client, url).await),
+        Some(endpoint) => check_identity(cluster_id, member, endpoint),
+        None => check_identity(cluster_id, member, &probe(client, url).await),
+    }
+}
+
+fn check_identity(
+    cluster_id: u64,
+    member: &Member,
+    (url, answer): &Probe,
+) -> Result<(String, StatusResponse), String> {
+    let status = answer.as_ref().map_err(failure::reason)?;
+    let header = status.header.unwrap_or_default();
+    if (header.cluster_id, header.member_id) == (cluster_id, member.id) {
+        Ok((url.clone(), status.clone()))
+    } else {
+        Err("another server answers there".to_owned())
     }
 }
 

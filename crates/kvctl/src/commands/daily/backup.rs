@@ -59,8 +59,7 @@ pub(crate) async fn backup(
 
 /// Returns the lines of the answer. `now` is in seconds since 1970.
 fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let mut rows = vec![("place", text(&status["to"]))];
+    let mut rows = vec![("place", text_of(&status["to"]))];
     let newest = &status["newest"];
     let revision = &newest["revision"];
     let age = &status["age_seconds"];
@@ -75,7 +74,7 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
             _ if status["problem"].is_string() => {
                 format!(
                     "revision {revision}, NOT RESTORABLE: {}",
-                    text(&status["problem"])
+                    text_of(&status["problem"])
                 )
             }
             _ if age == 0 && status["is_checked"] == false => {
@@ -111,20 +110,24 @@ fn rows(status: &Value, now: i64) -> Vec<(&'static str, String)> {
         "proof",
         match verification["time"].as_i64() {
             Some(at) if verification["ok"] == true => format!("{}, equal", time(at)),
-            Some(at) => format!("{}, FAILED: {}", time(at), text(&verification["error"])),
+            Some(at) => format!("{}, FAILED: {}", time(at), text_of(&verification["error"])),
             None => "none so far".to_owned(),
         },
     ));
     let failure = &status["failure"];
     if let Some(at) = failure["time"].as_i64() {
-        let action = text(&failure["action"]);
-        let error = text(&failure["error"]);
+        let action = text_of(&failure["action"]);
+        let error = text_of(&failure["error"]);
         rows.push((
             "failure",
             format!("{} s ago, cannot {action}: {error}", (now - at).max(0)),
         ));
     }
     rows
+}
+
+fn text_of(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
 }
 
 /// Returns a line for each restorable range, and for each gap between them.
@@ -135,16 +138,18 @@ fn ranges(status: &Value) -> Vec<(&'static str, String)> {
         spans.extend(all.map(|span| (name, span)));
     }
     spans.sort_by_key(|(_, span)| span["first_revision"].as_i64());
-    let line = |(name, span): (&'static str, &Value)| {
-        let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
-        let first = &span["first_revision"];
-        let last = &span["last_revision"];
-        (
-            name,
-            format!("revisions {first} to {last}, {from} to {until}"),
-        )
-    };
-    spans.into_iter().map(line).collect()
+    spans
+        .into_iter()
+        .map(|(name, span)| {
+            let [from, until] = ["from", "until"].map(|end| time(span[end].as_i64().unwrap_or(0)));
+            let first = &span["first_revision"];
+            let last = &span["last_revision"];
+            (
+                name,
+                format!("revisions {first} to {last}, {from} to {until}"),
+            )
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -28,6 +28,20 @@ struct Reported {
     remedy: String,
 }
 
+impl From<Reported> for Condition {
+    fn from(reported: Reported) -> Condition {
+        let state = State::ALL
+            .into_iter()
+            .find(|it| it.name() == reported.state);
+        Condition {
+            name: reported.name,
+            state: state.unwrap_or(State::Unknown).into(),
+            cause: reported.cause,
+            remedy: reported.remedy,
+        }
+    }
+}
+
 /// Returns the conditions of a member that has answered with `status` and `metrics`.
 pub(crate) async fn of(
     client: &Client,
@@ -83,22 +97,7 @@ async fn reported(client: &Client, contact: &Contact) -> Option<Vec<Condition>> 
     let client = client.only(contact.url.as_ref()?).ok()?;
     let report = client.report(Subject::Conditions).await.ok()?;
     let Report { conditions } = serde_json::from_str(&report).ok()?;
-    let convert = |Reported {
-                       name,
-                       state,
-                       cause,
-                       remedy,
-                   }| {
-        let state = State::ALL.into_iter().find(|known| known.name() == state);
-        let state = state.unwrap_or(State::Unknown).into();
-        Condition {
-            name,
-            state,
-            cause,
-            remedy,
-        }
-    };
-    Some(conditions.into_iter().map(convert).collect())
+    Some(conditions.into_iter().map(Condition::from).collect())
 }
 
 /// Returns the bad conditions of backup and migration on a member of kvd that reports only metrics.

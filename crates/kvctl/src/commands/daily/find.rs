@@ -72,13 +72,14 @@ fn write_matches(
 /// Returns the first line that contains a text in small letters, without the spaces around it.
 fn line_with<'v>(value: &'v [u8], text: &[u8]) -> Option<&'v [u8]> {
     let mut lines = value.split(|byte| *byte == b'\n');
-    let is_there = |line: &&[u8]| {
-        text.is_empty()
-            || line
-                .windows(text.len())
-                .any(|part| part.eq_ignore_ascii_case(text))
-    };
-    lines.find(is_there).map(<[u8]>::trim_ascii)
+    lines
+        .find(|line| {
+            text.is_empty()
+                || line
+                    .windows(text.len())
+                    .any(|part| part.eq_ignore_ascii_case(text))
+        })
+        .map(<[u8]>::trim_ascii)
 }
 
 #[cfg(test)]

@@ -145,8 +145,9 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
         if batch.is_empty() {
             return Ok(tally);
         }
-        let has_expired = |pair: &Record| pair.lease != 0 && pair.ttl == Some(0);
-        let (expired, batch): (Vec<_>, Vec<_>) = batch.into_iter().partition(has_expired);
+        let (expired, batch): (Vec<_>, Vec<_>) = batch
+            .into_iter()
+            .partition(|pair| pair.lease != 0 && pair.ttl == Some(0));
         tally
             .expired
             .extend(expired.into_iter().map(|pair| pair.key));

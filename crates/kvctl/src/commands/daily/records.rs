@@ -150,9 +150,11 @@ fn refuse_ambiguous(batch: &[Record]) -> Result<(), Failure> {
     let Some(first) = batch.first() else {
         return Ok(());
     };
-    let is_shared = |one| batch.iter().all(|record| record.ambiguity == Some(one));
     let key = excerpt(&first.key);
-    let why = match first.ambiguity.filter(|one| is_shared(*one)) {
+    let why = match first
+        .ambiguity
+        .filter(|one| batch.iter().all(|record| record.ambiguity == Some(*one)))
+    {
         None => return Ok(()),
         Some(Ambiguity::Base64) => format!(
             "the key {key} and all others may be base64: add --encoding=base64 if etcdctl printed \

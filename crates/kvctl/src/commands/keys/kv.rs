@@ -192,10 +192,8 @@ pub(crate) fn put_request(
     args: &PutArgs,
     may_read: bool,
 ) -> Result<(Bytes, Bytes, PutOptions), Failure> {
-    let too_few =
-        || Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments");
     let Some(key) = args.words.first() else {
-        return Err(too_few());
+        return Err(refuse_missing_value());
     };
     let value = match args.words.get(1) {
         Some(_) if args.ignore_value => {
@@ -210,13 +208,13 @@ pub(crate) fn put_request(
             std::io::stdin()
                 .lock()
                 .read_to_end(&mut value)
-                .map_err(|_| too_few())?;
+                .map_err(|_| refuse_missing_value())?;
             if value.is_empty() {
-                return Err(too_few());
+                return Err(refuse_missing_value());
             }
             value
         }
-        None => return Err(too_few()),
+        None => return Err(refuse_missing_value()),
     };
     let lease_id = number::parse_int(&args.lease, 16)
         .map_err(|why| Failure::bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
@@ -236,6 +234,10 @@ pub(crate) fn put_request(
         options = options.ignore_lease();
     }
     Ok((bytes(key).into(), value.into(), options))
+}
+
+fn refuse_missing_value() -> Failure {
+    Failure::bad_args("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
 pub(crate) async fn del(globals: &Globals, args: &DelArgs, to: &mut Streams<'_>) -> Outcome {

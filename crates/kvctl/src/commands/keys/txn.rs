@@ -181,8 +181,8 @@ type Scanned = (Vec<u8>, Vec<u8>, Vec<u8>);
 
 /// Go's `Sscanf` with `%q) %s %q`. The error holds the key and the operator that could be read.
 fn scan(text: &[u8]) -> Result<Scanned, (Vec<u8>, Vec<u8>)> {
-    let nothing = || (Vec::new(), Vec::new());
-    let (key, rest) = unquote_prefix(text.trim_ascii_start()).ok_or_else(nothing)?;
+    let (key, rest) =
+        unquote_prefix(text.trim_ascii_start()).ok_or_else(|| (Vec::new(), Vec::new()))?;
     let only_key = || (key.clone(), Vec::new());
     let after_key = rest.strip_prefix(b")").ok_or_else(only_key)?;
     let rest = some_space(after_key).ok_or_else(only_key)?;

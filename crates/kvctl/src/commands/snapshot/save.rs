@@ -6,7 +6,7 @@
 //! Source: etcd `client/v3/snapshot/v3_snapshot.go`.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -72,8 +72,9 @@ async fn timed(
     limit: Duration,
     saving: impl Future<Output = Result<String, Failure>>,
 ) -> Result<String, Failure> {
-    let late = || interrupted("context deadline exceeded".to_owned());
-    timeout(limit, saving).await.unwrap_or_else(|_| Err(late()))
+    timeout(limit, saving)
+        .await
+        .unwrap_or_else(|_| Err(interrupted("context deadline exceeded".to_owned())))
 }
 
 /// Fetches a snapshot into `destination`. Returns the server's version.
@@ -88,14 +89,16 @@ async fn fetch(client: &Client, destination: &Destination) -> Result<String, Fai
 
 /// Writes the snapshot and checks the hash at its end.
 async fn write(mut snapshot: Snapshot, mut opened: Opened) -> Outcome {
-    let failed = |err: io::Error| interrupted(format!("could not write snapshot: {err}"));
     let bar = progress::of_bytes(snapshot.size());
     let mut hasher = Sha256::new();
     // The last bytes may be the hash, so they are hashed only when more bytes follow.
     let mut tail: Vec<u8> = Vec::new();
     let mut bytes = 0;
     while let Some(piece) = snapshot.next().await.map_err(lost)? {
-        opened.write(&piece).await.map_err(failed)?;
+        opened
+            .write(&piece)
+            .await
+            .map_err(|err| interrupted(format!("could not write snapshot: {err}")))?;
         bytes += piece.len() as u64;
         bar.set_position(bytes);
         tail.extend_from_slice(&piece);

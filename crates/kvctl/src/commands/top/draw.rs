@@ -16,13 +16,12 @@ const ROWS_MAX: usize = 10;
 
 /// Draws into `area`.
 pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
-    let rows = |count: usize| Constraint::Length(u16::try_from(count + 2).unwrap_or(u16::MAX));
     let tables = [
         Constraint::Length(2),
-        rows(overview.members.len()),
-        rows(overview.load.prefixes.len().clamp(1, ROWS_MAX)),
-        rows(overview.load.addresses.len().clamp(1, ROWS_MAX)),
-        rows(overview.load.users.len().clamp(1, ROWS_MAX)),
+        fit_rows(overview.members.len()),
+        fit_rows(overview.load.prefixes.len().clamp(1, ROWS_MAX)),
+        fit_rows(overview.load.addresses.len().clamp(1, ROWS_MAX)),
+        fit_rows(overview.load.users.len().clamp(1, ROWS_MAX)),
     ];
     let [head, members, prefixes, addresses, users] = Layout::vertical(tables).areas(area);
     summary(overview).render(head, buffer);
@@ -40,6 +39,10 @@ pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
     of_loads("CLIENT", &overview.load.addresses).render(addresses, buffer);
     let [_, users] = sides.areas(users);
     of_loads("USER", &overview.load.users).render(users, buffer);
+}
+
+fn fit_rows(count: usize) -> Constraint {
+    Constraint::Length(u16::try_from(count + 2).unwrap_or(u16::MAX))
 }
 
 /// Returns the overview as lines of text.

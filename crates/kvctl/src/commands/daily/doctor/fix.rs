@@ -40,8 +40,10 @@ pub(super) async fn fix(
         notify(to, "--fix leaves a fenced cluster alone.")?;
         return Ok(false);
     }
-    let is_no_space = |alarm: &AlarmMember| alarm.alarm() == AlarmType::Nospace;
-    let alarms: Vec<AlarmMember> = alarms.into_iter().filter(is_no_space).collect();
+    let alarms: Vec<AlarmMember> = alarms
+        .into_iter()
+        .filter(|alarm| alarm.alarm() == AlarmType::Nospace)
+        .collect();
     let needs_space = |contact: &&Contact| {
         report_of(examination, contact).is_some_and(|report| {
             !alarms.is_empty() || is_bad(report, "quota") || is_bad(report, "fragmentation")

@@ -19,8 +19,11 @@ pub(super) async fn examine(client: &Client) -> (Vec<QuotaUsage>, Vec<String>, V
     }
     match &limits {
         Ok(limits) => {
-            let note = |it| format!("rate limit of {}", limit::describe(it));
-            notes.extend(limits.iter().map(note));
+            notes.extend(
+                limits
+                    .iter()
+                    .map(|it| format!("rate limit of {}", limit::describe(it))),
+            );
         }
         // Only root sees rate limits, and only kvd has them.
         Err(error)

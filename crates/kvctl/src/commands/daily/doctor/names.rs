@@ -9,15 +9,9 @@ use crate::commands::cluster::roster::{Contact, PATIENCE};
 
 /// Looks up the hosts of the members that do not run.
 pub(super) async fn of_names(contacts: &[Contact], findings: &mut Vec<Finding>) {
-    let hosts = |is_running: bool| -> BTreeSet<String> {
-        let members = contacts.iter().filter(|it| it.is_running() == is_running);
-        let urls =
-            members.flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls));
-        urls.filter_map(|url| host(url)).collect()
-    };
-    let missing = unresolved(hosts(false)).await;
+    let missing = unresolved(list_hosts(contacts, false)).await;
     // If the names of running members are missing too, this machine has another name server.
-    if missing.is_empty() || !unresolved(hosts(true)).await.is_empty() {
+    if missing.is_empty() || !unresolved(list_hosts(contacts, true)).await.is_empty() {
         return;
     }
     findings.extend(missing.into_iter().map(|host| Finding {
@@ -25,6 +19,12 @@ pub(super) async fn of_names(contacts: &[Contact], findings: &mut Vec<Finding>) 
         remedy: "Check the name server, and the URLs of that member.".to_owned(),
         runbook: None,
     }));
+}
+
+fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
+    let members = contacts.iter().filter(|it| it.is_running() == is_running);
+    let urls = members.flat_map(|it| it.member.peer_ur_ls.iter().chain(&it.member.client_ur_ls));
+    urls.filter_map(|url| host(url)).collect()
 }
 
 async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {

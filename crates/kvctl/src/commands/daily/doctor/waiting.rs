@@ -149,20 +149,22 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
 /// Finds a member that has not joined yet. It serves its metrics, and holds back all gRPC connections.
 async fn of_new_member(client: &Client, endpoint: &str) -> Option<Finding> {
     let metrics = Metrics(client.metrics(endpoint).await.ok()?);
-    let (cause, steps) = match metrics.sum("etcd_server_has_leader") > 0.0 {
-        true if metrics.is_bad("disk_space") => (
-            "its disk lacks room",
-            "Free some space on it, or enlarge it. Its log names the disk.",
-        ),
-        true => (
-            "it catches up with the leader",
-            "It needs no command. Its log shows the progress.",
-        ),
-        false => (
+    let (cause, steps) = if metrics.sum("etcd_server_has_leader") == 0.0 {
+        (
             "it waits for a majority of the members",
             "Start the other members of its --initial-cluster, and check that all reach each other's peer \
              URLs. Its log names those that it cannot reach.",
-        ),
+        )
+    } else if metrics.is_bad("disk_space") {
+        (
+            "its disk lacks room",
+            "Free some space on it, or enlarge it. Its log names the disk.",
+        )
+    } else {
+        (
+            "it catches up with the leader",
+            "It needs no command. Its log shows the progress.",
+        )
     };
     Some(Finding {
         runbook: None,

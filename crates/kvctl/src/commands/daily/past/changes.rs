@@ -315,14 +315,17 @@ fn name(change: &Change) -> &'static str {
 
 /// Returns the number of keys for each kind of change.
 fn summary(changes: &[Change]) -> String {
-    let count = |kind| changes.iter().filter(|change| name(change) == kind).count() as u64;
-    let added = count("added");
-    let removed = count("removed");
-    let changed = count("changed");
+    let added = count_kind(changes, "added");
+    let removed = count_kind(changes, "removed");
+    let changed = count_kind(changes, "changed");
     format!(
         "{} added, {removed} removed, {changed} changed",
         counted(added, "key")
     )
+}
+
+fn count_kind(changes: &[Change], kind: &str) -> u64 {
+    changes.iter().filter(|change| name(change) == kind).count() as u64
 }
 
 /// Colours a part of a line by its sign, on a terminal whose user has not set `NO_COLOR`.
@@ -408,22 +411,14 @@ pub(crate) fn write_events(
 
 /// Returns `old -> new` for each part in which two values differ.
 fn arrows(before: &[u8], after: &[u8]) -> Vec<String> {
-    let arrow = |(old, new): (String, String)| {
-        format!("{} -> {}", coloured('-', &old), coloured('+', &new))
-    };
-    hunks(before, after).into_iter().map(arrow).collect()
+    hunks(before, after)
+        .into_iter()
+        .map(|(old, new)| format!("{} -> {}", coloured('-', &old), coloured('+', &new)))
+        .collect()
 }
 
 /// Prints the changed lines of a text, or the changed parts of a single line or of other bytes.
 pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>) -> Outcome {
-    // A long line is still one if it ends with a line break.
-    let has_lines = |text: &str| {
-        if is_short(text.as_bytes()) {
-            text.contains('\n')
-        } else {
-            text.trim_end().contains('\n')
-        }
-    };
     let (old, new) = match (std::str::from_utf8(before), std::str::from_utf8(after)) {
         (Ok(old), Ok(new)) if has_lines(old) || has_lines(new) => (old, new),
         _ => {
@@ -443,4 +438,13 @@ pub(crate) fn write_difference(before: &[u8], after: &[u8], to: &mut Streams<'_>
         }
     }
     Ok(())
+}
+
+fn has_lines(text: &str) -> bool {
+    // A long line is still one if it ends with a line break.
+    if is_short(text.as_bytes()) {
+        text.contains('\n')
+    } else {
+        text.trim_end().contains('\n')
+    }
 }

@@ -309,18 +309,21 @@ pub(crate) async fn range_in_backup(
         Ok(limit @ 1..) => limit,
         _ => count,
     };
-    let encode = |mut kv: KeyValue| {
-        if request.keys_only {
-            kv.value.clear();
-        }
-        Bytes::from(kv.encode_to_vec())
-    };
     Ok(Some(RangeResponse {
         header: Some(ResponseHeader {
             revision,
             ..ResponseHeader::default()
         }),
-        kvs: pairs.into_values().take(limit).map(encode).collect(),
+        kvs: pairs
+            .into_values()
+            .take(limit)
+            .map(|mut kv| {
+                if request.keys_only {
+                    kv.value.clear();
+                }
+                Bytes::from(kv.encode_to_vec())
+            })
+            .collect(),
         more: limit < count && !request.count_only,
         count: count as i64,
     }))

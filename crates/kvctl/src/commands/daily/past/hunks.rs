@@ -26,9 +26,11 @@ pub(crate) fn hunks(before: &[u8], after: &[u8]) -> Vec<(String, String)> {
         return vec![(excerpt(before), excerpt(after))];
     }
     let ranges = differing(before, after);
-    let sides =
-        |(old, new): &(Range<usize>, Range<usize>)| (around(before, old), around(after, new));
-    let mut hunks: Vec<_> = ranges.iter().take(HUNKS_MAX).map(sides).collect();
+    let mut hunks: Vec<_> = ranges
+        .iter()
+        .take(HUNKS_MAX)
+        .map(|(old, new)| (around(before, old), around(after, new)))
+        .collect();
     if let Some(more @ 1..) = ranges.len().checked_sub(HUNKS_MAX) {
         let rest = |value: &[u8]| format!("… ({more} more in {})", size(value.len() as u64));
         hunks.push((rest(before), rest(after)));
@@ -41,14 +43,13 @@ fn differing(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
     let old = words(before);
     let new = words(after);
     let deadline = Some(Instant::now() + PATIENCE);
-    let length = |words: &[&[u8]]| words.iter().map(|word| word.len()).sum::<usize>();
     let mut ranges = Vec::<(Range<usize>, Range<usize>)>::new();
     let mut old_at = 0;
     let mut new_at = 0;
     for operation in capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline) {
         let (tag, old_words, new_words) = operation.as_tag_tuple();
-        let old_range = old_at..old_at + length(&old[old_words]);
-        let new_range = new_at..new_at + length(&new[new_words]);
+        let old_range = old_at..old_at + count_bytes(&old[old_words]);
+        let new_range = new_at..new_at + count_bytes(&new[new_words]);
         (old_at, new_at) = (old_range.end, new_range.end);
         match ranges.last_mut() {
             _ if tag == DiffTag::Equal => {}
@@ -65,11 +66,18 @@ fn differing(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usize>)> {
     ranges
 }
 
+fn count_bytes(words: &[&[u8]]) -> usize {
+    words.iter().map(|word| word.len()).sum::<usize>()
+}
+
 /// Splits a value into runs of letters and digits, and single other bytes. Long runs are cut.
 fn words(value: &[u8]) -> Vec<&[u8]> {
-    let is_letter = |byte: &u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
     let runs = value.chunk_by(|left, right| is_letter(left) && is_letter(right));
     runs.flat_map(|run| run.chunks(CONTEXT)).collect()
+}
+
+fn is_letter(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || !byte.is_ascii()
 }
 
 /// Returns a part of a value with its context.

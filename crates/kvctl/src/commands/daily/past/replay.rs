@@ -70,7 +70,6 @@ async fn until_last_batch(
     mut watch: Watch,
     end: i64,
 ) -> kvd_client::Result<Vec<Event>> {
-    let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
     let mut events = Vec::new();
     loop {
         let mut next = timeout(ETCD_PAUSE, watch.next()).await;
@@ -85,14 +84,18 @@ async fn until_last_batch(
         let response = response?;
         let revisions = response
             .events
-            .chunk_by(|a, b| revision(a) == revision(b))
+            .chunk_by(|a, b| revision_of(a) == revision_of(b))
             .count();
         let is_last = (1..ETCD_BATCH).contains(&revisions) && response.header.revision >= end;
         events.extend(response.events);
-        if is_last || events.last().is_some_and(|last| revision(last) >= end) {
+        if is_last || events.last().is_some_and(|last| revision_of(last) >= end) {
             return Ok(events);
         }
     }
+}
+
+fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
 /// Reads events until the server tells progress up to the revision `end`.

@@ -169,11 +169,6 @@ impl Plan {
 
     /// Lists what will happen. What loses data comes first.
     fn show(&self, action: &str, viewer: &Viewer, to: &mut Streams<'_>) -> Outcome {
-        let lease = |change: &Change| match (lease_of(&change.before), lease_of(&change.after)) {
-            (0, 0) => String::new(),
-            (0, _) => ", without its lease".to_owned(),
-            (lease, _) => format!(", with lease {lease:x}"),
-        };
         list(to, "delete", &self.deleted, |it| {
             format!(
                 "{} = {}",
@@ -190,14 +185,19 @@ impl Plan {
                 .iter()
                 .map(|(now, then)| format!("{now} -> {then}"))
                 .collect();
-            format!("{}: {}{}", key_text(&it.key), arrows.join("; "), lease(it))
+            format!(
+                "{}: {}{}",
+                key_text(&it.key),
+                arrows.join("; "),
+                describe_lease(it)
+            )
         })?;
         list(to, "restore", &self.restored, |it| {
             format!(
                 "{} = {}{}",
                 key_text(&it.key),
                 excerpt(&viewer.title(value_of(&it.before))),
-                lease(it)
+                describe_lease(it)
             )
         })?;
         list(to, "leave out", &self.left_out, |(it, reason)| {
@@ -217,6 +217,14 @@ impl Plan {
             self.overwritten.len(),
             self.restored.len()
         )?)
+    }
+}
+
+fn describe_lease(change: &Change) -> String {
+    match (lease_of(&change.before), lease_of(&change.after)) {
+        (0, 0) => String::new(),
+        (0, _) => ", without its lease".to_owned(),
+        (lease, _) => format!(", with lease {lease:x}"),
     }
 }
 
@@ -243,11 +251,10 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
                 bytes <= BYTES_MAX
             });
         let part = &changes[written..written + fitting.count().max(1)];
-        let is_unchanged = |change: &Change| {
+        let txn = Txn::new().when(part.iter().map(|change| {
             let revision = change.after.as_ref().map_or(0, |kv| kv.mod_revision);
             Compare::mod_revision(&change.key).equal(revision)
-        };
-        let txn = Txn::new().when(part.iter().map(is_unchanged));
+        }));
         let done = format!("{written} of {} keys were written", changes.len());
         let answer = client.txn(txn.and_then(part.iter().map(undo))).await;
         let stopped = |error| Failure::from(error).with_more(&format!("Before that, {done}.\n"));
