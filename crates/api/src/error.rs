@@ -225,6 +225,41 @@ impl From<WireError> for Status {
     }
 }
 
+/// The refusal of a process that runs, but is no working member. As with a [`WireError`], its text identifies
+/// it on the wire, also for older versions, so the texts must not change. Details may surround them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotServing {
+    /// It replaces its store.
+    Repairing,
+    /// Its own disk prevents that repair.
+    LacksRoom,
+    /// It looks for its cluster.
+    NotJoined,
+}
+
+impl NotServing {
+    /// Returns the text on the wire.
+    pub fn message(self) -> &'static str {
+        match self {
+            NotServing::Repairing => "this member repairs its damaged store from another member",
+            NotServing::LacksRoom => "its disk lacks room for a copy of the store",
+            NotServing::NotJoined => "it runs, but has not joined the cluster",
+        }
+    }
+
+    /// Decodes the message of a refusal. Returns `None` for any other message.
+    pub fn decode(message: &str) -> Option<NotServing> {
+        [Self::LacksRoom, Self::Repairing, Self::NotJoined]
+            .into_iter()
+            .find(|it| message.contains(it.message()))
+    }
+
+    /// Returns true if the process repairs its store, or waits for room to do so.
+    pub fn is_repair(self) -> bool {
+        self != NotServing::NotJoined
+    }
+}
+
 /// The answer for a part of etcd's API that kvd does not implement. `rpc` is its full name.
 pub fn unimplemented(rpc: &str) -> Status {
     Status::unimplemented(format!("kvd does not implement {rpc}"))

@@ -7,12 +7,6 @@ pub use crate::pb::kvdpb::Condition;
 pub use crate::pb::kvdpb::condition::State;
 use kvd_base::escape::{self, shell_word};
 
-/// The answer of a member to all calls while it replaces its store.
-pub const REPAIRING: &str = "this member repairs its damaged store from another member";
-/// A part of that answer if the member's own disk prevents the repair.
-pub const LACKS_ROOM: &str = "its disk lacks room for a copy of the store";
-/// The reason why a process that looks for its cluster does not answer the members.
-pub const NOT_JOINED: &str = "it runs, but has not joined the cluster";
 /// The steps that end a difference between members without a majority.
 pub const TIE_REMEDY: &str = "Start all members, so that a majority decides. Otherwise replace the members that \
                               are wrong. Then run `kvctl alarm disarm`.";

@@ -4,7 +4,8 @@
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
 //! others for a majority.
 
-use kvd_api::health::{LACKS_ROOM, NOT_JOINED, REPAIRING, START_MISSING, replacement};
+use kvd_api::error::NotServing;
+use kvd_api::health::{START_MISSING, replacement};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::escape::shell_word;
 
@@ -115,25 +116,17 @@ pub fn initial_cluster(members: &[Member], added: u64, name: &str) -> String {
     entries.collect::<Vec<_>>().join(",")
 }
 
-/// Returns the remedy for a member that answers with this `reason` during its repair.
-pub fn repair_remedy(reason: &str) -> &'static str {
-    if reason.contains(LACKS_ROOM) {
+/// Returns the remedy for a member that answers with this `refusal` during its repair.
+pub fn repair_remedy(refusal: NotServing) -> &'static str {
+    if refusal == NotServing::LacksRoom {
         "Free some space on its disk, or enlarge it. The repair then goes on by itself."
     } else {
         LET_IT_REPAIR
     }
 }
 
-/// Returns the progress and the last failure in such a `reason`.
-fn repair_progress(reason: &str) -> &str {
-    reason.split_once(REPAIRING).unwrap_or_default().1
-}
-
 fn is_repairing(viewed: &MemberView) -> bool {
-    match &viewed.presence {
-        Presence::Down(reason) | Presence::Unknown(reason) => reason.contains(REPAIRING),
-        _ => false,
-    }
+    matches!(viewed.presence, Presence::Refuses(refusal, _) if refusal.is_repair())
 }
 
 fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<Finding> {
@@ -155,15 +148,15 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
                 member.id
             ),
         ),
-        Presence::Down(reason) | Presence::Unknown(reason) if is_repairing(viewed) => (
-            format!("member {name} at {urls} repairs its damaged store{}", repair_progress(reason)),
-            repair_remedy(reason).to_owned(),
-            String::new(),
-        ),
-        Presence::Down(reason) if reason == NOT_JOINED => (
+        Presence::Refuses(NotServing::NotJoined, _) => (
             format!("member {name} at {urls} runs, but has not joined the cluster"),
             "Its log tells what it waits for. With an empty disk, it can join only a cluster that has a quorum."
                 .to_owned(),
+            String::new(),
+        ),
+        Presence::Refuses(refusal, message) => (
+            format!("member {name} at {urls} serves no clients: {message}"),
+            repair_remedy(*refusal).to_owned(),
             String::new(),
         ),
         Presence::Down(reason) => (
@@ -222,7 +215,7 @@ mod tests {
     use super::*;
 
     /// Returns all findings about members that answer (`a`), are down (`d`), unknown (`?`), new (`n`),
-    /// learners (`l`), or wait for their vote (`p`).
+    /// learners (`l`), in repair as kvd 0.2 tells it (`r`), or wait for their vote (`p`).
     fn advice(members: &str, has_quorum: bool) -> String {
         let viewed = |(number, letter)| MemberView {
             member: Member {
@@ -233,6 +226,10 @@ mod tests {
             presence: match letter {
                 'd' => Presence::Down(String::new()),
                 '?' => Presence::Unknown(String::new()),
+                'r' => Presence::decode(
+                    "this member repairs its damaged store from another member".to_owned(),
+                    Presence::Down,
+                ),
                 'n' => Presence::Unstarted,
                 _ => Presence::Answers(Box::default()),
             },
@@ -265,6 +262,7 @@ mod tests {
             ("a??", true, false, false),
             ("a??", false, false, false),
             ("and", false, true, false),
+            ("ard", false, false, false),
         ] {
             let text = advice(members, has_quorum);
             let named = (

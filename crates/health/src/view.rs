@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use kvd_api::error::NotServing;
 use kvd_api::health::{Condition, member_name};
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
 use kvd_api::pb::kvdpb::{Inspection, QuotaUsage, RateLimit};
@@ -51,11 +52,21 @@ pub enum Presence {
     Down(String),
     /// kvctl does not reach it for this reason, and no member tells more.
     Unknown(String),
+    /// Its process runs, but refuses all calls with this message.
+    Refuses(NotServing, String),
     /// It was added, and has not joined.
     Unstarted,
 }
 
 impl Presence {
+    /// Decodes the `reason` why a member has not answered. `otherwise` takes one that is no refusal.
+    pub fn decode(reason: String, otherwise: fn(String) -> Presence) -> Presence {
+        match NotServing::decode(&reason) {
+            Some(refusal) => Presence::Refuses(refusal, reason),
+            None => otherwise(reason),
+        }
+    }
+
     /// Returns the member's status, or `None` if it has not answered.
     pub fn status(&self) -> Option<&StatusResponse> {
         match self {
@@ -116,7 +127,7 @@ impl From<&Standing> for MemberView {
         let presence = match &inspection.status {
             Some(status) => Presence::Answers(Box::new(status.clone())),
             None if standing.member.client_ur_ls.is_empty() => Presence::Unstarted,
-            None => Presence::Down(inspection.failure.clone()),
+            None => Presence::decode(inspection.failure.clone(), Presence::Down),
         };
         MemberView {
             member: standing.member.clone(),

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use kvd_api::error::WireError;
+use kvd_api::error::{NotServing, WireError};
 use kvd_api::health::no_space_remedy;
 use kvd_base::escape;
 use kvd_client::{Code, Error};
@@ -38,6 +38,8 @@ pub(crate) struct Failure {
     pub(crate) details: String,
     /// The question that may explain the failure.
     pub(crate) diagnosis: Option<Diagnosis>,
+    /// True if the command names a time before the oldest revision.
+    pub(crate) is_before_history: bool,
 }
 
 /// A question to the endpoints after a failure.
@@ -58,6 +60,7 @@ impl Failure {
             message: message.into(),
             details: String::new(),
             diagnosis: None,
+            is_before_history: false,
         }
     }
 
@@ -182,10 +185,14 @@ pub(crate) fn advice(error: &Error) -> String {
         Error::Etcd { message, .. } if message.starts_with("unknown service kvdpb.") => {
             return "This server is an etcd. Name a member of kvd with --endpoints.\n".to_owned();
         }
-        Error::Etcd { message, .. } if message.contains(kvd_api::health::LACKS_ROOM) => {
+        Error::Etcd { message, .. }
+            if NotServing::decode(message) == Some(NotServing::LacksRoom) =>
+        {
             return "Until it has room, name another member with --endpoints.\n".to_owned();
         }
-        Error::Etcd { message, .. } if message.contains(kvd_api::health::REPAIRING) => {
+        Error::Etcd { message, .. }
+            if NotServing::decode(message) == Some(NotServing::Repairing) =>
+        {
             return "It needs a healthy member for that: start the others, and name one with --endpoints.\n"
                 .to_owned();
         }

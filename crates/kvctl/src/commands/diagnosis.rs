@@ -134,7 +134,7 @@ fn describe_absence(contact: &Contact) -> Option<String> {
     let reason = match &contact.presence {
         Presence::Answers(_) | Presence::Connected => return None,
         Presence::Unstarted => "it was never started".to_owned(),
-        Presence::Down(reason) | Presence::Unknown(reason) => {
+        Presence::Down(reason) | Presence::Unknown(reason) | Presence::Refuses(_, reason) => {
             format!("{}: {reason}", contact.member.client_ur_ls.join(", "))
         }
     };

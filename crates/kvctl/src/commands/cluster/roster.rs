@@ -97,8 +97,10 @@ async fn locate(client: &Client, member: Member, cluster_id: u64, endpoints: &[P
     let presence = match (relayed, direct, &inspection) {
         (Some(status), ..) | (None, Ok((_, status)), _) => Presence::Answers(Box::new(status)),
         _ if member.client_ur_ls.is_empty() => Presence::Unstarted,
-        (None, Err(_), Some(inspection)) => Presence::Down(inspection.failure.clone()),
-        (None, Err(reason), None) => Presence::Unknown(reason),
+        (None, Err(_), Some(inspection)) => {
+            Presence::decode(inspection.failure.clone(), Presence::Down)
+        }
+        (None, Err(reason), None) => Presence::decode(reason, Presence::Unknown),
     };
     Contact {
         presence,
@@ -188,7 +190,7 @@ impl Contact {
     pub(crate) fn absence(&self) -> Option<String> {
         let name = self.name();
         match &self.presence {
-            Presence::Down(reason) => Some(format!(
+            Presence::Down(reason) | Presence::Refuses(_, reason) => Some(format!(
                 "{name} does not answer the other members either ({reason}): see `kvctl doctor`.\n"
             )),
             Presence::Connected => Some(format!(

@@ -120,7 +120,7 @@ impl Overview {
 /// Returns the row of a member that has not answered.
 fn silent_row(contact: &Contact) -> MemberRow {
     let problem = match &contact.presence {
-        Presence::Down(reason) => reason.clone(),
+        Presence::Down(reason) | Presence::Refuses(_, reason) => reason.clone(),
         Presence::Unknown(reason) => format!("not reachable from here: {reason}"),
         Presence::Unstarted => "was never started".to_owned(),
         Presence::Connected | Presence::Answers(_) => {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use kvd_api::error::NotServing;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
 use kvd_mvcc::{DiskSpace, Position, Replacement};
@@ -150,7 +151,7 @@ fn refused(status: Status) -> Error {
         }
         Code::FailedPrecondition => Error::Refused(status.message().to_owned()),
         // Its status has its own last failure, which would quote that of this member.
-        _ if status.message().contains(kvd_api::health::REPAIRING) => {
+        _ if NotServing::decode(status.message()).is_some_and(NotServing::is_repair) => {
             Error::Refused("it waits for its own repair".to_owned())
         }
         _ => Error::Peer(Box::new(status)),

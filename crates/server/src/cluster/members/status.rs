@@ -156,7 +156,7 @@ fn explain(status: &Status) -> String {
     }
     // Until it has joined, a member serves only plain HTTP on its peer port.
     if status.message().contains("404 Not Found") {
-        return kvd_api::health::NOT_JOINED.to_owned();
+        return kvd_api::error::NotServing::NotJoined.message().to_owned();
     }
     status.message().to_owned()
 }

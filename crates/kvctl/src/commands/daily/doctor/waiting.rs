@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use http::StatusCode;
-use kvd_api::health::{REPAIRING, START_MISSING};
+use kvd_api::error::NotServing;
+use kvd_api::health::START_MISSING;
 use kvd_base::escape;
 use kvd_client::{Client, Subject};
 use kvd_health::{Finding, repair_remedy};
@@ -133,8 +134,8 @@ async fn of_process(client: &Client, endpoint: &str) -> Option<Finding> {
     }
     let body = String::from_utf8_lossy(&body);
     let reason = escape::line(body.lines().next()?);
-    let steps = if reason.contains(REPAIRING) {
-        repair_remedy(&reason)
+    let steps = if let Some(refusal) = NotServing::decode(&reason).filter(|it| it.is_repair()) {
+        repair_remedy(refusal)
     } else {
         "It joins by itself when it finds a cluster with a quorum, or enough members for a new one. \
              `kvctl autopilot status` lists those that it finds."

@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::changes::State;
-use super::times::{BEGINS_LATER, Point, Times, current_revision};
+use super::times::{Point, Times, current_revision};
 use crate::args::{BackupSource, Globals};
 use crate::commands::daily::{Session, notify};
 use crate::commands::progress;
@@ -331,7 +331,7 @@ pub(crate) async fn range_in_backup(
 
 /// Names `--from-backup` in a failure about a point that the server no longer has.
 pub(crate) fn with_backup_hint(failure: Failure) -> Failure {
-    if failure.message == WireError::Compacted.message() || failure.message.contains(BEGINS_LATER) {
+    if failure.message == WireError::Compacted.message() || failure.is_before_history {
         failure.with_more(BACKUP_HINT)
     } else {
         failure

@@ -11,7 +11,7 @@ use crate::failure::Failure;
 /// The revision of a store without keys. The first write is the next one.
 const EMPTY: i64 = 1;
 /// Words of the error about a time before the history.
-pub(crate) const BEGINS_LATER: &str = "the history begins later";
+const BEGINS_LATER: &str = "the history begins later";
 
 /// The times that a server knows, exact to a second for a day. None if it is an etcd.
 pub(crate) struct Times(Vec<(i64, i64)>);
@@ -198,9 +198,12 @@ pub(crate) async fn current_revision(client: &Client, key: &[u8]) -> Result<i64,
 pub(crate) async fn revision(client: &Client, key: &[u8], text: &str) -> Result<i64, Failure> {
     match find(client, key, text).await? {
         Place::At(revision) => Ok(revision),
-        Place::Before(_, oldest) => Err(Failure::error(format!(
-            "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
-        ))),
+        Place::Before(_, oldest) => Err(Failure {
+            is_before_history: true,
+            ..Failure::error(format!(
+                "{text}: {BEGINS_LATER}, with {oldest}: give that revision"
+            ))
+        }),
     }
 }
 
