@@ -86,9 +86,15 @@ fn of_versions(
     })
 }
 
+/// Compares the logs. A member without a leader is behind for that reason, which has its own finding.
 fn of_logs(members: &[MemberView]) -> impl Iterator<Item = Finding> {
     let applied = members
         .iter()
+        .filter(|it| {
+            it.presence
+                .status()
+                .is_some_and(|status| status.leader != 0)
+        })
         .filter_map(|it| Some((it.serving_status()?.raft_applied_index, it.name())));
     let newest = applied.clone().max().map_or(0, |(index, _)| index);
     applied

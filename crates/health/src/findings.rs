@@ -4,6 +4,10 @@ use kvd_api::health::{Condition, State};
 
 use crate::{ClusterView, differences, flood, quorum, quotas};
 
+const RESTORABLE: &str = "backup_restorable";
+/// The conditions that a failing destination of the backup makes bad, one after the other.
+const DESTINATION: [&str; 3] = [RESTORABLE, "backup_age", "backup_full"];
+
 /// A problem and its remedy.
 #[derive(Clone, Debug)]
 pub struct Finding {
@@ -40,6 +44,8 @@ pub struct Judgement {
     pub findings: Vec<Finding>,
     /// Facts that may be of use, but need no action.
     pub notes: Vec<String>,
+    /// True if the only finding is a backup that is not checked. That usually ends within seconds.
+    pub is_provisional: bool,
 }
 
 /// Judges a cluster.
@@ -56,14 +62,11 @@ pub fn judge(view: &ClusterView) -> Judgement {
     // A single kind of alarm is the one that the statuses name.
     if let [alarm] = &mut alarms[..]
         && is_out_of_space(view)
-        && let Some(full) = others.iter().find(|it| it.name == "quota")
     {
-        alarm.add_symptom(&full.cause);
-        alarm
-            .remedy
-            .push_str(" If all keys are needed, raise --quota-backend-bytes.");
-        others.retain(|it| it.name != "quota" && it.name != "fragmentation");
+        explain_no_space(alarm, &mut others);
     }
+    // An alarm stands for the conditions that its remedy ends.
+    others.retain(|it| alarms.iter().all(|alarm| alarm.remedy != it.remedy));
     let mut judgement = Judgement::default();
     let findings = &mut judgement.findings;
     findings.extend(outage);
@@ -73,7 +76,43 @@ pub fn judge(view: &ClusterView) -> Judgement {
     findings.extend(differences::of_members(&view.members));
     findings.extend(view.quotas.iter().filter_map(quotas::of_quota));
     flood::of_load(&view.load, &view.rate_limits, &mut judgement);
+    if judgement.findings.is_empty()
+        && let Some(finding) = find_unchecked_backup(view)
+    {
+        judgement.findings.push(finding);
+        judgement.is_provisional = true;
+    }
     judgement
+}
+
+/// Moves full stores and disks from `conditions` into the finding of the alarm NOSPACE.
+fn explain_no_space(alarm: &mut Finding, conditions: &mut Vec<&Condition>) {
+    if let Some(store) = conditions.iter().find(|it| it.name == "quota") {
+        alarm.add_symptom(&store.cause);
+        alarm.remedy += " If all keys are needed, raise --quota-backend-bytes.";
+    }
+    let disks = Vec::from_iter(conditions.iter().filter(|it| it.name == "disk_space"));
+    for disk in &disks {
+        alarm.add_symptom(&disk.cause);
+    }
+    if let Some(disk) = disks.first() {
+        alarm.remedy = format!(
+            "{} Or make the store smaller: {}",
+            disk.remedy, alarm.remedy
+        );
+    }
+    conditions.retain(|it| !matches!(&*it.name, "quota" | "disk_space" | "fragmentation"));
+}
+
+/// A destination that hangs fails no check, so a cluster is healthy only after a check has passed.
+fn find_unchecked_backup(view: &ClusterView) -> Option<Finding> {
+    let mut conditions = view.members.iter().flat_map(|it| it.conditions());
+    let unchecked = conditions.find(|it| it.name == RESTORABLE && it.state() == State::Unknown)?;
+    Some(Finding {
+        problem: format!("the backup may not be restorable: {}", unchecked.cause),
+        remedy: "`kvctl backup now` uploads a full backup, or prints why it cannot.".to_owned(),
+        runbook: Some(unchecked.runbook()),
+    })
 }
 
 /// Returns true if the statuses name the alarm NOSPACE and no other. They have alarms in etcd's text format.
@@ -84,23 +123,28 @@ fn is_out_of_space(view: &ClusterView) -> bool {
         && !errors.any(|it| it.contains("alarm:CORRUPT"))
 }
 
-/// Makes one finding of the conditions that have the same name, and the same remedy or cause.
+/// Makes one finding of the conditions that have one cause. The first of them gives the remedy.
 fn merge(conditions: &[&Condition]) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = Vec::new();
+    let mut findings: Vec<(&Condition, Finding)> = Vec::new();
     for condition in conditions {
-        let runbook = Some(condition.runbook());
-        match findings.iter_mut().find(|it| {
-            it.runbook == runbook
-                && (it.remedy == condition.remedy || it.problem == condition.cause)
-        }) {
-            Some(finding) => finding.add_symptom(&condition.cause),
-            None => findings.push(Finding {
-                runbook,
-                ..Finding::new(condition.cause.clone(), &condition.remedy)
-            }),
+        match findings
+            .iter_mut()
+            .find(|(first, _)| have_one_cause(first, condition))
+        {
+            Some((_, finding)) => finding.add_symptom(&condition.cause),
+            None => {
+                let mut finding = Finding::new(condition.cause.clone(), &condition.remedy);
+                finding.runbook = Some(condition.runbook());
+                findings.push((condition, finding));
+            }
         }
     }
-    findings
+    findings.into_iter().map(|(_, finding)| finding).collect()
+}
+
+fn have_one_cause(a: &Condition, b: &Condition) -> bool {
+    a.name == b.name && (a.remedy == b.remedy || a.cause == b.cause)
+        || DESTINATION.contains(&&*a.name) && DESTINATION.contains(&&*b.name)
 }
 
 #[cfg(test)]
@@ -111,6 +155,30 @@ mod tests {
     use super::*;
     use crate::MemberView;
 
+    fn judge_member(conditions: Vec<Condition>) -> Judgement {
+        let inspection = Inspection {
+            conditions,
+            ..Inspection::default()
+        };
+        judge(&ClusterView {
+            members: vec![MemberView::answering("m0", inspection)],
+            has_quorum: true,
+            ..ClusterView::default()
+        })
+    }
+
+    #[test]
+    fn an_unchecked_backup_is_a_provisional_finding() {
+        let judgement = judge_member(vec![Condition::unknown(RESTORABLE, "no answer")]);
+        assert!(judgement.is_provisional && judgement.findings.len() == 1);
+    }
+
+    #[test]
+    fn a_tie_is_one_finding() {
+        let conditions = ["alarms", "same_data"].map(|name| Condition::bad(name, name, "Decide."));
+        assert_eq!(judge_member(conditions.into()).findings.len(), 1);
+    }
+
     #[test]
     fn one_cause_is_one_finding_and_the_outage_is_first() {
         let members = ["m0", "m1", "m2"].map(|name| {
@@ -120,6 +188,8 @@ mod tests {
             };
             let conditions = vec![
                 Condition::bad("backup_age", format!("{name} is stuck"), "Mount it."),
+                Condition::bad("backup_full", "overdue", "Upload."),
+                Condition::bad("disk_space", "a disk is full", "Enlarge it."),
                 Condition::bad("quota", format!("{name} is full"), "Compact."),
                 Condition::bad("alarms", "no writes", format!("Compact at {name}.")),
             ];
@@ -141,8 +211,8 @@ mod tests {
         assert_eq!(
             problems,
             [
-                "no writes; m0 is full",
-                "m0 is stuck; m1 is stuck; m2 is stuck"
+                "no writes; m0 is full; a disk is full",
+                "m0 is stuck; overdue; m1 is stuck; m2 is stuck"
             ]
         );
     }

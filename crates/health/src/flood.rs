@@ -67,7 +67,9 @@ fn advised_rates<'a>(limits: impl Iterator<Item = &'a RateLimit> + Clone) -> Opt
 }
 
 pub(crate) fn of_load(load: &Load, limits: &[RateLimit], judgement: &mut Judgement) {
-    let Judgement { findings, notes } = judgement;
+    let Judgement {
+        findings, notes, ..
+    } = judgement;
     let user = find_dominant(&load.users);
     let address = find_dominant(&load.addresses);
     let is_named =
@@ -185,7 +187,9 @@ mod tests {
             };
             let mut judgement = Judgement::default();
             of_load(&load, &[], &mut judgement);
-            let Judgement { findings, notes } = judgement;
+            let Judgement {
+                findings, notes, ..
+            } = judgement;
             assert_eq!((findings.len(), notes.len()), expected, "{share} {reads}");
         }
     }

@@ -25,7 +25,7 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     let answering = voters.describe();
     let quorum = voters.quorum();
     let mut problem = format!("{answering}, {quorum} are needed: nothing can be written");
-    let remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
+    let mut remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
         "Writes resume when the repair has ended, or when you start the missing members.".to_owned()
     } else if voters.running >= quorum || !voters.is_certain {
         problem = format!("{answering}, but no majority has confirmed a read: writes may fail");
@@ -37,6 +37,17 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     } else {
         format!("{START_MISSING} If their disks are lost for good, `kvctl doctor` names the steps.")
     };
+    let mut peer_urls = Vec::new();
+    for viewed in view.members.iter().filter(|it| is_part_of_outage(view, it)) {
+        problem.extend(absence(viewed, &[], false).map(|it| format!("; {}", it.problem)));
+        peer_urls.extend_from_slice(&viewed.member.peer_ur_ls);
+    }
+    if !peer_urls.is_empty() {
+        remedy = format!(
+            "Check the logs of these members, and the network to {}. {remedy}",
+            peer_urls.join(", ")
+        );
+    }
     let runbook = Some("docs/runbooks.md#etcdinsufficientmembers".to_owned());
     Some(Finding {
         problem,
@@ -45,10 +56,16 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     })
 }
 
-/// Returns a finding for each member that does not run, and one for an even number of voters.
+/// Returns true if the finding of the outage stands for this member, too.
+fn is_part_of_outage(view: &ClusterView, viewed: &MemberView) -> bool {
+    !view.has_quorum && matches!(viewed.presence, Presence::Down(_))
+}
+
+/// Returns a finding for each other member that does not run, and one for an even number of voters.
 pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
     let records = Vec::from_iter(view.members.iter().map(|it| it.member.clone()));
     let mut members = Vec::from_iter(&view.members);
+    members.retain(|it| !is_part_of_outage(view, it));
     members.sort_by_key(|it| !it.votes());
     let mut findings = Vec::from_iter(
         members
@@ -248,7 +265,7 @@ mod tests {
         crate::judge(&view)
             .findings
             .into_iter()
-            .map(|it| it.problem + &it.remedy)
+            .map(|it| it.problem + &it.remedy + "\n")
             .collect()
     }
 
@@ -271,6 +288,16 @@ mod tests {
             );
             assert_eq!(named, (may_force, may_change), "{members}: {text}");
         }
+    }
+
+    #[test]
+    fn a_quorum_loss_is_one_finding_that_names_the_missing_members() {
+        let text = advice("add", false);
+        assert_eq!(text.lines().count(), 1, "{text}");
+        assert!(
+            text.contains("member m1") && text.contains("member m2"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -33,7 +33,6 @@ use crate::print::Streams;
 /// Time that a member has to check its backup, and the time between two questions about it.
 const BACKUP_WAIT: Duration = Duration::from_secs(12);
 const BACKUP_POLL: Duration = Duration::from_millis(250);
-const RESTORABLE: &str = "backup_restorable";
 /// Time for which the members count their load.
 const MEASURED: Duration = Duration::from_secs(1);
 
@@ -52,6 +51,7 @@ struct Examination {
     has_quorum: bool,
     findings: Vec<Finding>,
     notes: Vec<String>,
+    is_provisional: bool,
 }
 
 pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
@@ -120,22 +120,10 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
 async fn examine_with_backup(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
-        let mut examination = examine(client).await?;
+        let examination = examine(client).await?;
         let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
-        if !examination.has_quorum && is_listing && began.elapsed() < BACKUP_WAIT {
-            tokio::time::sleep(BACKUP_POLL).await;
-            continue;
-        }
-        let unchecked = unknown(&examination.reports).find(|it| it.name == RESTORABLE);
-        let Some(condition) = unchecked.filter(|_| examination.findings.is_empty()) else {
-            return Ok(examination);
-        };
-        if began.elapsed() >= BACKUP_WAIT {
-            examination.findings.push(Finding {
-                problem: format!("the backup may not be restorable: {}", condition.cause),
-                remedy: "`kvctl backup now` uploads a full backup, or prints why it cannot.".into(),
-                runbook: Some(condition.runbook()),
-            });
+        let awaits_backup = examination.is_provisional || !examination.has_quorum && is_listing;
+        if !awaits_backup || began.elapsed() >= BACKUP_WAIT {
             return Ok(examination);
         }
         tokio::time::sleep(BACKUP_POLL).await;
@@ -191,17 +179,25 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
         ));
     }
     let Judgement {
-        mut findings,
+        findings,
         notes: load_notes,
+        is_provisional,
     } = judge(&view);
-    names::of_names(&contacts, &mut findings).await;
-    let notes = [notes(&contacts, &reports), load_notes, limit_notes].concat();
+    let name_notes = names::find_unresolved(&contacts).await;
+    let notes = [
+        notes(&contacts, &reports),
+        name_notes,
+        load_notes,
+        limit_notes,
+    ]
+    .concat();
     Ok(Examination {
         contacts,
         reports,
         has_quorum,
         findings,
         notes,
+        is_provisional,
     })
 }
 

@@ -3,22 +3,20 @@
 use std::collections::BTreeSet;
 
 use kvd_client::Endpoint;
-use kvd_health::Finding;
 
 use crate::commands::cluster::roster::{Contact, PATIENCE};
 
-/// Looks up the hosts of the members that do not run.
-pub(super) async fn of_names(contacts: &[Contact], findings: &mut Vec<Finding>) {
+/// Looks up the hosts of the members that do not run. Returns notes, because each member has its finding.
+pub(super) async fn find_unresolved(contacts: &[Contact]) -> Vec<String> {
     let missing = unresolved(list_hosts(contacts, false)).await;
     // If the names of running members are missing too, this machine has another name server.
     if missing.is_empty() || !unresolved(list_hosts(contacts, true)).await.is_empty() {
-        return;
+        return Vec::new();
     }
-    findings.extend(missing.into_iter().map(|host| Finding {
-        problem: format!("the name {host} is not found from here"),
-        remedy: "Check the name server, and the URLs of that member.".to_owned(),
-        runbook: None,
-    }));
+    missing
+        .iter()
+        .map(|host| format!("the name {host} is not found from here: check it and the name server"))
+        .collect()
 }
 
 fn list_hosts(contacts: &[Contact], is_running: bool) -> BTreeSet<String> {
