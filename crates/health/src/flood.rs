@@ -36,12 +36,12 @@ pub fn operator_caveat(user: &str, address: &str) -> Option<&'static str> {
 
 /// Returns true if any client but the busiest one is slow.
 fn do_others_suffer(load: &Load) -> bool {
-    let mut others = load
-        .users
-        .iter()
-        .skip(1)
-        .chain(load.addresses.iter().skip(1));
-    others.any(|row| row.latency_ms >= Some(SLOW_MS))
+    let mut others = Vec::from_iter(load.users.iter().skip(1));
+    // All addresses of a user are one client, such as the API servers of a control plane. Many share root.
+    if find_dominant(&load.users).is_none_or(|user| user.name == "root") {
+        others.extend(load.addresses.iter().skip(1));
+    }
+    others.iter().any(|row| row.latency_ms >= Some(SLOW_MS))
 }
 
 /// Returns the flags for the rates of a client that has these limits, or `None` if they are low enough.
@@ -157,6 +157,26 @@ mod tests {
             };
             assert_eq!(advised_rates([limit].iter()).as_deref(), expected);
         }
+    }
+
+    #[test]
+    fn the_only_user_does_not_suffer_from_itself_at_another_address() {
+        let [user, first, second, other] =
+            ["apiserver", "10.0.0.1", "10.0.0.2", "app"].map(|name| LoadRow {
+                name: name.to_owned(),
+                reads: 5000.0,
+                share: 0.9,
+                latency_ms: Some(300.0),
+                ..LoadRow::default()
+            });
+        let mut load = Load {
+            users: vec![user],
+            addresses: vec![first, second],
+            ..Load::default()
+        };
+        assert!(!do_others_suffer(&load));
+        load.users.push(other);
+        assert!(do_others_suffer(&load));
     }
 
     #[test]
