@@ -134,7 +134,9 @@ export async function quorumNotice() {
   // The banner reports a member that does not answer.
   const { text } = await api.probe('metrics').catch(() => ({ text: '' }));
   if (!/^etcd_server_has_leader 0$/m.test(text)) return '';
-  const down = [...text.matchAll(/^etcd_network_active_peers\{.*Remote="(\w+)".*\} 0$/gm)].map(([, id]) => id);
+  // A member that was not reached since the start is known, but has no line as an active one.
+  const others = [...text.matchAll(/^etcd_network_known_peers(\{Local="(\w+)",Remote="(?!\2")(\w+)"\}) 1$/gm)];
+  const down = others.filter(([, labels]) => !text.includes(`etcd_network_active_peers${labels} 1`)).map((line) => line[3]);
   const missing = down.length ? ` It does not reach the members ${down.join(', ')}.` : '';
   return `This member has no quorum, so no login works.${missing} Run kvctl doctor with the endpoints of all members.`;
 }

@@ -484,6 +484,11 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
     let mut forwarded = Forwarded::prepare(&["--bcrypt-cost=4"])?;
     let cluster = &mut forwarded.cluster;
     cluster.start_all().await?;
+    let lost = cluster.members[1]
+        .status()
+        .await?
+        .header
+        .context("a header")?;
     // This keeps the variable from acting, as in a cluster that is not new.
     succeed(&cluster.members[0], "role add app")?;
     cluster.members[0].kill()?;
@@ -508,6 +513,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
             "doctor --user=root:pw --command-timeout=500ms",
         )?;
         ensure!(text.contains("1 of 3 members run"), "{text}");
+        ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");
         ensure!(text.contains("--force-new-cluster"), "{text}");
         Ok(())
     })

@@ -143,11 +143,10 @@ fn describe_absence(contact: &Contact) -> Option<String> {
 
 /// Finds a member without a leader by its metrics. They need no login, which would need a quorum.
 async fn of_login(client: &Client, endpoint: &str) -> String {
-    let Ok((StatusCode::OK, page)) = client.page(endpoint, "/metrics").await else {
+    let Ok(metrics) = client.metrics(endpoint).await.map(Metrics) else {
         return String::new();
     };
-    let metrics = Metrics(String::from_utf8_lossy(&page).into_owned());
-    let others = metrics.sum("etcd_network_known_peers") - 1.0;
+    let others = metrics.sum(roster::KNOWN_PEERS) - 1.0;
     if others < 1.0 || metrics.sum("etcd_server_has_leader") > 0.0 {
         return String::new();
     }

@@ -30,6 +30,7 @@ use crate::failure::{self, Failure};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
 /// Time that a member's URL has after the member has answered through another one.
 const GRACE: Duration = Duration::from_millis(500);
+pub(crate) const KNOWN_PEERS: &str = "etcd_network_known_peers";
 pub(crate) const ACTIVE_PEERS: &str = "etcd_network_active_peers";
 
 /// A member, and the ways to it.

@@ -1,6 +1,6 @@
 //! Findings about an endpoint whose process runs, but serves no clients, so that it cannot list the members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
@@ -14,7 +14,7 @@ use kvd_health::{Finding, repair_remedy};
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
 use super::{BACKUP_POLL, BACKUP_WAIT};
-use crate::commands::cluster::roster::ACTIVE_PEERS;
+use crate::commands::cluster::roster::{ACTIVE_PEERS, KNOWN_PEERS};
 use crate::failure::{Diagnosis, Failure};
 
 const ASK_ANOTHER: &str = "For the state of the cluster, name another member with --endpoints.";
@@ -68,19 +68,32 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
         tokio::time::sleep(BACKUP_POLL).await;
         survivors = leaderless_members(client).await?;
     }
-    let [all, connected] = ["etcd_network_known_peers", ACTIVE_PEERS].map(|metric| {
-        let counts = survivors.iter().map(|it| it.metrics.sum(metric) as usize);
-        counts.max().unwrap_or(0)
-    });
-    let running = survivors.len().max(connected + 1);
-    if running > all / 2 {
+    let members = list_ids(&survivors, KNOWN_PEERS, "Remote");
+    let mut reached = list_ids(&survivors, ACTIVE_PEERS, "Remote");
+    reached.extend(list_ids(&survivors, "etcd_server_id", "server_id"));
+    let down = Vec::from_iter(members.difference(&reached).cloned()).join(", ");
+    let all = members.len();
+    let running = members.intersection(&reached).count();
+    if running == 0 {
         return None;
+    }
+    if running > all / 2 {
+        return Some(Finding::new(
+            format!(
+                "{running} of {all} members are connected, but have no leader: without a quorum no write or login works"
+            ),
+            format!(
+                "An election may be under way, so ask again. If this lasts, read the members' logs. In \
+                 /metrics, {ACTIVE_PEERS} is 1 for each member that is connected."
+            ),
+        ));
     }
     Some(Finding {
         runbook: None,
         problem: format!(
             "{running} of {all} members run: the quorum is lost, so nothing can be written, and no login \
-             works. In /metrics, {ACTIVE_PEERS} is 0 for each member that is down"
+             works. The members {} are down, and the log of a survivor has their URLs",
+            escape::line(&down)
         ),
         remedy: if survivors.len() < running {
             format!(
@@ -92,20 +105,25 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
     })
 }
 
+/// Returns the member IDs in `label` for which `metric` is 1 at any survivor.
+fn list_ids(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<String> {
+    let samples = survivors
+        .iter()
+        .flat_map(|it| it.metrics.each(metric, label));
+    samples
+        .filter(|(_, value)| *value > 0.0)
+        .map(|(id, _)| id)
+        .collect()
+}
+
 /// Returns the members at the endpoints, each once, or `None` if one has a leader.
 async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
-    let pages = join_all(
-        client
-            .endpoints()
-            .map(|endpoint| client.page(endpoint, "/metrics")),
-    )
-    .await;
+    let pages = join_all(client.endpoints().map(|endpoint| client.metrics(endpoint))).await;
     let mut by_id = BTreeMap::new();
     for (endpoint, page) in client.endpoints().zip(pages) {
-        let Ok((StatusCode::OK, page)) = page else {
+        let Ok(metrics) = page.map(Metrics) else {
             continue;
         };
-        let metrics = Metrics(String::from_utf8_lossy(&page).into_owned());
         if metrics.sum("etcd_server_has_leader") > 0.0 {
             return None;
         }
