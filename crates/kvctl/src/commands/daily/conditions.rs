@@ -11,6 +11,8 @@ use serde::Deserialize;
 use super::metrics::Metrics;
 use crate::commands::cluster::roster::Contact;
 
+/// The quota of an etcd whose status lacks it.
+pub(super) const QUOTA: &str = "etcd_server_quota_backend_bytes";
 /// Age in seconds of a change that is not in the backup, above which the backup of kvd 0.1 does not work.
 const BACKUP_AGE_MAX: f64 = 300.0;
 
@@ -69,9 +71,13 @@ pub(crate) async fn of(
         .unwrap_or_default();
     let expiries = metrics.each("kvd_tls_certificate_not_after_seconds", "port");
     let lagging = metrics.by("kvd_watch_lagging_watchers", "revisions");
+    let mut status = status.clone();
+    if status.db_size_quota == 0 {
+        status.db_size_quota = metrics.sum(QUOTA) as i64;
+    }
     let figures = Figures {
         name: &contact.name(),
-        status,
+        status: &status,
         members,
         alarms: alarms.as_ref().map(|listed| &listed.alarms[..]),
         lagging_watchers: lagging

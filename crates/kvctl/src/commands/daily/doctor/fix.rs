@@ -11,6 +11,7 @@ use kvd_health::fence;
 use super::{Examination, MemberReport};
 use crate::args::Globals;
 use crate::commands::cluster::roster::{self, Contact};
+use crate::commands::daily::conditions::QUOTA;
 use crate::commands::daily::{confirm, notify};
 use crate::commands::{Session, progress};
 use crate::failure::{Failure, Outcome};
@@ -18,8 +19,6 @@ use crate::print::Streams;
 
 /// Share of the quota above which the alarm would return at once.
 const NO_ROOM: f64 = 0.95;
-/// The quota of an etcd whose status lacks it.
-const QUOTA: &str = "etcd_server_quota_backend_bytes";
 
 /// Asks, and applies the remedies. Returns true if there were any.
 pub(super) async fn fix(
