@@ -4,14 +4,12 @@ import * as api from './api.js';
 import { busiestPanel } from './busiest.js';
 import { size } from './bytes.js';
 import { chartsView } from './charts.js';
-import { answers, checkedView, conditions, downSince, problemsView, quorum, state } from './conditions.js';
+import { answers, checkedView, conditionNames, conditions, downSince, problemsView, quorum, state } from './conditions.js';
 import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
 import { quotasPanel } from './quotas.js';
 import { quorumNotice, signIn } from './session.js';
 
 const INTERVAL_MS = 2_000;
-/** Age of the backup in seconds that is a problem. */
-const BACKUP_AGE_MAX = 300;
 
 export const title = 'Cluster';
 
@@ -41,8 +39,6 @@ export function mark({ members, alarms, findings, leader_id: leader }) {
   if (spare < 0) return ['bad', `${answering.length} of ${voters.length} answer: no quorum`];
   if (BigInt(`0x${leader}`) === 0n) return ['bad', 'no leader'];
   if (alarms.length) return ['bad', [...new Set(alarms.map(({ alarm }) => `alarm ${alarm}`))].join(', ')];
-  const ailing = members.filter((member) => !member.healthy && member.received_percent === undefined);
-  if (ailing.length) return ['warn', `${plural(ailing.length, 'member')} of ${members.length} not healthy`];
   if (findings.length) return ['warn', plural(findings.length, 'problem')];
   return ['good', 'cluster healthy'];
 }
@@ -359,8 +355,10 @@ function health(member) {
     const label = `receives the store: ${joining} %`;
     return [h('progress', { max: 100, value: joining, 'aria-label': label }), ` ${label}`];
   }
-  if (member.healthy) return [state(true), ' healthy'];
-  const text = !answers(member) && member.name ? downSince(member) : member.problems.join('; ').replaceAll('etcdserver: ', '') || 'not healthy';
+  // Every member reports all alarms, and its problems have its own.
+  const failed = (member.conditions ?? []).filter(({ name, state: kind }) => kind === 'bad' && name !== 'alarms');
+  if (member.healthy && failed.length === 0) return [state(true), ' healthy'];
+  const text = !answers(member) && member.name ? downSince(member) : member.problems.join('; ').replaceAll('etcdserver: ', '') || conditionNames(failed);
   return [state(false), ' ', h('span', { class: 'bad' }, text)];
 }
 
@@ -380,7 +378,7 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
   const lag = whole ? 'complete' : `${duration(age)} behind`;
   const rows = [
     ['Destination', to, ''],
-    ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing so far', age > BACKUP_AGE_MAX ? 'bad' : ''],
+    ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing so far', ''],
     ['Restorable', since ? `since ${when(since)}` : `nothing: ${problem ?? 'not checked so far'}`, problem ? 'bad' : ''],
     ...gaps.map((gap) => ['Gap', `${when(gap.from)} to ${when(gap.until)}`, 'bad']),
     ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'equal' : proof.error}` : 'none so far', proof?.ok === false ? 'bad' : ''],

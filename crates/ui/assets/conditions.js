@@ -40,32 +40,35 @@ export function downSince({ silent_seconds: seconds }) {
   return `down since ${time} (${duration(seconds)})`;
 }
 
-/** Lists problems. Those with the same remedy share it, and its commands stand out. */
+/** Lists problems. The commands of a remedy stand out. */
 export function problemsView(found) {
-  const items = [...Map.groupBy(found, ({ remedy }) => remedy)].map(([remedy, some]) =>
+  const items = found.map(({ problem, remedy, runbook }) =>
     h(
       'li',
       {},
-      some.map(({ problem }) => h('div', {}, state(false), ' ', h('strong', {}, problem))),
+      h('div', {}, state(false), ' ', h('strong', {}, problem)),
       h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
-      some[0].runbook ? h('p', {}, manualLink('Runbook', some[0].runbook)) : null,
+      runbook ? h('p', {}, manualLink('Runbook', runbook)) : null,
     ),
   );
   return h('ul', { class: 'plain problems' }, items);
 }
 
+export function conditionNames(some) {
+  return [...new Set(some.map(({ name }) => name.replaceAll('_', ' ')))].join(', ');
+}
+
 /** Lists the conditions that are good or unknown. Their names say what was checked, not what was found. */
 export function checkedView(all) {
-  const names = (some) => [...new Set(some.map(({ name }) => name.replaceAll('_', ' ')))].join(', ');
   const good = all.filter(({ name }) => all.every((other) => other.name !== name || other.state === 'good'));
   const noted = all.filter(({ state: kind, cause }) => kind === 'good' && cause);
   const unknown = all.filter(({ state: kind }) => kind === 'unknown');
-  const causes = unknown.map((one) => `${names([one])} of ${[...one.members].join(', ')}: ${one.cause}`);
+  const causes = unknown.map((one) => `${conditionNames([one])} of ${[...one.members].join(', ')}: ${one.cause}`);
   return h(
     'ul',
     { class: 'plain' },
-    good.length ? h('li', {}, state(true), ` Checked, and no problem found: ${names(good)}`) : null,
+    good.length ? h('li', {}, state(true), ` Checked, and no problem found: ${conditionNames(good)}`) : null,
     noted.map(({ cause }) => h('li', { class: 'muted' }, state(true), ` ${cause}`)),
-    unknown.length ? h('li', { class: 'muted', title: causes.join('\n') }, `? Not known yet: ${names(unknown)}`) : null,
+    unknown.length ? h('li', { class: 'muted', title: causes.join('\n') }, `? Not known yet: ${conditionNames(unknown)}`) : null,
   );
 }
