@@ -216,8 +216,9 @@ async fn one_client_asks_for_thousands_of_watchers_at_once() -> Result<()> {
 }
 
 /// Asks for a list and returns the answer as soon as it begins.
-async fn unread(member: &Member, list: &RangeRequest) -> Result<http::Response<Body>> {
-    let mut channel = member.channel().await?;
+async fn unread(member: &Member, list: &RangeRequest, agent: &str) -> Result<http::Response<Body>> {
+    let endpoint = tonic::transport::Endpoint::from_shared(member.client_url())?;
+    let mut channel = endpoint.user_agent(agent)?.connect().await?;
     let mut message = vec![0];
     message.extend(u32::try_from(list.encoded_len())?.to_be_bytes());
     list.encode(&mut message)?;
@@ -234,7 +235,8 @@ async fn an_unread_list_gives_way_to_the_next_and_everything_else_goes_on() -> R
     let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
     let member = &cluster.members[0];
     fill(member).await?;
-    let unread_list = unread(member, &everything()).await?;
+    let list_in_go = unread(member, &everything(), "grpc-go/1.82.1").await?;
+    let unread_list = unread(member, &everything(), "other").await?;
     let mut kv = member.kv().await?.max_decoding_message_size(usize::MAX);
     let mut other = member.kv().await?;
     let mut puts = 0;
@@ -246,6 +248,9 @@ async fn an_unread_list_gives_way_to_the_next_and_everything_else_goes_on() -> R
     let body = unread_list.into_body().collect().await?;
     let status = body.trailers().and_then(tonic::Status::from_header_map);
     ensure!(status.is_some_and(|it| it.message().contains("lacked memory")));
+    // Go ignores a status inside a message.
+    let reset = list_in_go.into_body().collect().await.err();
+    ensure!(reset.is_some_and(|it| it.code() == tonic::Code::ResourceExhausted));
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use http::header::{CONTENT_LENGTH, EXPECT, HOST, TE};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HOST, TE, USER_AGENT};
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 
@@ -22,6 +22,29 @@ pub(crate) struct Head<R> {
     pub(crate) length: Option<u64>,
     /// True if the client wants to hear that the server will read the body, before it sends it.
     pub(crate) expects_continue: bool,
+    pub(crate) dialect: Dialect,
+}
+
+/// The kind of a client, which decides how it can be told of an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Http,
+    Grpc,
+    /// Ignores a status inside a message and reports `unexpected EOF`, but shows the reason of a reset.
+    GrpcGo,
+}
+
+impl Dialect {
+    pub(crate) fn of(headers: &HeaderMap) -> Dialect {
+        let kind = headers.get(CONTENT_TYPE);
+        if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            return Dialect::Http;
+        }
+        match headers.get(USER_AGENT).map(HeaderValue::to_str) {
+            Some(Ok(agent)) if agent.contains("grpc-go/") => Dialect::GrpcGo,
+            _ => Dialect::Grpc,
+        }
+    }
 }
 
 /// The content of a block of headers.
@@ -111,6 +134,7 @@ impl<R> Heads<R> {
             handler.route(&request)
         };
         let head = Arc::new(Head {
+            dialect: Dialect::of(request.headers()),
             request,
             route,
             length,

@@ -448,9 +448,12 @@ impl<H: Handler> Session<H> {
             Block::Head(_) if self.streams.len() >= self.options.streams_max as usize => {
                 Reason::RefusedStream
             }
-            Block::Head(_) if self.has_too_many_streams() => {
-                self.handler.note_shed();
-                Reason::EnhanceYourCalm
+            Block::Head(head) if self.has_too_many_streams() => {
+                self.open(stream, head, ends_stream);
+                if let Some(place) = self.streams.place(stream) {
+                    self.shed_stream(place);
+                }
+                return Ok(());
             }
             // The client has said how long the body is, and sends none.
             Block::Head(head) if ends_stream && head.length.is_some_and(|length| length > 0) => {
@@ -479,13 +482,15 @@ impl<H: Handler> Session<H> {
         let taken_max = self.taken_max();
         let (place, waker) = self.streams.make_place();
         let missing = head.length;
+        let dialect = head.dialect;
+        let is_unary = head.route.is_some();
         let expects_continue = head.expects_continue && !ends_stream;
         let (request, reply) = if ends_stream {
             (
                 Request::Complete,
                 Reply::Due(head, Body::whole(Bytes::new())),
             )
-        } else if head.route.is_some() {
+        } else if is_unary {
             (Request::Collecting(head, Vec::new()), Reply::None)
         } else {
             let inlet = Inlet::new(Arc::clone(&self.taken), taken_max, waker.clone());
@@ -495,6 +500,8 @@ impl<H: Handler> Session<H> {
         };
         let stream = Stream {
             id,
+            dialect,
+            is_unary,
             request,
             missing,
             expects_continue,

@@ -6,16 +6,19 @@ use std::task::{Context, Poll, Waker};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE};
+use http::header::{CONTENT_LENGTH, DATE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use http_body::Body as HttpBody;
 
 use crate::body::{Body, Inlet};
 use crate::error::Reason;
 use crate::handler::Handler;
-use crate::head::Head;
+use crate::head::{Dialect, Head};
 use crate::settings::STREAM_WINDOW;
 use crate::wire::Wire;
+
+/// The gRPC status of a stream that the process has ended to get a resource back.
+pub(crate) const UNAVAILABLE: &str = "14";
 
 /// The request of a stream.
 pub(crate) enum Request<R> {
@@ -49,7 +52,6 @@ pub(crate) struct Sending<B> {
     held: Bytes,
     /// The end of the answer, once it is known.
     end: Option<End>,
-    pub(crate) is_grpc: bool,
 }
 
 /// The end of an answer.
@@ -79,6 +81,9 @@ pub(crate) enum Step {
 /// A stream.
 pub(crate) struct Stream<H: Handler> {
     pub(crate) id: u32,
+    pub(crate) dialect: Dialect,
+    /// True if the call has one message each way.
+    pub(crate) is_unary: bool,
     pub(crate) request: Request<H::Route>,
     /// Bytes that the client must still send, if it has said so.
     pub(crate) missing: Option<u64>,
@@ -114,7 +119,6 @@ impl<H: Handler> Stream<H> {
                             body: None,
                             held: message,
                             end: Some(End::Grpc),
-                            is_grpc: true,
                         });
                     }
                     Poll::Ready(Err(response)) => {
@@ -181,9 +185,7 @@ impl<H: Handler> Stream<H> {
         wire: &mut Wire,
     ) -> Option<Sending<H::Body>> {
         let (mut parts, body) = response.into_parts();
-        let kind = parts.headers.get(CONTENT_TYPE);
-        let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        if !is_grpc {
+        if Dialect::of(&parts.headers) == Dialect::Http {
             complete(&mut parts.headers, body.size_hint().exact(), method);
         }
         let is_over = body.is_end_stream();
@@ -192,7 +194,6 @@ impl<H: Handler> Stream<H> {
             body: Some(body),
             held: Bytes::new(),
             end: None,
-            is_grpc,
         })
     }
 
@@ -226,6 +227,15 @@ impl<H: Handler> Stream<H> {
             }
             match &sending.end {
                 Some(End::Data) => wire.data(self.id, Bytes::new(), true),
+                Some(End::Trailers(trailers))
+                    if self.is_unary
+                        && self.needs_reset()
+                        && trailers
+                            .get("grpc-status")
+                            .is_some_and(|it| it == UNAVAILABLE) =>
+                {
+                    wire.reset(self.id, Reason::EnhanceYourCalm);
+                }
                 Some(End::Trailers(trailers)) => wire.headers(self.id, None, trailers, true),
                 Some(End::Grpc) => wire.grpc_end(self.id),
                 None => match sending.read(context) {
@@ -236,6 +246,17 @@ impl<H: Handler> Stream<H> {
             }
             return Step::Done;
         }
+    }
+
+    /// Returns true if only a reset can tell the client why its answer is cut short. A watcher in Go gets
+    /// none, because it would not resume. It never completes its request.
+    pub(crate) fn needs_reset(&self) -> bool {
+        self.dialect == Dialect::GrpcGo && self.is_complete()
+    }
+
+    /// Returns true if this is a call with a request or an answer in several pieces.
+    pub(crate) fn is_long_call(&self) -> bool {
+        self.is_unary && !matches!(&self.reply, Reply::Sending(sending) if sending.body.is_none())
     }
 
     /// Returns true if a part of the answer may wait for a larger window.

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::{join_all, try_join_all};
 use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
+use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use kvd_tests::cluster::Cluster;
@@ -261,10 +262,13 @@ async fn peak_beside(hogs: &[Hog]) -> Result<u64> {
         peak = private_peak(member)?.max(peak);
         member.check_longest_turn()?;
     }
-    println!(
-        "{hogs:?}: {} MiB; errors of another client: {failures:?}",
-        peak >> 20
-    );
+    println!("{hogs:?}: {} MiB", peak >> 20);
+    // A machine that cannot keep up with the flood has no turn in time for a long put either.
+    let is_flooded = hogs.iter().any(|hog| matches!(hog, Hog::Puts));
+    for failure in failures {
+        println!("another client got: {failure}");
+        ensure!(is_flooded && failure.starts_with("etcdserver: "));
+    }
     Ok(peak)
 }
 
@@ -368,5 +372,38 @@ async fn short_unread_answers_on_many_connections_are_bounded() -> Result<()> {
     kv.put(put(LONG.0, vec![7; LONG.1])).await?;
     let peak = private_peak(member)?;
     ensure!(peak < 350_000_000, "{peak} bytes");
+    Ok(())
+}
+
+/// The member is above its limit, and each connection's part of the reserve is less than one piece.
+#[tokio::test(flavor = "multi_thread")]
+async fn long_calls_pass_beside_many_connections_and_a_refused_stream_gets_a_status() -> Result<()>
+{
+    let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
+    let member = &cluster.members[0];
+    let idle = some_grpc_calls(17, "KV/Put", &put("a", ""), 1);
+    let mut sockets = Vec::new();
+    for _ in 0..300 {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&idle).await?;
+        socket.read_u8().await?;
+        sockets.push(socket);
+    }
+    let mut kv = client(member).await?;
+    let puts = (0..4).map(async |_| kv.clone().put(put(LONG.0, vec![7; LONG.1])).await);
+    try_join_all(puts).await?;
+    kv.range(get(LONG.0)).await?;
+    let mut watches = WatchClient::new(member.channel().await?);
+    let mut streams = Vec::new();
+    let refusal = loop {
+        match watches.watch(futures_util::stream::pending()).await {
+            Ok(stream) => streams.push(stream),
+            Err(refusal) => break refusal,
+        }
+        ensure!(streams.len() < 2_000, "no stream was refused");
+    };
+    // etcd's client gives its watchers up after most other codes.
+    ensure!(refusal.code() == tonic::Code::Unavailable, "{refusal}");
+    ensure!(refusal.message().contains("lacked memory"), "{refusal}");
     Ok(())
 }
