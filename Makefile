@@ -7,7 +7,7 @@ TEST_ARGS ?=
 # Long runs take a fresh seed, unless SEED replays one.
 RUN_SEED := $(or $(SEED),$(shell date +%s))
 
-.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs fuzz nightly soak cluster clean-cluster
+.PHONY: build programs dist chart package test verify fix tidy manifests doc foreign openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs parity fuzz nightly soak cluster clean-cluster
 
 build:
 	$(CARGO) build --release -p kvd -p kvctl
@@ -148,6 +148,13 @@ hogs:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
+# The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Wants strace.
+parity:
+	@test -x "$(ETCD)" || { echo "name the program of etcd 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
+	$(CARGO) test --workspace --no-run
+	KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))" KVD_SEED=$(RUN_SEED) \
+		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
+
 # Decoders with inputs that look for new ways through them; wants cargo-fuzz and a nightly compiler.
 fuzz:
 	for target in gateway_json v2_request protobuf_body peer_message wal_record \
@@ -155,10 +162,10 @@ fuzz:
 		$(CARGO) +nightly fuzz run $$target -- -max_total_time=$(or $(FUZZ_SECONDS),180) || exit 1; \
 	done
 
-# The random tests, with seeds that CI has not tried.
+# The random tests, with seeds that CI has not tried: make nightly ETCD=….
 nightly:
 	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(MAKE) test
-	$(MAKE) --keep-going sim damage fuzz
+	$(MAKE) --keep-going sim damage parity fuzz
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build

@@ -18,4 +18,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
-      - run: make nightly
+      - run: sudo apt-get update && sudo apt-get install -y strace
+      - run: >-
+          curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
+          tar -xz --strip-components=1 -C "$RUNNER_TEMP"
+      - run: make nightly ETCD="$RUNNER_TEMP/etcd"

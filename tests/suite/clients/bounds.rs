@@ -86,7 +86,7 @@ pub(super) async fn fill(kv: &mut KvClient<Channel>, count: usize, size: usize) 
 }
 
 /// Makes an operation on a few keys. The store is at `revision`.
-fn random_op(random: &mut StdRng, revision: i64, may_nest: bool) -> Op {
+pub(super) fn random_op(random: &mut StdRng, revision: i64, may_nest: bool) -> Op {
     let key = Bytes::from(vec![random.random_range(b'a'..b'h')]);
     let end = Bytes::from(vec![random.random_range(b'a'..b'j')]);
     let range = RangeRequest {

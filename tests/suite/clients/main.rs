@@ -16,6 +16,7 @@ mod kvctl_text;
 mod kvctl_undo;
 mod lease;
 mod lock;
+mod parity;
 mod services;
 mod ui;
 mod v2;
