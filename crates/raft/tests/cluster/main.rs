@@ -10,4 +10,5 @@ mod partitions;
 mod reads;
 mod replication;
 mod slow_disks;
+mod snapshots;
 mod toy;

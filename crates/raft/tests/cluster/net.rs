@@ -27,6 +27,10 @@ impl Net {
         self.addresses.lock().insert(member, address);
     }
 
+    pub(crate) fn url(&self, member: u64) -> String {
+        format!("http://{}", self.addresses.lock()[&member])
+    }
+
     pub(crate) fn gone(&self, member: u64) {
         self.addresses.lock().remove(&member);
     }
