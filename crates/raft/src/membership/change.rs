@@ -123,6 +123,13 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
         let unknown = || Error::Membership(format!("member {id:x} does not exist"));
         membership.get_node(&id).cloned().ok_or_else(unknown)
     };
+    let adds_voter = matches!(
+        change,
+        Change::Add(Member { voter: true, .. }) | Change::Promote(_)
+    );
+    if adds_voter {
+        settle_pending_vote(context, &stored).await?;
+    }
     match change {
         Change::Add(member) => {
             if membership.get_node(&member.id).is_some() {
@@ -169,6 +176,36 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             set_node(context, basis, id, node).await
         }
     }
+}
+
+/// Gives a pending member its vote before the next voter comes. Two pending members and one of three voters
+/// would be a majority of the list that cannot elect. A sole voter is exempt, because it has the only copy.
+///
+/// Errors: [`Error::Superseded`] if a member was pending. It stays so if its vote would stop the cluster.
+async fn settle_pending_vote(context: &NodeContext, stored: &StoredMembership) -> Result<()> {
+    let voters = stored.voter_ids().count();
+    let Some(id) = pending(stored.membership()).pop().filter(|_| voters > 1) else {
+        return Ok(());
+    };
+    if 2 * count_active_voters(context, stored) > voters + 1 {
+        give_vote(context, stored, id).await?;
+    }
+    Err(Error::Superseded)
+}
+
+/// Counts this leader, and the voters that are connected and have the entry of `stored`.
+fn count_active_voters(context: &NodeContext, stored: &StoredMembership) -> usize {
+    let receiver = context.raft().metrics();
+    let progress = receiver
+        .borrow_watched()
+        .replication
+        .clone()
+        .unwrap_or_default();
+    let active = stored.voter_ids().filter(|id| {
+        *id == context.options.member_id
+            || context.peers.is_connected(*id) && progress.get(id) >= Some(stored.log_id())
+    });
+    active.count()
 }
 
 /// Makes a voter of a member, unless the membership is no longer `stored`.

@@ -287,6 +287,40 @@ fn a_member_that_was_added_before_a_removal_votes_right_after_it() {
 }
 
 #[test]
+fn two_new_members_elect_a_leader_with_one_of_three_founders() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let leader = cluster.leader();
+    for id in [4, 5] {
+        cluster.members[leader]
+            .change(Change::Add(member(id, true)))
+            .expect("added");
+    }
+    cluster.members[leader].kill();
+    cluster.members[(leader + 1) % 3].kill();
+    for _ in 0..2 {
+        let new = cluster.prepare_member(Setup::default());
+        cluster.members[new].start(None);
+    }
+    cluster.members[cluster.leader()].write(1);
+    assert_eq!(cluster.converge(1), [1]);
+}
+
+#[test]
+fn a_fifth_voter_waits_if_the_vote_of_the_fourth_would_stop_the_cluster() {
+    let mut cluster = Cluster::start(3, Setup::default());
+    let follower = cluster.follower();
+    cluster.members[follower].kill();
+    let leader = &cluster.members[cluster.leader()];
+    leader.change(Change::Add(member(4, true))).expect("added");
+    let basis = eventually("the fourth is pending", || {
+        (leader.status().learners == [4]).then(|| leader.node().basis().ok())?
+    });
+    let refused = leader.wait(leader.node().change(&basis, Change::Add(member(5, true))));
+    assert!(matches!(refused, Err(Error::Superseded)), "{refused:?}");
+    leader.write(1);
+}
+
+#[test]
 fn a_member_with_slow_syncs_gets_its_vote_under_steady_writes() {
     let mut cluster = Cluster::prepare(2, Setup::default());
     let slow = SimDisk::new();
