@@ -38,6 +38,12 @@ use crate::store::Store;
 use crate::transfer::edits::WAIT_MAX;
 
 impl Store {
+    /// Returns [`Error::Abandoned`] if a compaction or a rewrite has failed its own check since the start.
+    pub fn abandoned_work(&self) -> Option<Error> {
+        let work = (*self.parts().records.write_back.abandoned.lock())?;
+        Some(Error::Abandoned { work })
+    }
+
     /// Returns true if a compaction has ever kept a replaced key: one that the compacted revision had
     /// deleted and put again. The compactions of etcd and of kvd up to 0.2.0 lose such a key.
     pub fn has_kept_replaced_key(&self) -> bool {
@@ -83,7 +89,7 @@ pub(crate) fn resume(parts: &StoreParts, job: Job) -> Result<()> {
     Ok(())
 }
 
-/// Runs one job. Returns true if it has finished, and false if it was interrupted.
+/// Runs one job. Returns true if it has finished or is abandoned, and false if it was interrupted.
 fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let started = Instant::now();
     let awaited = parts.edits.needs(job.revision).then_some(job.revision);
@@ -91,6 +97,11 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     let Some(kept) = compact_index(parts, job.revision) else {
         return Ok(false);
     };
+    if kept.lacks_value {
+        let error = parts.records.write_back.abandon("compaction");
+        tracing::error!(revision = job.revision, %error, "cannot compact");
+        return Ok(true);
+    }
     if kept.has_replaced_key {
         note(parts, REPLACED, Some(job.revision));
     }

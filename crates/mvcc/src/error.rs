@@ -123,6 +123,12 @@ pub enum Error {
          no defragmentation is needed after that"
     )]
     Superseded,
+    /// A compaction or a rewrite has failed its own check, and has removed nothing.
+    #[error("a {work} was abandoned, because it would have lost a record")]
+    Abandoned {
+        /// The kind of work.
+        work: &'static str,
+    },
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

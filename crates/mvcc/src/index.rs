@@ -116,6 +116,8 @@ pub(crate) struct Kept {
     pub(crate) has_keys: bool,
     /// True if the compacted revision has deleted a key and put it again.
     pub(crate) has_replaced_key: bool,
+    /// True if `revisions` lacks a value that a read at the compacted revision returns. That is a bug.
+    pub(crate) lacks_value: bool,
 }
 
 /// A key's state before a change.
@@ -362,6 +364,7 @@ impl Index {
         length: impl FnOnce(Previous) -> u32,
     ) -> Previous {
         let mut state = self.state.write();
+        debug_assert!(revision.main > state.current, "readers see no open change");
         let (previous, latest) = state.keys.change(key, revision.main, |place| match place {
             KeySlot::Taken(entry) => {
                 let previous = entry.latest();
@@ -469,8 +472,10 @@ impl Index {
             let slice = state.keys.retain(resume.as_deref(), SLICE / 4, |entry| {
                 let is_hashed = entry.keep(at).is_some();
                 kept.has_keys |= is_hashed;
-                kept.has_replaced_key |= !is_hashed && entry.get(at).is_some();
+                let visible = entry.get(at).map(|it| it.modified);
+                kept.has_replaced_key |= !is_hashed && visible.is_some();
                 entry.compact(at, &mut kept.revisions);
+                kept.lacks_value |= visible.is_some_and(|it| kept.revisions.last() != Some(&it));
                 !entry.is_empty()
             });
             if slice.is_none() {
@@ -479,6 +484,10 @@ impl Index {
             resume = slice;
         }
         kept.revisions.sort_unstable();
+        debug_assert!(
+            kept.revisions.is_sorted_by(|a, b| a < b),
+            "a record has one key"
+        );
         Some(kept)
     }
 

@@ -122,6 +122,7 @@ impl Log {
             entry: Some(entry),
             location: None,
         });
+        self.assert_invariants();
         Ok(())
     }
 
@@ -132,6 +133,7 @@ impl Log {
             self.follows(id.index)?;
         }
         self.start_at(id.index);
+        debug_assert_eq!(self.cold, self.slots.len(), "a start caches no entry");
         self.cold += 1;
         self.slots.push_back(Slot {
             term: id.term,
@@ -139,6 +141,24 @@ impl Log {
             location: Some(location),
         });
         Ok(())
+    }
+
+    /// Checks the edges of the slots and of their cached part, in debug builds.
+    fn assert_invariants(&self) {
+        debug_assert!(
+            self.slots.is_empty() || self.purged.is_none_or(|it| it.index < self.first),
+            "purged entries are gone"
+        );
+        debug_assert!(
+            self.cold == 0 || self.slots[self.cold - 1].location.is_some(),
+            "only written entries leave the memory"
+        );
+        debug_assert!(
+            self.slots
+                .get(self.cold)
+                .map_or(self.cached_bytes == 0, |it| it.entry.is_some()),
+            "the cache has the newest entries"
+        );
     }
 
     fn start_at(&mut self, index: u64) {
@@ -174,6 +194,7 @@ impl Log {
             self.cached_bytes -= slot.entry.map_or(0, |entry| entry.data.len());
         }
         self.cold = self.cold.min(kept_count);
+        self.assert_invariants();
     }
 
     /// Removes every entry up to `upto`. A position below the purged one changes nothing.
@@ -191,6 +212,7 @@ impl Log {
         }
         self.first = end;
         self.cold = self.cold.saturating_sub(gone);
+        self.assert_invariants();
     }
 
     /// Drops the oldest entries from memory while there are more than `entries` or `bytes` of them.
@@ -205,6 +227,7 @@ impl Log {
             }
             self.cached_bytes -= slot.entry.take().map_or(0, |entry| entry.data.len());
             self.cold += 1;
+            self.assert_invariants();
         }
     }
 

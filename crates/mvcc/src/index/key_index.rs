@@ -145,6 +145,7 @@ impl Generation {
     }
 
     fn push(&mut self, change: Change) {
+        debug_assert!(self.last() < Some(change.revision()), "revisions ascend");
         if self.changes.is_empty() {
             self.created = change.main;
         }
@@ -442,7 +443,10 @@ impl KeyIndex {
             }
             KeyIndex::History(history) => history,
         };
+        let visible = cfg!(debug_assertions).then(|| history.get(at));
         history.compact(at);
+        debug_assert_eq!(Some(history.get(at)), visible, "a read at {at} is the same");
+        debug_assert!(!history.ended.iter().any(Generation::is_empty));
         let generations = history.ended.iter().chain([&history.open]);
         let changes = generations.flat_map(|generation| &generation.changes);
         kept.extend(changes.take_while(|it| it.main <= at).map(Change::revision));

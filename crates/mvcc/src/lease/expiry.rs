@@ -114,11 +114,14 @@ impl Expiry {
     }
 
     fn insert(&mut self, id: i64, entry: Entry) {
+        debug_assert!(entry.wake >= entry.deadline, "no lease expires early");
+        debug_assert!(entry.checkpoint.is_none_or(|at| at < entry.deadline));
         self.wakes.insert((entry.wake, id));
         if let Some(checkpoint) = entry.checkpoint {
             self.checkpoints.insert((checkpoint, id));
         }
         self.entries.insert(id, entry);
+        debug_assert_eq!(self.wakes.len(), self.entries.len(), "one wake a lease");
     }
 
     fn remove_entry(&mut self, id: i64) -> Option<Entry> {
@@ -127,6 +130,8 @@ impl Expiry {
         if let Some(checkpoint) = entry.checkpoint {
             self.checkpoints.remove(&(checkpoint, id));
         }
+        debug_assert_eq!(self.wakes.len(), self.entries.len(), "one wake a lease");
+        debug_assert!(self.checkpoints.len() <= self.entries.len());
         Some(entry)
     }
 }

@@ -69,6 +69,8 @@ pub(crate) struct WriteBack {
     pub(crate) rebuilt: Condvar,
     /// Number of installations that wait to begin. A rewrite is cancelled for them.
     pub(crate) installs_waiting: AtomicUsize,
+    /// The kind of the last work that has failed its own check.
+    pub(crate) abandoned: Mutex<Option<&'static str>>,
     /// The task of the owner that [mends](crate::mend) records, and the number of patient reads that wait.
     pub(crate) mender: Mutex<Option<Waker>>,
     pub(crate) patient_readers: AtomicUsize,
@@ -174,6 +176,7 @@ impl WriteBack {
             rebuilding: Mutex::new(false),
             rebuilt: Condvar::new(),
             installs_waiting: AtomicUsize::new(0),
+            abandoned: Mutex::default(),
             mender: Mutex::default(),
             patient_readers: AtomicUsize::new(0),
             threads: Mutex::default(),

@@ -215,10 +215,26 @@ impl WriteBack {
             return copy.discard().and(Err(error));
         }
         let ids: Vec<u64> = originals.iter().map(|size| size.id).collect();
-        segments.replace(&ids, copy);
+        self.replace_segments(segments, &ids, copy)?;
+        let is_streamed = self.holds.load(Ordering::Acquire) > 0;
+        tracing::debug!(is_streamed, "rewrote a segment");
         self.commit_now()?;
         self.wake_mender();
         Ok(())
+    }
+
+    fn replace_segments(&self, segments: &Segments, ids: &[u64], copy: Segments) -> Result<()> {
+        if segments.replace(ids, &copy) {
+            return Ok(());
+        }
+        copy.discard().and(Err(self.abandon("rewrite")))
+    }
+
+    /// Notes that `work` has failed its own check. The store continues, because such a bug would stop all
+    /// members at once.
+    pub(crate) fn abandon(&self, work: &'static str) -> Error {
+        *self.abandoned.lock() = Some(work);
+        Error::Abandoned { work }
     }
 
     fn copy_live(

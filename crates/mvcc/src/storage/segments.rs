@@ -122,7 +122,7 @@ impl Segments {
             )?);
         }
         segments.sort_by_key(|segment| segment.first);
-        if !segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first) {
+        if !are_in_order(&segments) {
             return Err(Error::corrupt("the manifest", "its segments overlap"));
         }
         let opened = Segments::empty(Arc::new(folder), options.segment_bytes_min);
@@ -262,6 +262,7 @@ impl Segments {
         let Some(open) = self.list.read().open().cloned() else {
             return Ok(());
         };
+        debug_assert!(!open.slots.is_empty(), "no segment is empty");
         let footer = open.write_footer(&std::mem::take(&mut appender.keys))?;
         open.file.sync()?;
         appender.unsynced_bytes = 0;
@@ -307,6 +308,13 @@ impl Segments {
     /// Returns the changes of the manifest since the last call.
     pub(crate) fn take_changes(&self) -> ManifestChanges {
         let mut list = self.list.write();
+        debug_assert!(are_in_order(&list.segments), "a start accepts the manifest");
+        debug_assert!(
+            list.segments
+                .iter()
+                .all(|it| !list.replaced.contains(&it.file.id)),
+            "the manifest keeps each segment that is in use"
+        );
         let segments = list.segments.iter_mut();
         ManifestChanges {
             entries: segments.filter_map(Segment::take_changed_entry).collect(),
@@ -370,17 +378,19 @@ impl Segments {
         Segments::empty(self.folder.clone(), SEGMENT_BYTES_MAX)
     }
 
-    /// Puts the sealed and synced `copy` in the place of the neighbouring segments `ids`.
-    pub(crate) fn replace(&self, ids: &[u64], copy: Segments) {
-        let mut copies = copy.list.into_inner().segments;
+    /// Puts the sealed and synced `copy` in the place of the neighbouring segments `ids`. Returns false and
+    /// keeps them if the copy has other live records.
+    pub(crate) fn replace(&self, ids: &[u64], copy: &Segments) -> bool {
+        let copies = &mut copy.list.write().segments;
+        debug_assert!(!copies.iter().any(Segment::is_open), "a copy is sealed");
         let mut list = self.list.write();
         let start = list.segments.iter().position(|it| it.file.id == ids[0]);
         let start = start.expect("only one thread rewrites");
         let originals = &list.segments[start..start + ids.len()];
         let live = |segments: &[Segment]| segments.iter().map(|it| it.live.count).sum::<u64>();
         // A compaction may have removed records since they were copied.
-        if live(originals) != live(&copies) {
-            for copy in &mut copies {
+        if live(originals) != live(copies) {
+            for copy in copies.iter_mut() {
                 for place in 0..copy.slots.len() {
                     if find(originals, &copy.summary(place).key).is_none() {
                         copy.kill(place);
@@ -389,10 +399,19 @@ impl Segments {
             }
         }
         let digest = |segments: &[Segment]| segments.iter().map(|it| it.live).sum::<Digest>();
-        assert_eq!(digest(originals), digest(&copies), "a copy is whole");
-        list.segments.splice(start..start + ids.len(), copies);
+        if digest(originals) != digest(copies) {
+            return false;
+        }
+        debug_assert!(
+            originals.iter().map(|it| &it.file.id).eq(ids),
+            "they are neighbours"
+        );
+        list.segments
+            .splice(start..start + ids.len(), copies.drain(..));
+        debug_assert!(are_in_order(&list.segments));
         list.replaced.extend(ids);
         self.damage.lock().retain(&list.segments);
+        true
     }
 
     /// Removes the files of a copy that is not needed.
@@ -414,6 +433,11 @@ impl List {
             _ => self.segments.push(added),
         }
     }
+}
+
+/// Returns true if the revisions ascend, and only the last segment is open.
+fn are_in_order(segments: &[Segment]) -> bool {
+    segments.is_sorted_by(|left, right| !left.is_open() && left.last() < right.first)
 }
 
 /// Returns the numbers of the segment and of the slot of the first record at or after `revision`. The slot's

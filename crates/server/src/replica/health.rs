@@ -68,6 +68,13 @@ impl MemberContext {
             )]
         });
         conditions.extend([self.disk_space(), self.log(), self.panics()]);
+        conditions.extend(self.store.abandoned_work().map(|error| {
+            Condition::bad(
+                "store",
+                format!("on {}, {error}", self.config.name),
+                "This is a bug in kvd. Save a snapshot, and report it with the member's log.",
+            )
+        }));
         conditions.extend(self.certificate_files());
         conditions.extend(
             self.reporters

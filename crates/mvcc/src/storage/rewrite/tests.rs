@@ -225,3 +225,25 @@ fn near_the_quota_few_dead_records_stay() {
     writer.commit(position(1_003));
     until_files_fit(dir.path(), live * 104 / 100);
 }
+
+#[test]
+fn a_copy_that_lacks_records_is_abandoned_and_the_store_continues() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, mut writer) = open(dir.path(), Options::default()).unwrap();
+    put(&mut writer, 1, "kept", 10);
+    store.flush().unwrap();
+    let before = value_of(&store, "kept");
+    let write_back = &store.parts().records.write_back;
+    let segments = write_back.segments();
+    let ids = [segments.sizes()[0].id];
+    assert!(
+        write_back
+            .replace_segments(&segments, &ids, segments.begin_copy())
+            .is_err()
+    );
+    assert!(store.abandoned_work().is_some());
+    put(&mut writer, 2, "later", 10);
+    store.flush().unwrap();
+    assert_eq!(segments.digest().count, 2);
+    assert_eq!(value_of(&store, "kept"), before);
+}

@@ -188,6 +188,12 @@ impl Segment {
 
     /// Adds the records of a [`continuation`](Segment::continuation).
     pub(super) fn extend(&mut self, added: Segment) {
+        debug_assert_eq!(self.file.id, added.file.id);
+        debug_assert_eq!(
+            added.slots.first().map_or(added.end, Slot::offset),
+            self.end,
+            "records have no gap"
+        );
         self.slots.extend(added.slots);
         self.live += added.live;
         self.tombstone_bytes += added.tombstone_bytes;
@@ -229,6 +235,7 @@ impl Segment {
 
     /// Marks a live record as dead.
     pub(super) fn kill(&mut self, place: usize) {
+        debug_assert!(!self.slots[place].is_dead(), "a record dies once");
         let summary = self.summary(place);
         self.slots[place].offset |= DEAD;
         self.live -= summary.digest();
@@ -313,6 +320,7 @@ impl Segment {
     }
 
     pub(super) fn set_sealed(&mut self, footer: Footer) {
+        debug_assert!(self.is_open() && footer.bytes > 0, "it is sealed once");
         (self.footer, self.is_changed) = (footer, true);
         self.slots.shrink_to_fit();
     }
@@ -356,6 +364,12 @@ impl Segment {
         if !std::mem::take(&mut self.is_changed) {
             return None;
         }
+        debug_assert_eq!(
+            self.slots.iter().filter(|it| !it.is_dead()).count() as u64,
+            self.live.count,
+            "the bits of the manifest agree with its digest"
+        );
+        debug_assert!(self.dead_bytes + self.tombstone_bytes <= self.end);
         let mut entry = Vec::with_capacity(ENTRY);
         entry.put_i64(self.first.main);
         entry.put_i64(self.first.sub);
@@ -363,6 +377,7 @@ impl Segment {
         entry.put_u64(self.end);
         entry.put_u64(self.footer.bytes);
         entry.put_u32(self.footer.slots_crc);
+        debug_assert_eq!(entry.len(), ENTRY);
         if self.dead_bytes > 0 {
             let add = |bits: u8, slot: &Slot| bits << 1 | u8::from(slot.is_dead());
             let bytes = self.slots.chunks(8).map(|it| it.iter().rfold(0, add));
