@@ -42,14 +42,18 @@ impl SimDialer {
     }
 
     /// Returns the cluster of the members at `places`, or `None` if there are none.
-    pub fn source_cluster(&self, places: &[Place]) -> Result<Option<SourceCluster>> {
+    pub fn source_cluster(
+        &self,
+        places: &[Place],
+        is_read_only: bool,
+    ) -> Result<Option<SourceCluster>> {
         if places.is_empty() {
             return Ok(None);
         }
         let dialer = self.clone();
         let builder = Client::builder(places.iter().map(|place| format!("http://m{place}:2379")))
             .connector(move |to| dialer.clone().connect(to.as_str().to_owned(), CLIENT_PORTS));
-        Ok(Some(SourceCluster::new(builder, None, false)?))
+        Ok(Some(SourceCluster::new(builder, None, is_read_only)?))
     }
 }
 

@@ -31,7 +31,7 @@
 //! - Connections keep their order, as TCP does. There are no acknowledgements, so during a one-way
 //!   cut the other direction can send up to a window.
 //! - The threads for long reads, and those of sled, serve all members and have no faults.
-//! - No run has authentication, TLS or autopilot.
+//! - No run has TLS or passwords. Autopilot promotes learners; its discovery and bootstrap are not simulated.
 //! - Computing takes almost no simulated time.
 //!
 //! # Replays
@@ -68,6 +68,7 @@ mod seeds;
 mod stores;
 mod swarm;
 mod take_over;
+mod users;
 mod watchers;
 
 use anyhow::Result;

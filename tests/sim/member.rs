@@ -24,13 +24,14 @@ use kvd_server::serve::peer_routes;
 use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::{Server, features, limits};
 use kvd_tests::member::copy_dir;
+use tower::util::MapRequest;
 
 use crate::control::StoreFault;
 use crate::dialer::{CLIENT_PORTS, SimDialer, peer_url};
 use crate::ledger::Ledger;
 use crate::logs::{self, Ids, Tear};
 use crate::net::{Card, Listener, Net, Place, lock};
-use crate::{control, operator};
+use crate::{control, operator, users};
 
 /// Offset of the ports for the [`operator`].
 pub const OPERATOR_PORTS: Place = 3_000;
@@ -58,6 +59,8 @@ pub struct Settings {
     pub backup: Option<backup::Settings>,
     /// The members of the cluster that this one follows. Empty if there is none.
     pub followed: Vec<Place>,
+    pub is_standby: bool,
+    pub has_autopilot: bool,
 }
 
 impl Default for Settings {
@@ -75,6 +78,8 @@ impl Default for Settings {
             },
             backup: None,
             followed: Vec::new(),
+            is_standby: false,
+            has_autopilot: false,
         }
     }
 }
@@ -195,11 +200,17 @@ impl Machine {
         let report = Arc::new(Report::default());
         let dialer = SimDialer::start(self.number, &world.net)?;
         let card = Arc::clone(&dialer.card);
+        let mut autopilot = features::autopilot::Settings {
+            enabled: world.settings.has_autopilot,
+            ..Default::default()
+        };
+        autopilot.policy.stabilization = 3 * ELECTION;
         let start = Start {
             features: features::Settings {
-                source: dialer.source_cluster(&world.settings.followed)?,
+                source: dialer
+                    .source_cluster(&world.settings.followed, world.settings.is_standby)?,
                 backup: world.settings.backup.clone(),
-                ..features::Settings::default()
+                autopilot,
             },
             number: self.number,
             config: self.config(world, first, dialer),
@@ -254,7 +265,10 @@ impl Machine {
             memory_available: u64::MAX,
             auto_finalize_after: None,
             auto_compaction: AutoCompaction::Off,
-            auth: Default::default(),
+            auth: kvd_server::state::auth::Settings {
+                by_certificate: true,
+                ..Default::default()
+            },
             audit: Default::default(),
             v2_keys_visible: false,
             watch_progress_interval: Duration::from_secs(2),
@@ -497,7 +511,10 @@ fn run(mut start: Start) -> Result<String> {
         let net = start.net;
         let card = start.card;
         let place = CLIENT_PORTS + start.number;
-        let clients = ClientPort::new(server.features(), None)?;
+        let clients = MapRequest::new(
+            ClientPort::new(server.features(), None)?,
+            users::add_certificate,
+        );
         tokio::select! {
             () = async {
                 server.ready().await;

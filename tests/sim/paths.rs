@@ -16,7 +16,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::net::lock;
 
 /// The name of each path, and a part of its line.
-const LOGGED: [(&str, &str); 19] = [
+const LOGGED: [(&str, &str); 21] = [
     ("installed snapshot", "installed a snapshot"),
     ("interrupted snapshot", "receiving a snapshot: interrupted"),
     ("resumed snapshot", "resuming the transfer of a snapshot"),
@@ -36,10 +36,15 @@ const LOGGED: [(&str, &str); 19] = [
     ("resumed repair", "resuming the transfer of the store"),
     ("replaced store", "replaced the damaged store"),
     ("full store", "raising NOSPACE"),
+    ("rewrite during a snapshot", "is_streamed=true"),
+    ("action of autopilot", "autopilot acted"),
 ];
 pub const DOUBT_IN_CHANGE: &str = "doubt during a membership change";
 pub const LIVE_MAJORITY: &str = "writes beside a broken minority";
 pub const EXCUSED_MAJORITY: &str = "majority that may wait";
+pub const SECOND_CHANGE: &str = "change while a vote is pending";
+pub const SWAPPED_MAJORITY: &str = "majority that shares one member with the last";
+pub const STANDBY: &str = "standby with all data";
 
 static REACHED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
@@ -60,7 +65,14 @@ pub fn report(events: Vec<String>, summaries: &[String]) {
         .iter()
         .map(String::as_str)
         .chain(LOGGED.map(|(name, _)| name));
-    for name in names.chain([DOUBT_IN_CHANGE, LIVE_MAJORITY, EXCUSED_MAJORITY]) {
+    for name in names.chain([
+        DOUBT_IN_CHANGE,
+        LIVE_MAJORITY,
+        EXCUSED_MAJORITY,
+        SECOND_CHANGE,
+        SWAPPED_MAJORITY,
+        STANDBY,
+    ]) {
         let mark = format!("[{name}]");
         let count = summaries.iter().filter(|it| it.contains(&mark)).count();
         println!("{count:6} {name}");
@@ -77,10 +89,13 @@ pub fn listen() {
         .with_filter(EnvFilter::new(
             std::env::var("KVD_SIM_LOG").unwrap_or_else(|_| "off".into()),
         ));
-    let of_members = filter_fn(|it| it.target().starts_with("kvd") && *it.level() <= Level::INFO);
+    let of_members = filter_fn(|it| {
+        it.target().starts_with("kvd")
+            && (*it.level() <= Level::INFO || it.target().ends_with("rewrite"))
+    });
     tracing_subscriber::registry()
         .with(printer)
-        .with(PathFinder.with_filter(of_members.with_max_level_hint(Level::INFO)))
+        .with(PathFinder.with_filter(of_members.with_max_level_hint(Level::DEBUG)))
         .init();
 }
 
@@ -89,8 +104,8 @@ struct PathFinder;
 impl<S: Subscriber> Layer<S> for PathFinder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         event.record(&mut |field: &Field, value: &dyn Debug| {
-            if field.name() == "message" {
-                let line = format!("{value:?}");
+            if matches!(field.name(), "message" | "is_streamed") {
+                let line = format!("{field}={value:?}");
                 for (name, _) in LOGGED.iter().filter(|(_, part)| line.contains(part)) {
                     eprintln!("{name}");
                     reach(name);

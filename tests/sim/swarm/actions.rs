@@ -23,10 +23,11 @@ use tonic::{Code, Status};
 
 use super::plan::{Event, SMALL_QUOTA};
 use super::run::{MACHINES, Run, place};
-use crate::checks::{PROGRESS, connect};
+use crate::checks::{PROGRESS, connect, serves};
 use crate::dialer::peer_url;
+use crate::ledger::Ledger;
 use crate::net::lock;
-use crate::paths;
+use crate::{paths, users};
 
 /// The last of all keys. It always exists.
 pub const LAST_KEY: &str = "z";
@@ -53,9 +54,12 @@ pub enum Action {
     Snapshot,
     /// Writes until the store is above its quota.
     Fill,
+    /// Grants and revokes a permission, and tries to use it at another member.
+    Revoke,
 }
 
 impl Action {
+    /// The actions that need no authentication.
     pub const ALL: [Action; 10] = [
         Action::Add,
         Action::AddLearner,
@@ -71,6 +75,33 @@ impl Action {
 }
 
 impl Run {
+    fn operator(&mut self, way: Way) -> Operator {
+        Operator {
+            way,
+            ways: self.ways.clone(),
+            guest_key: format!("guest/{}", self.random.random::<u32>()),
+            adds_pair: self.plan.adds_pairs && self.voters().len() + 2 <= MEMBERS_MAX,
+            ledger: Arc::clone(&self.cluster.world.ledger),
+            spares: Arc::clone(&self.spares),
+            unsure: Arc::clone(&self.unsure),
+        }
+    }
+
+    /// Adds the first voters that are not founders.
+    pub async fn grow(&mut self) -> Result<()> {
+        let operator = self.operator(self.way_to_voter(0));
+        for one in self.plan.founders..self.plan.voters {
+            self.until("a new member", async |run| {
+                run.during(operator.add(false)).await
+            })
+            .await?;
+            let way = self.ways[one].clone();
+            self.until("its start", async |run| run.during(serves(&way)).await)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Begins an action on the member of the machine `target`. Returns false if it is impossible.
     pub fn act(&mut self, action: Action, mut target: usize) -> bool {
         let members = self.members();
@@ -104,11 +135,7 @@ impl Run {
             self.leaving
                 .extend((action != Action::Promote).then_some(target));
         }
-        let operator = Operator {
-            way,
-            spares: Arc::clone(&self.spares),
-            unsure: Arc::clone(&self.unsure),
-        };
+        let operator = self.operator(way);
         eprintln!("{action:?} (m{}) begins", place(target));
         self.actions.spawn(async move {
             let outcome = timeout(PROGRESS, operator.carry_out(action, target, member.id)).await;
@@ -131,6 +158,10 @@ impl Run {
 
 struct Operator {
     way: Way,
+    ways: Vec<Way>,
+    guest_key: String,
+    adds_pair: bool,
+    ledger: Arc<Ledger>,
     spares: Arc<Mutex<Vec<usize>>>,
     unsure: Arc<Mutex<BTreeMap<usize, bool>>>,
 }
@@ -142,7 +173,12 @@ impl Operator {
         let mut maintenance = MaintenanceClient::new(channel.clone());
         let mut kv = KvClient::new(channel);
         match action {
+            Action::Add if self.adds_pair => {
+                self.add(false).await?;
+                self.add(false).await?;
+            }
             Action::Add | Action::AddLearner => self.add(action == Action::AddLearner).await?,
+            Action::Revoke => self.revoke(target).await?,
             Action::Promote => {
                 let answer = cluster.member_promote(MemberPromoteRequest { id }).await;
                 answer.inspect_err(|status| self.note_failure(target, status))?;
@@ -178,6 +214,16 @@ impl Operator {
                     }
                 }
             }
+        }
+        Ok(())
+    }
+
+    async fn revoke(&self, target: usize) -> Result<()> {
+        let guest = connect(&self.ways[target]).await?;
+        users::grant_and_revoke(connect(&self.way).await?, &self.guest_key).await?;
+        if users::put_as_guest(guest, &self.guest_key).await? {
+            lock(&self.ledger.faults)
+                .push(format!("m{} accepts a revoked permission", place(target)));
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use crate::control::StoreFault;
 use crate::damage::Damage;
 use crate::faults::{Effect, Kind, Lasting};
 use crate::logs::TORN_BYTE;
-use crate::paths;
+use crate::{paths, users};
 
 /// A value that is overwritten and compacted at the start.
 const GARBAGE: &str = "a compacted value";
@@ -96,6 +96,10 @@ impl Run {
             .context("a header")?;
         self.cluster_id = header.cluster_id;
         compact(&mut kv, header.revision).await?;
+        if self.plan.has_auth {
+            users::enable(connect(&self.ways[0]).await?).await?;
+        }
+        self.grow().await?;
         // Also, the membership cannot change until all have been connected for so long.
         self.during(sleep(Duration::from_secs(5))).await
     }

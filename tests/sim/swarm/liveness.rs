@@ -10,7 +10,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_tests::workload::Way;
 use rand::Rng;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use tokio::time::{sleep, timeout};
 
 use super::actions::{FILLER, delete, put};
@@ -26,6 +26,8 @@ use crate::paths;
 
 /// Longest time until a write succeeds. TCP alone may take 10 s to notice the end of a cut.
 const BOUND: Duration = Duration::from_secs(30);
+/// Time in which members could start, elect a leader and serve.
+const SWAP: Duration = Duration::from_secs(6);
 
 /// Reports whether an effect is a part of the configuration.
 fn is_configured(lasting: &Lasting) -> bool {
@@ -54,7 +56,33 @@ impl Run {
             self.expect_writes(&broken, bound).await?;
         }
         eprintln!("all are healed");
-        self.cluster.end_effects(|it| !is_configured(it))
+        self.cluster.end_effects(|it| !is_configured(it))?;
+        self.swap_majority(&broken).await
+    }
+
+    /// Kills the healed voters but one, which gets a harm of the plan. With the `broken` ones it is a
+    /// majority in which no other member has the last writes. The readers notice if that serves without them.
+    async fn swap_majority(&mut self, broken: &[usize]) -> Result<()> {
+        let shared = self.plan.bad_machine;
+        let mut healed = self.voters();
+        healed.retain(|one| !broken.contains(one));
+        let harms = self
+            .plan
+            .events
+            .iter()
+            .filter(|it| matches!(it, Event::Harm(_)));
+        let Some(harm) = harms.copied().choose(&mut self.random) else {
+            return Ok(());
+        };
+        if broken.is_empty() || !healed.contains(&shared) {
+            return Ok(());
+        }
+        paths::reach(paths::SWAPPED_MAJORITY);
+        for one in healed.into_iter().filter(|one| *one != shared) {
+            self.fault(Kind::Kill, one, SWAP)?;
+        }
+        self.begin(harm, shared, TICK).await?;
+        self.during(sleep(SWAP)).await
     }
 
     /// Gives a member of the majority a short fault. Returns false if the plan has none.
@@ -90,8 +118,11 @@ impl Run {
             return Ok(true);
         }
         let lacks_data = healed.iter().any(|one| self.lacks_data(*one, &healed));
+        let lacks_vote = healed.iter().any(|one| {
+            self.late_voters.contains(one) && !healed.iter().all(|it| self.counts_vote(*it, *one))
+        });
         ensure!(
-            lacks_data,
+            lacks_data || lacks_vote,
             "a healed majority takes no write within {bound:?}"
         );
         paths::reach(paths::EXCUSED_MAJORITY);
@@ -117,11 +148,18 @@ impl Run {
     /// Draws as many members as can be missed, whichever of the open changes take effect.
     fn draw_minority(&mut self) -> Vec<usize> {
         let mut sure = self.sure_voters();
-        sure.shuffle(&mut self.random);
+        // Otherwise the oldest fail, and the majority needs the newest.
+        if self.random.random_ratio(2, 3) {
+            sure.shuffle(&mut self.random);
+        }
         if self.random.random() {
             sure.sort_by_key(|one| Some(*one) != self.cluster.leader());
         }
         sure.truncate(sure.len().saturating_sub(1) / 2);
+        if self.plan.settings.has_autopilot {
+            // A learner may become a voter at any moment.
+            return sure;
+        }
         let voters = self.voters();
         let learners = self
             .members()

@@ -3,7 +3,7 @@
 //! 1. Clients work during faults, [`harm`] to files and the [`actions`] of an operator, which all overlap.
 //! 2. [`liveness`]: at random moments, only a majority of the voters is healed. It must take writes.
 //! 3. [`verdict`]: all is healed. Every member must serve, raise no false alarm, and have the same data
-//!    after a restart and a [`restore`]. The clients must have seen nothing wrong.
+//!    after a restart and a [`restore`], as must a [`standby`]. The clients must have seen nothing wrong.
 //!
 //! Sources: Groce et al., "Swarm Testing", 2012; the liveness mode of TigerBeetle's simulator.
 
@@ -13,6 +13,7 @@ mod liveness;
 mod plan;
 mod restore;
 mod run;
+mod standby;
 mod verdict;
 
 pub use plan::{SEEDS, event_names};

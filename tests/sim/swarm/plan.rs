@@ -14,7 +14,9 @@ use crate::member::{ELECTION, Settings};
 
 /// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
 /// these keep their events.
-pub const SEEDS: &[u64] = &[43, 73, 107, 154, 229, 231, 1001, 1002, 1003, 1004, 1012];
+pub const SEEDS: &[u64] = &[
+    43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005,
+];
 /// Number of events in a run.
 const EVENTS: usize = 24;
 /// The quota of a run that fills its store.
@@ -47,12 +49,21 @@ impl Event {
 
 /// Returns the names of all kinds of events.
 pub fn event_names() -> Vec<String> {
-    Event::all().map(Event::name).collect()
+    Event::all()
+        .chain([Event::Action(Action::Revoke)])
+        .map(Event::name)
+        .collect()
 }
 
 #[derive(Debug)]
 pub struct Plan {
+    /// The voters at the first event. Those that are not `founders` have joined, so the flags are outdated.
+    pub voters: usize,
     pub founders: usize,
+    /// True if the operator adds two voters in a row.
+    pub adds_pairs: bool,
+    pub has_auth: bool,
+    pub has_standby: bool,
     pub has_learner: bool,
     pub settings: Settings,
     /// The latency of healthy links.
@@ -76,10 +87,10 @@ fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
 
 impl Plan {
     pub fn draw(random: &mut StdRng) -> Plan {
-        let founders = pick(random, &[1, 2, 3, 3, 3, 3, 4, 5]);
+        let voters = pick(random, &[1, 2, 3, 3, 3, 3, 4, 5]);
         let share = pick(random, &[0.1, 0.2, 0.3]);
         let kinds = Vec::from_iter(Event::all().filter(|event| match event {
-            Event::Harm(harm) if founders < harm.voters_min() => false,
+            Event::Harm(harm) if voters < harm.voters_min() => false,
             Event::Action(Action::Fill) => random.random_bool(share / 2.0),
             Event::Action(_) => random.random_bool(share + 0.15),
             _ => random.random_bool(share),
@@ -89,7 +100,11 @@ impl Plan {
         events.shuffle(random);
         let fills = kinds.contains(&Event::Action(Action::Fill));
         let mut plan = Plan {
-            founders,
+            voters,
+            founders: voters,
+            adds_pairs: false,
+            has_auth: false,
+            has_standby: false,
             has_learner: random.random_ratio(1, 5),
             settings: Settings {
                 quota_bytes: if fills { SMALL_QUOTA as i64 } else { 0 },
@@ -104,13 +119,30 @@ impl Plan {
                 pick(random, &[0, 0, 0, 1 << 18, 3 << 20])
             },
             gap: Duration::from_secs(pick(random, &[1, 3, 4])),
-            bad_machine: random.random_range(0..founders),
+            bad_machine: random.random_range(0..voters),
             forces_new_cluster: random.random_ratio(1, 5),
             events,
         };
         // The check refuses most changes during faults.
         plan.settings.strict_reconfig_check = random.random_ratio(1, 3);
+        plan.draw_features(random);
         plan
+    }
+
+    fn draw_features(&mut self, random: &mut StdRng) {
+        if random.random_ratio(1, 3) {
+            self.founders = random.random_range(1..=self.voters.min(3));
+            self.bad_machine %= self.founders;
+        }
+        self.adds_pairs = random.random();
+        self.has_standby = random.random_ratio(1, 6);
+        self.settings.has_autopilot = random.random_ratio(1, 5);
+        self.has_learner |= self.settings.has_autopilot;
+        self.has_auth = random.random_ratio(1, 3);
+        for _ in 0..3 * usize::from(self.has_auth) {
+            let position = random.random_range(0..=self.events.len());
+            self.events.insert(position, Event::Action(Action::Revoke));
+        }
     }
 }
 
@@ -150,8 +182,8 @@ fn the_fixed_seeds_have_every_event_size_and_engine() {
             "{event:?}"
         );
     }
-    for founders in 1..=5 {
-        assert!(plans.iter().any(|it| it.founders == founders), "{founders}");
+    for voters in 1..=5 {
+        assert!(plans.iter().any(|it| it.voters == voters), "{voters}");
     }
     for engine in [EngineKind::Redb, EngineKind::Sled] {
         assert!(
@@ -161,5 +193,9 @@ fn the_fixed_seeds_have_every_event_size_and_engine() {
     }
     assert!(plans.iter().any(|it| it.settings.store.is_backed_up));
     assert!(plans.iter().any(|it| it.has_learner));
+    assert!(plans.iter().any(|it| it.founders < it.voters));
+    assert!(plans.iter().any(|it| it.has_auth));
+    assert!(plans.iter().any(|it| it.has_standby));
+    assert!(plans.iter().any(|it| it.settings.has_autopilot));
     assert!(plans.iter().any(|it| it.forces_new_cluster));
 }

@@ -8,11 +8,9 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_backup::{Keyring, Location, Repository, Target};
 use kvd_server::features::backup::{self, Recovery};
 
-use super::run::{MACHINES, Run, place};
-use crate::clients;
+use super::run::{RESTORED, Run, place};
 use crate::cluster::{self, Cluster};
 use crate::member::Settings;
-use crate::net::Card;
 
 /// Errors: the folder cannot be made.
 pub fn backup_settings() -> Result<backup::Settings> {
@@ -53,7 +51,7 @@ impl Run {
             bump_revision: 0,
         };
         let net = self.cluster.world.net.clone();
-        let place = place(MACHINES);
+        let place = place(RESTORED);
         let store = kvd_mvcc::Options {
             is_backed_up: false,
             ..self.plan.settings.store.clone()
@@ -69,8 +67,7 @@ impl Run {
         })
         .await?;
         machine.start(&restored.world, &[place])?;
-        self.ways
-            .extend(clients::ways(&net, &Card::start()?, &[place]));
-        self.expect_data(MACHINES, revision, pairs).await
+        self.expect_data(RESTORED, revision, pairs).await?;
+        self.expect_auth(RESTORED).await
     }
 }

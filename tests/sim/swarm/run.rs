@@ -1,6 +1,6 @@
 //! The course of a run, and the supervisor that starts its members.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -29,6 +29,9 @@ use crate::paths;
 
 /// Number of machines. Each new member gets another one.
 pub const MACHINES: usize = 10;
+/// The machines of the two other clusters.
+pub const RESTORED: usize = MACHINES;
+pub const STANDBY: usize = MACHINES + 1;
 /// A time beyond the end of any run.
 pub const FOR_GOOD: Duration = Duration::from_secs(3_600);
 /// Time between two looks of the supervisor.
@@ -41,6 +44,7 @@ pub struct Run {
     pub plan: Plan,
     pub cluster: Cluster,
     pub cluster_id: u64,
+    pub standby: Option<Cluster>,
     /// The way to each machine.
     pub ways: Vec<Way>,
     /// The machines that no member has had.
@@ -49,6 +53,8 @@ pub struct Run {
     pub unsure: Arc<Mutex<BTreeMap<usize, bool>>>,
     /// The machines whose removal was asked for.
     pub leaving: Vec<usize>,
+    /// The machines that had no vote during a removal, or beside another one and a single voter.
+    pub late_voters: BTreeSet<usize>,
     pub actions: JoinSet<()>,
     /// True once data of the bad machine was destroyed.
     pub has_lost_data: bool,
@@ -123,7 +129,13 @@ impl Run {
             )?;
         }
         let mut run = Run {
-            ways: clients::ways(&net, &Card::start()?, &cluster.places()),
+            ways: clients::ways(
+                &net,
+                &Card::start()?,
+                &Vec::from_iter((0..=STANDBY).map(place)),
+            ),
+            standby: None,
+            late_voters: BTreeSet::new(),
             spares: Arc::new(Mutex::new((plan.founders..MACHINES).rev().collect())),
             unsure: Arc::default(),
             actions: JoinSet::new(),
@@ -140,10 +152,11 @@ impl Run {
 
     async fn play(&mut self) -> Result<String> {
         self.write_first_values().await.context("at the start")?;
+        self.start_standby()?;
         if self.plan.has_learner {
             self.act(Action::AddLearner, 0);
         }
-        let ways = Vec::from_iter((0..self.plan.founders.max(3)).map(|it| self.way_to_voter(it)));
+        let ways = Vec::from_iter((0..self.plan.voters.max(3)).map(|it| self.way_to_voter(it)));
         let calm = Arc::<Calm>::default();
         let load = 1 + usize::from(self.random.random_ratio(1, 4));
         let clients = Clients::with_load(&ways, &mut self.random, &calm, load);
@@ -183,6 +196,7 @@ impl Run {
             if !self.begin(event, victim, time).await? {
                 events.push_back(event);
             }
+            self.disturb_standby(time)?;
             // A change of the voters is a weak moment, so the next event follows at once.
             let voters = self.voters();
             let end = Instant::now() + self.plan.gap.mul_f64(self.random.random::<f64>().powi(2));
@@ -190,6 +204,13 @@ impl Run {
                 self.during(sleep(TICK / 2)).await?;
             }
             let odds = if self.voters() == voters { 25 } else { 2 };
+            let end = Instant::now() + 2 * RESTART;
+            while self.plan.adds_pairs
+                && self.voters().len() == voters.len() + 1
+                && Instant::now() < end
+            {
+                self.during(sleep(TICK / 2)).await?;
+            }
             if self.random.random_ratio(1, odds) {
                 self.check_liveness().await?;
             }
@@ -284,6 +305,7 @@ impl Run {
                 self.start_member(one)?;
             }
         }
+        self.note_late_voters(&voters);
         let open = lock(&self.unsure).len();
         lock(&self.unsure).retain(|one, votes| voters.contains(one) != *votes);
         let has_changed = lock(&self.unsure).len() < open;
@@ -291,6 +313,37 @@ impl Run {
             paths::reach(paths::DOUBT_IN_CHANGE);
         }
         Ok(())
+    }
+
+    /// Reports whether the member of the machine `observer` runs and counts the vote of `one`.
+    pub fn counts_vote(&self, observer: usize, one: usize) -> bool {
+        let member = self.cluster.world.ledger.listed(place(one));
+        let status = self.cluster.machines[observer].status();
+        member
+            .zip(status)
+            .is_some_and(|(member, status)| status.voters.contains(&member.id))
+    }
+
+    fn note_late_voters(&mut self, voters: &[usize]) {
+        let Some(leader) = self
+            .cluster
+            .leader()
+            .filter(|it| self.counts_vote(*it, *it))
+        else {
+            return;
+        };
+        let pending = Vec::from_iter(voters.iter().filter(|one| !self.counts_vote(leader, **one)));
+        let unsure = lock(&self.unsure);
+        if pending
+            .iter()
+            .any(|one| unsure.keys().any(|other| other != *one))
+        {
+            paths::reach(paths::SECOND_CHANGE);
+        }
+        let is_removing = self.leaving.iter().any(|one| unsure.contains_key(one));
+        if is_removing || pending.len() > 1 && voters.len() == pending.len() + 1 {
+            self.late_voters.extend(pending);
+        }
     }
 
     fn is_kept_off(&self, one: usize) -> bool {
@@ -346,7 +399,7 @@ impl Run {
                 member_id: member.id,
                 peers: others.map(peer_url).collect(),
             });
-            if is_new && self.random.random() {
+            if is_new && (self.plan.adds_pairs || self.random.random()) {
                 // The operator takes a while to start it.
                 return Lasting::begin(&mut self.cluster, one, Effect::Off, 2 * RESTART);
             }

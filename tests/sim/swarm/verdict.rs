@@ -17,6 +17,7 @@ use super::run::{FOR_GOOD, MACHINES, Run, TICK, place};
 use crate::checks::{PROGRESS, serves};
 use crate::faults::Kind;
 use crate::member::SCRUB_INTERVAL;
+use crate::users;
 
 /// Longest time until all is well. Repairs that have failed back off.
 const RECOVERY: Duration = Duration::from_secs(90);
@@ -58,7 +59,13 @@ impl Run {
 
     async fn await_service(&mut self) -> Result<()> {
         self.until("all voters to serve", async |run| {
-            for one in run.voters() {
+            // Autopilot must promote the learners.
+            let voters = if run.plan.settings.has_autopilot {
+                run.members()
+            } else {
+                run.voters()
+            };
+            for one in voters {
                 let way = run.ways[one].clone();
                 if let Err(error) = run.during(serves(&way)).await? {
                     return Ok(Err(error.context(format!("m{}", place(one)))));
@@ -124,6 +131,7 @@ impl Run {
             before.last().is_some_and(|it| it.key == LAST_KEY),
             "the last key is lost"
         );
+        self.check_standby(revision, &before).await?;
         for one in self.members() {
             let kind = if self.random.random() {
                 Kind::Kill
@@ -134,6 +142,9 @@ impl Run {
         }
         for one in self.members() {
             self.expect_data(one, revision, &before).await?;
+        }
+        for one in self.voters() {
+            self.expect_auth(one).await?;
         }
         self.check_health().await?;
         self.check_restore(revision, &before).await?;
@@ -146,6 +157,19 @@ impl Run {
             self.cluster.machines[first].is_damaged = true;
             self.expect_data(first, revision, &before).await?;
             serves(&self.ways[first]).await?;
+        }
+        Ok(())
+    }
+
+    /// Errors: a member takes a write from a user without rights.
+    pub async fn expect_auth(&mut self, one: usize) -> Result<()> {
+        if self.plan.has_auth {
+            let way = self.ways[one].clone();
+            let put = async || users::put_as_guest(way().await?, "guest").await;
+            let is_taken = self
+                .until("a refusal", async |run| run.during(put()).await)
+                .await?;
+            ensure!(!is_taken, "m{} has lost its users", place(one));
         }
         Ok(())
     }
