@@ -7,7 +7,7 @@
 //! The *circle* of a member is itself and the voters that it can dial and that can dial it. The leader hands
 //! over to a voter whose circle is a majority, and larger than its own. So leadership does not move back, and
 //! a mistake costs one handover. Voters that the leader cannot dial are in no circle, so a broken link moves
-//! nothing.
+//! nothing. A voter with a slow disk takes over only from a slow leader whose circle is no majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -69,11 +69,29 @@ fn successor(context: &NodeContext) -> Option<u64> {
     let reports: Reports = reports.chain([(me, Vec::new())]).collect();
     // A member that is catching up cannot be elected.
     let newest = peers.iter().map(|peer| progress.get(&peer.id)).max()?;
-    let fit = peers
+    let candidates = peers
         .iter()
-        .filter(|peer| peer.may_lead() && progress.get(&peer.id) == newest);
-    let (size, id) = fit.map(|peer| (circle(&reports, peer.id), peer.id)).max()?;
-    (size > circle(&reports, me) && 2 * size > voters.len()).then_some(id)
+        .filter(|peer| progress.get(&peer.id) == newest)
+        .map(|peer| (peer.id, peer.may_lead()));
+    let is_fit = !*context.stalled.borrow();
+    choose(&reports, voters.len(), (me, is_fit), candidates)
+}
+
+/// Returns the best of the `candidates` that would serve more members. Each comes with true if it is fit to
+/// lead, as does the leader.
+fn choose(
+    reports: &Reports,
+    voters: usize,
+    (leader, is_leader_fit): (u64, bool),
+    candidates: impl Iterator<Item = (u64, bool)>,
+) -> Option<u64> {
+    let own_size = circle(reports, leader);
+    let takes_any = !is_leader_fit && 2 * own_size <= voters;
+    candidates
+        .map(|(id, is_fit)| (is_fit, circle(reports, id), id))
+        .filter(|(is_fit, size, _)| (*is_fit || takes_any) && *size > own_size && 2 * size > voters)
+        .max()
+        .map(|(.., id)| id)
 }
 
 /// Returns the size of the circle of `member`.
@@ -85,4 +103,21 @@ fn circle(reports: &Reports, member: u64) -> usize {
         .iter()
         .filter(|(id, theirs)| !unreachable.contains(id) && !theirs.contains(&member));
     linked.count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slow_voter_takes_over_only_from_a_slow_leader_that_serves_no_majority() {
+        let mut reports = Reports::from([(1, vec![]), (2, vec![1]), (3, vec![1])]);
+        let slow = [(2, false), (3, false)];
+        assert_eq!(choose(&reports, 3, (1, false), slow.into_iter()), Some(3));
+        assert_eq!(choose(&reports, 3, (1, true), slow.into_iter()), None);
+        let mixed = [(2, true), (3, false)];
+        assert_eq!(choose(&reports, 3, (1, false), mixed.into_iter()), Some(2));
+        reports.insert(3, vec![]);
+        assert_eq!(choose(&reports, 3, (1, false), slow.into_iter()), None);
+    }
 }
