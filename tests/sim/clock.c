@@ -446,10 +446,21 @@ static void fix_addresses(char **arguments) {
     if (personality(before | ADDR_NO_RANDOMIZE) != -1) execv("/proc/self/exe", arguments);
 }
 
+/* Only one thread runs, and a turn passes faster within one CPU. A refusal only costs time. */
+static void stay_on_cpu(void) {
+    cpu_set_t set;
+    CPU_ZERO(&set);
+    CPU_SET(sched_getcpu(), &set);
+    sched_setaffinity(0, sizeof set, &set);
+    /* The woken thread must not preempt the one that is about to wait. */
+    sched_setscheduler(0, SCHED_BATCH, &(struct sched_param){0});
+}
+
 __attribute__((constructor)) static void start(int count, char **arguments) {
     const char *seed = getenv("KVD_SEED");
     if (!seed || count < 1) return;
     fix_addresses(arguments);
+    stay_on_cpu();
     chance = strtoull(seed, NULL, 10);
     self = &first;
     first.handle = pthread_self();

@@ -86,9 +86,12 @@ impl Card {
         let mut due = lock(&self.due);
         due.count += 1;
         let count = due.count;
+        let is_first = due.wakers.keys().next().is_none_or(|first| at < first.0);
         due.wakers.insert((at, count), waker);
         drop(due);
-        self.changed.notify_one();
+        if is_first {
+            self.changed.notify_one();
+        }
     }
 
     fn run(&self) {
