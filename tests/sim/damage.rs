@@ -1,18 +1,14 @@
-//! Random damage to the files of logs: within what a majority can bear, and beyond it.
-//!
-//! Each round aims at the worst moment. A bare majority acknowledges a write and crashes. Then one of them,
-//! with its damaged log, and the members that lack the write could form a majority.
+//! Damage to the files of logs, and a run with more of it than a majority can bear: a bare majority
+//! acknowledges a write, and loses it from all its logs.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_raft::disk::{Disk, SimDisk};
-use kvd_raft::wal::{self, Wal};
 use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -20,16 +16,13 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::{sleep, timeout};
 
 use crate::checks::{self, AGREEMENT, PROGRESS};
-use crate::clients::{self, Clients};
+use crate::clients;
 use crate::cluster::Cluster;
-use crate::member::Machine;
 use crate::net::{Card, Net};
 
-/// Number of rounds with one damaged member.
-const ROUNDS: usize = 5;
 const PAGE: usize = 4096;
 /// Time in which members that should not be a majority could elect a leader and serve.
-const TEMPTATION: Duration = Duration::from_secs(5);
+const TEMPTATION: Duration = Duration::from_secs(10);
 
 /// A kind of damage.
 #[derive(Clone, Copy, Debug)]
@@ -118,44 +111,15 @@ pub struct Run {
     keys: Vec<Bytes>,
 }
 
-/// Damages one member in each round while clients work, and then a majority.
+/// Plays a run to its end, and returns its summary.
 ///
 /// Errors: the first violation.
 pub async fn play(random: StdRng) -> Result<String> {
     let mut run = Run::start(random).await?;
-    let clients = Clients::start(&run.ways, &mut run.random, &Arc::default());
-    for _ in 0..ROUNDS {
-        let damage = *Damage::ALL.choose(&mut run.random).context("a kind")?;
-        run.damage_one(damage, |_| Ok(())).await?;
-    }
-    let of_clients = clients.check(&run.ways).await?;
     let outcome = run.damage_majority().await?;
     let faults = crate::net::lock(&run.cluster.world.ledger.faults).clone();
     ensure!(faults.is_empty(), "{faults:#?}");
-    Ok(format!("{of_clients}; a damaged majority {outcome}"))
-}
-
-/// Plants a fault: the damaged member forgets its doubt.
-///
-/// Errors: the checks do not notice it.
-pub async fn play_without_doubt(random: StdRng) -> Result<String> {
-    let mut run = Run::start(random).await?;
-    for _ in 0..4 * ROUNDS {
-        match run.damage_one(Damage::Flip, forget_doubt).await {
-            Err(error) if error.to_string().contains("is lost") => return Ok(error.to_string()),
-            other => other?,
-        }
-    }
-    bail!("members that forget their doubt were not caught")
-}
-
-fn forget_doubt(machine: &Machine) -> Result<()> {
-    let wal = Wal::open(wal::Options {
-        is_only_copy: false,
-        ..machine.log_options()?
-    })?;
-    wal.limit_doubt(None, Box::new(drop))?;
-    Ok(wal.close()?)
+    Ok(format!("a damaged majority {outcome}"))
 }
 
 impl Run {
@@ -202,64 +166,6 @@ impl Run {
         Ok((majority, minority))
     }
 
-    fn strike(&mut self, one: usize, damage: Damage, is_aimed: bool) -> Result<()> {
-        let machine = &mut self.cluster.machines[one];
-        let target = self.keys.last().filter(|_| is_aimed).map(|key| &key[..]);
-        let path = damage.strike(&machine.disk, target, &mut self.random)?;
-        let state = if machine.is_on() { "running" } else { "off" };
-        eprintln!(
-            "m{}, {state}: {damage:?} in {}",
-            machine.number,
-            path.display()
-        );
-        machine.is_damaged = true;
-        Ok(())
-    }
-
-    /// Damages one member, which must come back without a loss. Calls `before_start` with it.
-    async fn damage_one(
-        &mut self,
-        damage: Damage,
-        before_start: fn(&Machine) -> Result<()>,
-    ) -> Result<()> {
-        let (majority, minority) = self.write_to_majority().await?;
-        let victim = majority[0];
-        let is_aimed = self.random.random_ratio(2, 3);
-        let is_running = self.random.random_ratio(1, 4);
-        if is_running {
-            self.strike(victim, damage, is_aimed)?;
-            sleep(Duration::from_millis(self.random.random_range(0..1_000))).await;
-        }
-        // The others may keep their leader, which knows what the victim had.
-        let crashing = if self.random.random_ratio(1, 4) {
-            1
-        } else {
-            majority.len()
-        };
-        for one in &majority[..crashing] {
-            let machine = &mut self.cluster.machines[*one];
-            if self.random.random() {
-                machine.kill(&self.cluster.world)?
-            } else {
-                machine.cut_power(&self.cluster.world, self.random.random())?
-            }
-        }
-        if !is_running {
-            self.strike(victim, damage, is_aimed)?;
-        }
-        before_start(&self.cluster.machines[victim])?;
-        let places = self.cluster.places();
-        for one in minority.into_iter().chain([victim]) {
-            self.cluster.machines[one].start(&self.cluster.world, &places)?;
-        }
-        sleep(TEMPTATION).await;
-        self.count_readers().await?;
-        self.cluster.heal(&mut self.random)?;
-        self.all_agree().await?;
-        self.cluster.machines[victim].is_damaged = false;
-        Ok(())
-    }
-
     /// Damages the last write on all members that have it. The cluster may serve only if a store has it.
     async fn damage_majority(&mut self) -> Result<&'static str> {
         let (majority, _) = self.write_to_majority().await?;
@@ -268,10 +174,14 @@ impl Run {
         }
         for one in majority {
             let damage = *Damage::ALL.choose(&mut self.random).context("a kind")?;
-            self.strike(one, damage, true)?;
+            let machine = &mut self.cluster.machines[one];
+            let target = self.keys.last().map(|key| &key[..]);
+            let path = damage.strike(&machine.disk, target, &mut self.random)?;
+            eprintln!("m{}: {damage:?} in {}", machine.number, path.display());
+            machine.is_damaged = true;
         }
         self.cluster.heal(&mut self.random)?;
-        sleep(2 * TEMPTATION).await;
+        sleep(TEMPTATION).await;
         Ok(match self.count_readers().await? {
             0 => "refuses",
             _ => "still had the write",

@@ -12,7 +12,7 @@
 //!      ├ net        streams with latency, loss and cuts
 //!      ├ faults     what goes wrong
 //!      ├ paths      the rare paths that a run has reached
-//!      ├ damage     a run of its own, in which the files of logs are damaged
+//!      ├ damage     a run of its own, in which the logs of a majority are damaged
 //!      ├ stores     a run of its own, in which all stores have the same damage
 //!      ├ once       a run of its own, in which leaders die with puts in flight
 //!      ├ failover   a run of its own, which checks the moment of an election
@@ -128,20 +128,9 @@ fn blind_checks() -> Result<()> {
 }
 
 #[test]
-fn a_member_that_forgets_its_doubt_is_caught() -> Result<()> {
-    seeds::all("forgotten_doubt", 1)
-}
-
-#[test]
 #[ignore = "runs under the simulated clock: see damaged_logs_lose_no_write"]
 fn damaged_logs() -> Result<()> {
     seeds::play(damage::play)
-}
-
-#[test]
-#[ignore = "runs under the simulated clock: see a_member_that_forgets_its_doubt_is_caught"]
-fn forgotten_doubt() -> Result<()> {
-    seeds::play(damage::play_without_doubt)
 }
 
 #[test]

@@ -15,7 +15,6 @@ use kvd_raft::disk::SimDisk;
 use kvd_raft::{Status, wal};
 use kvd_server::cluster::damage::repair;
 use kvd_server::config::{AutoCompaction, Config, Join};
-use kvd_server::datadir::log_location::VOTE_COPY;
 use kvd_server::datadir::{damage, forced};
 use kvd_server::features::backup::{self, Recovery};
 use kvd_server::replica::context::MemberContext;
@@ -166,19 +165,6 @@ impl Machine {
 
     fn wal_dir(&self) -> PathBuf {
         self.data_dir().join("member").join("wal")
-    }
-
-    /// Returns the options that open the log while the machine is off.
-    ///
-    /// Errors: the member has never run.
-    pub fn log_options(&self) -> Result<wal::Options> {
-        let (cluster, member) = self.ids.context("the member has no IDs")?;
-        Ok(wal::Options {
-            disk: Arc::new(self.disk.clone()),
-            vote_copy: Some(self.data_dir().join("member").join(VOTE_COPY)),
-            segment_bytes: SEGMENT_BYTES,
-            ..wal::Options::new(self.wal_dir(), cluster, member)
-        })
     }
 
     /// Starts the process.
