@@ -238,9 +238,9 @@ pub fn count_finding(config: &Config, kind: DamageKind) {
 /// Errors: [`Error::Io`].
 pub fn restore_files(config: &Config) -> Result<()> {
     if let Some(path) = spare::unreadable(&config.member_dir()) {
+        // It stays until the member has started. The read error may pass, and a repair needs its URLs.
         tracing::warn!(path = %path.display(), "replacing a damaged file");
         count_finding(config, DamageKind::File);
-        std::fs::remove_file(&path).map_err(|source| Error::Io { path, source })?;
     }
     for (path, text) in spare::damaged_files(&config.member_dir()) {
         identity::write_durably(&path, text.as_bytes())?;
