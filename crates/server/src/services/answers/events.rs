@@ -26,6 +26,9 @@ use crate::services::call::Call;
 const EVENTS: u32 = 11;
 /// Number of the field `prev_kv` in an `Event`.
 const PREV_KV: u32 = 3;
+/// Most previous pairs of a piece that the thread of the connection reads. The threads for long reads yield
+/// to writers, so a watcher that waited there for a few events at a time would fall further behind.
+const INLINE_PAIRS: usize = 256;
 
 /// Pairs that stay in the store until the watcher has read them.
 struct PreviousPairs {
@@ -136,11 +139,11 @@ impl LongEvents {
                     let share = budget
                         .wait(client, Use::Events, bytes as u64 * copies)
                         .await;
-                    let piece = match long.previous {
-                        Some(_) => {
-                            in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await
-                        }
-                        None => long.encode(cut, bytes),
+                    let is_brief = cut.len() <= INLINE_PAIRS && bytes <= limits::INLINE_RANGE_BYTES;
+                    let piece = if is_brief || long.previous.is_none() {
+                        long.encode(cut, bytes)
+                    } else {
+                        in_turn(client, bytes as u64, move || long.encode(cut, bytes)).await
                     };
                     Ok(share.attach(piece?))
                 }
