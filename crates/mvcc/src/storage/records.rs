@@ -341,6 +341,16 @@ impl Records {
             pairs: limit.min(Page::USUAL.pairs),
             ..Page::USUAL
         };
+        self.scan_within(from, to, page)
+    }
+
+    /// The same as [`scan_page`](Records::scan_page), with the limits of `page`.
+    pub(crate) fn scan_within(
+        &self,
+        from: Revision,
+        to: Revision,
+        page: Page,
+    ) -> Result<Vec<(RevKey, Bytes)>> {
         let stored = |segments: &Segments, from| {
             self.write_back
                 .read_mended(segments, || segments.scan(from, to, page))

@@ -171,7 +171,16 @@ impl Segments {
     ///
     /// Errors: [`Error::Corrupt`] if one is out of order or is no pair; faults of the disk. The caller must
     /// write nothing more after an error.
-    pub(crate) fn append(&self, mut records: &[(RevKey, Bytes)]) -> Result<()> {
+    pub(crate) fn append(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
+        self.append_syncing(records, SYNC_BYTES)
+    }
+
+    /// The same as [`append`](Segments::append), with a sync if `sync_bytes` have had none.
+    pub(crate) fn append_syncing(
+        &self,
+        mut records: &[(RevKey, Bytes)],
+        sync_bytes: usize,
+    ) -> Result<()> {
         let mut appender = self.appender.lock();
         while !records.is_empty() {
             records = &records[self.fill(&mut appender, records)?..];
@@ -179,7 +188,7 @@ impl Segments {
                 self.seal_open(&mut appender)?;
             }
         }
-        if appender.unsynced_bytes >= SYNC_BYTES {
+        if appender.unsynced_bytes >= sync_bytes {
             self.sync_open(&mut appender)?;
         }
         Ok(())
@@ -215,7 +224,8 @@ impl Segments {
         records: &[(RevKey, Bytes)],
     ) -> Result<()> {
         let limit = self.bytes_limit();
-        let mut encoded = Vec::new();
+        let lengths = records.iter().map(|(_, pair)| segment::HEADER + pair.len());
+        let mut encoded = Vec::with_capacity(lengths.sum::<usize>().min(2 * WRITE_BYTES));
         let mut last = self.list.read().segments.last().map(Segment::last);
         for (key, pair) in records {
             if last.is_some_and(|last| key.revision() <= last) {

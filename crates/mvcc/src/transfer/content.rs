@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
+use crate::backend::Page;
 use crate::backend::schema::Table;
 use crate::error::{Error, Result};
 use crate::options::Position;
@@ -136,12 +137,19 @@ impl Content {
     /// Errors: [`Error::Corrupt`] if a record is damaged, and [`Error::Engine`] if another member's
     /// snapshot has replaced the content, so that the rest is gone.
     pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
+        self.next_page(Page::USUAL.bytes)
+    }
+
+    /// The same as [`next_records`](Content::next_records), but it reads about `bytes` from the disk at most.
+    pub(crate) fn next_page(&mut self, bytes: usize) -> Result<Vec<(RevKey, Bytes)>> {
+        let limits = Page {
+            pairs: RECORDS_AT_ONCE,
+            bytes,
+        };
         let Some(from) = self.next else {
             return Ok(Vec::new());
         };
-        let page = self
-            .records
-            .scan_page(from, self.revision, RECORDS_AT_ONCE)?;
+        let page = self.records.scan_within(from, self.revision, limits)?;
         self.check_not_replaced()?;
         self.next = page.last().and_then(|(key, _)| key.revision().next());
         Ok(page)

@@ -11,8 +11,10 @@ use crate::transfer::snapshot_file::{
 
 /// Maximum size of a chunk from [`SnapshotReader::next_chunk`].
 const CHUNK_BYTES: usize = 1 << 20;
-/// Size at which a frame ends. It may be longer by one entry.
-const FRAME_BYTES: usize = 512 << 10;
+/// Size at which a frame ends. It may be longer by one page of records.
+const FRAME_BYTES: usize = 256 << 10;
+/// Size of a page of records. It stays in the CPU's cache until it is copied.
+const PAGE_BYTES: usize = 128 << 10;
 
 /// Reads the store's content as of the time when the reader was created, in chunks.
 ///
@@ -133,26 +135,25 @@ impl SnapshotReader {
     }
 
     fn record_frame(&mut self) -> Result<Bytes> {
-        let mut body = BytesMut::with_capacity(FRAME_BYTES + (FRAME_BYTES >> 2));
-        // Reads only as many records as a frame needs, because the others would have to be read
-        // again.
-        while body.len() < FRAME_BYTES {
-            let page = self.content.next_records()?;
+        let mut frame = Frames::begin(FRAME_BYTES + PAGE_BYTES);
+        let count_before = self.records_count;
+        while frame.len() < FRAME_BYTES {
+            let page = self.content.next_page(PAGE_BYTES)?;
             if page.is_empty() {
                 self.stage = Stage::End;
                 break;
             }
             for (key, value) in page {
-                body.put_u8(key.as_bytes().len() as u8);
-                body.put_slice(key.as_bytes());
-                put_bytes(&mut body, &value);
+                frame.put_u8(key.as_bytes().len() as u8);
+                frame.put_slice(key.as_bytes());
+                put_bytes(&mut frame, &value);
                 self.records_count += 1;
             }
         }
-        Ok(if body.is_empty() {
+        Ok(if self.records_count == count_before {
             Bytes::new()
         } else {
-            self.frames.seal(RECORDS, &body)
+            self.frames.finish(RECORDS, frame)
         })
     }
 }

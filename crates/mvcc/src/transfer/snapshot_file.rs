@@ -36,6 +36,12 @@ pub(crate) const MAGIC: &[u8; 7] = b"KVDSNAP";
 pub(crate) const VERSION: u8 = 1;
 /// Maximum size of a frame that is read. No request can create an entry nearly as long.
 const FRAME_BYTES_MAX: usize = 1 << 30;
+/// Length of a frame before its entries.
+const HEAD_BYTES: usize = 9;
+/// Most memory that a frame gets before its bytes have arrived.
+const RESERVED_BYTES_MAX: usize = 8 << 20;
+/// Number of bytes after which received records are synced.
+const SYNC_BYTES: usize = 4 << 20;
 pub(crate) const HEAD: u8 = b'h';
 pub(crate) const TABLES: u8 = b't';
 pub(crate) const RECORDS: u8 = b'k';
@@ -49,11 +55,24 @@ pub(crate) struct Frames {
 
 impl Frames {
     pub(crate) fn seal(&mut self, kind: u8, body: &[u8]) -> Bytes {
-        let mut frame = BytesMut::with_capacity(9 + body.len());
-        frame.put_u32(1 + body.len() as u32);
-        frame.put_u32(checksum(self.count, kind, body));
-        frame.put_u8(kind);
+        let mut frame = Frames::begin(body.len());
         frame.put_slice(body);
+        self.finish(kind, frame)
+    }
+
+    /// Returns a frame with a blank head, and room for so many `bytes` of entries.
+    pub(crate) fn begin(bytes: usize) -> BytesMut {
+        let mut frame = BytesMut::with_capacity(HEAD_BYTES + bytes);
+        frame.put_bytes(0, HEAD_BYTES);
+        frame
+    }
+
+    /// Fills in the head of a frame from [`begin`](Frames::begin).
+    pub(crate) fn finish(&mut self, kind: u8, mut frame: BytesMut) -> Bytes {
+        let (mut head, body) = frame.split_at_mut(HEAD_BYTES);
+        head.put_u32(1 + body.len() as u32);
+        head.put_u32(checksum(self.count, kind, body));
+        head.put_u8(kind);
         self.count += 1;
         frame.freeze()
     }
@@ -93,7 +112,7 @@ pub(crate) fn load(
             TABLES => source.tables(body, &mut tables)?,
             RECORDS => generation
                 .segments
-                .append(&source.records(body, revision)?)?,
+                .append_syncing(&source.records(body, revision)?, SYNC_BYTES)?,
             END => break source.check_end(body, count, &tables)?,
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
@@ -140,7 +159,7 @@ impl<'a> Source<'a> {
     }
 
     fn frame(&mut self) -> Result<(u8, Bytes)> {
-        let mut head = [0; 9];
+        let mut head = [0; HEAD_BYTES];
         self.read(&mut head)?;
         let mut fields = &head[..];
         let length = fields.get_u32() as usize;
@@ -150,7 +169,7 @@ impl<'a> Source<'a> {
             return Err(self.corrupt(format!("frame {} of {length} bytes", self.frames)));
         }
         // Reads in steps, because a damaged length must not cause a huge allocation.
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));
         let body_bytes = length as u64 - 1;
         let read = (&mut self.file).take(body_bytes).read_to_end(&mut body);
         if read.map_err(|error| Error::io(PLACE, error))? as u64 != body_bytes {

@@ -14,7 +14,7 @@ use crate::state_machine::{Fault, SnapshotSource};
 use crate::transport::client::Peer;
 
 /// Maximum number of chunks between the disk and the network.
-const CHUNKS_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 8;
 /// Bytes of sent chunks that are kept. Flow control lets fewer be on their way, so a break loses no others.
 const KEPT_BYTES: u64 = 12 << 20;
 

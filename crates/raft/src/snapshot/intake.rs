@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle, spawn_blocking};
 
 /// Maximum number of chunks between the network and the disk.
-const CHUNKS_AHEAD: usize = 4;
+const CHUNKS_AHEAD: usize = 8;
 /// Most room that a snapshot must leave to the old state and the log.
 const MARGIN_MAX: u64 = 64 << 20;
 
