@@ -11,14 +11,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::error::{Error, Reason};
-use crate::frame::{Frame, PREFACE};
+use crate::frame::{self, Frame, LONG_PAYLOAD_MAX, PREFACE};
 use crate::handler::Handler;
 use crate::ping::{Due, Pinger};
 use crate::session::Session;
 use crate::settings::Options;
 
 /// Size of the buffer that the connections of a thread read into.
-const BUFFER: usize = 64 * 1024;
+const BUFFER: usize = FRAMES_PER_READ * LONG_PAYLOAD_MAX;
+const FRAMES_PER_READ: usize = 4;
 /// Number of reads before the streams get their turn.
 const READS_MAX: usize = 4;
 /// Time for a client to take the last bytes of a connection that has ended.
@@ -39,6 +40,7 @@ pub struct Connection<S, H: Handler> {
     session: Session<H>,
     /// The start of a frame that has not arrived as a whole.
     rest: Vec<u8>,
+    payload_max: usize,
     has_preface: bool,
     pinger: Option<Pinger>,
     ending: Option<Ending>,
@@ -66,6 +68,7 @@ where
             .map(|interval| Pinger::new(interval, timeout));
         Connection {
             stream,
+            payload_max: options.payload_max(),
             session: Session::new(handler, options),
             rest: Vec::new(),
             has_preface: false,
@@ -151,7 +154,7 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Result<bool, Error>> {
         let rest_length = self.rest.len();
-        let mut free = ReadBuf::new(&mut buffer[rest_length..]);
+        let mut free = ReadBuf::new(&mut buffer[rest_length..FRAMES_PER_READ * self.payload_max]);
         ready!(Pin::new(&mut self.stream).poll_read(context, &mut free))?;
         let count = free.filled().len();
         if count == 0 {
@@ -159,6 +162,11 @@ where
         }
         if let Some(pinger) = &mut self.pinger {
             pinger.heard();
+        }
+        // A frame that arrives in many parts is not copied back and forth for each.
+        if self.has_preface && rest_length + count < frame::length(&self.rest) {
+            self.rest.extend_from_slice(free.filled());
+            return Poll::Ready(Ok(true));
         }
         buffer[..rest_length].copy_from_slice(&self.rest);
         let mut bytes = &buffer[..rest_length + count];
@@ -173,7 +181,7 @@ where
             }
             self.has_preface = true;
         }
-        while let Some(frame) = Frame::take(&mut bytes)? {
+        while let Some(frame) = Frame::take(&mut bytes, self.payload_max)? {
             self.session.take(frame)?;
         }
         self.rest.clear();

@@ -9,6 +9,8 @@ pub(crate) const HEAD_BYTES: usize = 9;
 /// Maximum payload of a frame that a client may send. It is the protocol's smallest value, which
 /// applies until a server sets another.
 pub(crate) const PAYLOAD_MAX: usize = 16 * 1024;
+/// The same with [`Options::has_long_frames`](crate::Options).
+pub(crate) const LONG_PAYLOAD_MAX: usize = 64 * 1024;
 
 /// Types of frames.
 pub(crate) mod kind {
@@ -46,13 +48,16 @@ impl<'b> Frame<'b> {
     /// Takes a frame off the front of `bytes`. Returns `None` if it is not complete.
     ///
     /// Errors: the frame is too large.
-    pub(crate) fn take(bytes: &mut &'b [u8]) -> Result<Option<Frame<'b>>, Error> {
+    pub(crate) fn take(
+        bytes: &mut &'b [u8],
+        payload_max: usize,
+    ) -> Result<Option<Frame<'b>>, Error> {
         let Some((head, rest)) = bytes.split_first_chunk::<HEAD_BYTES>() else {
             return Ok(None);
         };
         let [a, b, c, kind, flags, stream @ ..] = *head;
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        if length > PAYLOAD_MAX {
+        if length > payload_max {
             return Err(Error::of(Reason::FrameSize, "a frame is too large"));
         }
         let Some((payload, rest)) = rest.split_at_checked(length) else {
@@ -94,6 +99,14 @@ impl<'b> Frame<'b> {
             .map_err(|_| Error::of(Reason::FrameSize, "a frame must have 4 bytes"))?;
         Ok(u32::from_be_bytes(bytes))
     }
+}
+
+/// Returns the length of the frame that `bytes` begin, or 0 if its head is not complete.
+pub(crate) fn length(bytes: &[u8]) -> usize {
+    let head = bytes.first_chunk::<HEAD_BYTES>();
+    head.map_or(0, |[a, b, c, ..]| {
+        HEAD_BYTES + u32::from_be_bytes([0, *a, *b, *c]) as usize
+    })
 }
 
 /// Reads a number of 31 bits. The first bit means nothing.

@@ -48,7 +48,7 @@ pub fn frames(data: &[u8]) {
     let mut session = Session::new(Echo, options);
     let all = session.room();
     for count in 0_u32.. {
-        let Ok(Some(frame)) = Frame::take(&mut data) else {
+        let Ok(Some(frame)) = Frame::take(&mut data, crate::frame::PAYLOAD_MAX) else {
             break;
         };
         if session.take(frame).is_err() {

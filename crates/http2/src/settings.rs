@@ -40,6 +40,8 @@ pub struct Options {
     /// Bytes of all streams that may wait for their readers before the windows of streams shrink. `None`:
     /// they never do.
     pub throttle: Option<usize>,
+    /// True if the client may send frames of 64 KiB instead of 16. `h2` makes a system call for each frame.
+    pub has_long_frames: bool,
 }
 
 impl Default for Options {
@@ -52,17 +54,30 @@ impl Default for Options {
             ping_interval: None,
             ping_timeout: Duration::from_secs(20),
             throttle: None,
+            has_long_frames: false,
         }
     }
 }
 
 impl Options {
+    /// Returns the maximum payload of a client's frame.
+    pub(crate) fn payload_max(&self) -> usize {
+        if self.has_long_frames {
+            frame::LONG_PAYLOAD_MAX
+        } else {
+            frame::PAYLOAD_MAX
+        }
+    }
+
     /// Writes the first frames of the server.
     pub(crate) fn announce(&self, out: &mut Vec<u8>) {
         let mut settings = vec![
             (id::INITIAL_WINDOW_SIZE, STREAM_WINDOW),
             (id::MAX_HEADER_LIST_SIZE, self.head_bytes_max),
         ];
+        if self.has_long_frames {
+            settings.push((id::MAX_FRAME_SIZE, self.payload_max() as u32));
+        }
         if self.streams_max < u32::MAX {
             settings.push((id::MAX_CONCURRENT_STREAMS, self.streams_max));
         }

@@ -255,3 +255,28 @@ fn a_connection_that_ends_answers_what_it_has() {
         server.await.unwrap().unwrap();
     });
 }
+
+#[test]
+fn long_frames_arrive_whole_in_any_parts() {
+    block_on(async {
+        for pipe in [1_001, 20_000, 1 << 20] {
+            let (near, far) = duplex(pipe);
+            let options = Options {
+                has_long_frames: true,
+                ..Options::default()
+            };
+            tokio::spawn(Connection::new(far, Echo, options));
+            let (client, connection) = h2::client::handshake(near).await.unwrap();
+            tokio::spawn(connection);
+            let call = Call {
+                path: "/",
+                header: 0,
+                body: 400_000,
+                piece: 400_000,
+                has_trailers: false,
+                gives_up: false,
+            };
+            run(client, call).await;
+        }
+    });
+}

@@ -84,6 +84,8 @@ pub struct Options {
     pub head_timeout: Duration,
     /// Maximum size of the headers of a request.
     pub head_bytes_max: u32,
+    /// True if HTTP/2 clients may send long frames.
+    pub has_long_frames: bool,
     /// The start of the member. HTTP/2 connections wait until it serves requests.
     pub opening: Option<Arc<Opening>>,
     /// The memory for clients. Without it, no connection is slowed down or loses streams.
@@ -96,6 +98,7 @@ impl Options {
         Options {
             budget: None,
             pending_max: limits::PEERS_PENDING,
+            has_long_frames: true,
             pending_until_request: true,
             ..self
         }
@@ -139,6 +142,7 @@ impl Default for Options {
             reserved: None,
             head_timeout: SILENCE_MAX,
             head_bytes_max: 64 * 1024,
+            has_long_frames: false,
             budget: None,
             opening: None,
         }
@@ -338,6 +342,7 @@ impl<S: Connection> SniffedConnection<S> {
             streams_max: options.max_concurrent_streams,
             head_bytes_max: options.head_bytes_max,
             unread_max: UNREAD_MAX,
+            has_long_frames: options.has_long_frames,
             ping_interval: options.keepalive_interval,
             ping_timeout: options.keepalive_timeout,
             quick_bytes_max: kvd_server::limits::SHORT_REQUEST_BYTES,
