@@ -5,6 +5,7 @@
 //! hardly changes when the generator and the servers share cores. `make compare ETCD=path` runs
 //! everything; `--help` lists the options to run less.
 
+mod cloud;
 mod control_plane;
 mod disk;
 mod failover;
@@ -93,6 +94,12 @@ struct Arguments {
     /// Sizes of the Kubernetes cluster in the workload `nodes`, ascending and comma-separated.
     #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 10_000, 20_000])]
     nodes: Vec<usize>,
+    /// Keeps the clients of the workload `nodes` off the leader, to measure its thread of consensus alone.
+    #[arg(long)]
+    followers_only: bool,
+    /// Adds 2 ms to each sync and 1 ms to each round trip between members. Needs strace.
+    #[arg(long)]
+    cloud: bool,
     /// Workloads to run, comma-separated.
     #[arg(long, value_delimiter = ',', value_parser = WORKLOADS, default_values = WORKLOADS)]
     workloads: Vec<String>,
@@ -160,6 +167,7 @@ async fn run(arguments: &Arguments) -> Result<Report> {
                 members,
                 dir: arguments.dir.as_deref(),
                 pin: arguments.pin,
+                cloud: arguments.cloud,
                 security: Security { auth, tls },
             };
             for workload in &arguments.workloads {
@@ -255,7 +263,8 @@ async fn node_loads(arguments: &Arguments, start: Start<'_>, report: &mut Report
         let mut carriers = Vec::new();
         for _ in 0..arguments.rounds {
             for kind in &kinds {
-                let load = nodes::measure(kind, start, count, length).await?;
+                let load =
+                    nodes::measure(kind, start, count, length, arguments.followers_only).await?;
                 eprintln!("{load:?}");
                 carriers.extend(load.is_carried().then(|| kind.name()));
                 report.nodes.push(load);

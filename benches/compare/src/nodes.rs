@@ -22,7 +22,7 @@ use rand::{Rng, RngCore, SeedableRng};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::Streaming;
 
 use crate::kubernetes::{open_watch, replace};
@@ -30,6 +30,8 @@ use crate::secure::Connection;
 use crate::servers::{Cluster, Kind, Start};
 
 const API_SERVERS: usize = 3;
+/// Writes of one node in a second.
+const WRITES_PER_NODE: f64 = 0.25;
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after the last write was due. Answers and events that come later are errors.
 const GRACE: Duration = Duration::from_secs(30);
@@ -42,6 +44,8 @@ pub struct NodeLoad {
     server: String,
     nodes: usize,
     cpu_us: f64,
+    /// The part of the leader's thread of consensus. `None` for etcd, and if the leader has clients.
+    consensus_us: Option<f64>,
     write_p99_ms: f64,
     event_p99_ms: f64,
     /// Failed writes and compactions, and missing events.
@@ -69,6 +73,7 @@ impl Resource {
     /// Creates the `existing` objects. Without any, most writes create one.
     async fn create(
         cluster: &Cluster,
+        members: [usize; API_SERVERS],
         name: &str,
         bytes: usize,
         existing: usize,
@@ -76,7 +81,7 @@ impl Resource {
     ) -> Result<Arc<Resource>> {
         let mut value = vec![0; bytes];
         SmallRng::seed_from_u64(1).fill_bytes(&mut value);
-        let connections = try_join_all((0..API_SERVERS).map(|it| cluster.connect(it))).await?;
+        let connections = try_join_all(members.map(|it| cluster.connect(it))).await?;
         let objects = if existing == 0 { writes } else { existing };
         let resource = Resource {
             prefix: format!("key/registry/{name}/"),
@@ -180,6 +185,24 @@ async fn compact(mut kv: KvClient<Connection>) -> Result<std::convert::Infallibl
     }
 }
 
+/// Runs `work`, and returns the CPU seconds of the leader's consensus with its result. Looks each second,
+/// because consensus may move to another thread, and the earlier one then ends.
+async fn with_consensus_seconds<T>(
+    cluster: &Cluster,
+    work: impl Future<Output = T>,
+) -> Result<(T, f64)> {
+    let mut threads = cluster.consensus_seconds()?;
+    let before: f64 = threads.values().sum();
+    let mut work = std::pin::pin!(work);
+    loop {
+        let outcome = timeout(Duration::from_secs(1), &mut work).await;
+        threads.extend(cluster.consensus_seconds()?);
+        if let Ok(output) = outcome {
+            return Ok((output, threads.values().sum::<f64>() - before));
+        }
+    }
+}
+
 fn p99_ms(mut latencies: Vec<Duration>) -> f64 {
     latencies.sort();
     let p99 = latencies.get(latencies.len() * 99 / 100);
@@ -195,17 +218,20 @@ pub async fn measure(
     start: Start<'_>,
     nodes: usize,
     length: Duration,
+    followers_only: bool,
 ) -> Result<NodeLoad> {
     let cluster = Cluster::start(kind, start).await?;
+    // The leader is the last member.
+    let members = if followers_only { [0, 1, 0] } else { [0, 1, 2] };
     let node_seconds = nodes * usize::try_from(length.as_secs())?;
     let resources = [
-        Resource::create(&cluster, "leases", 500, nodes, node_seconds / 10).await?,
-        Resource::create(&cluster, "pods", 10_000, 10_000, node_seconds / 10).await?,
-        Resource::create(&cluster, "events", 600, 0, node_seconds / 20).await?,
+        Resource::create(&cluster, members, "leases", 500, nodes, node_seconds / 10).await?,
+        Resource::create(&cluster, members, "pods", 10_000, 10_000, node_seconds / 10).await?,
+        Resource::create(&cluster, members, "events", 600, 0, node_seconds / 20).await?,
     ];
     let mut watches = Vec::new();
     for resource in &resources {
-        for number in 0..API_SERVERS {
+        for number in members {
             watches.push((
                 open_watch(&cluster, number, &resource.prefix).await?,
                 resource.writes,
@@ -223,15 +249,17 @@ pub async fn measure(
         .map(|(responses, count)| receive(responses, count, begin, length))
         .collect();
     let due: usize = resources.iter().map(|it| it.writes).sum();
-    let writes = join_all(resources.map(|it| it.play(begin, length)))
-        .await
-        .concat();
+    let playing = join_all(resources.map(|it| it.play(begin, length)));
+    let (writes, consensus_seconds) = with_consensus_seconds(&cluster, playing).await?;
+    let writes = writes.concat();
     let events = watchers.join_all().await.concat();
     let missing = (due * (1 + API_SERVERS)).abs_diff(writes.len() + events.len());
     Ok(NodeLoad {
         server: format!("{}{}", kind.name(), start.security.suffix()),
         nodes,
         cpu_us: (cluster.cpu_seconds()? - cpu_before) * 1e6 / due as f64,
+        consensus_us: (followers_only && consensus_seconds > 0.0)
+            .then(|| consensus_seconds * 1e6 / due as f64),
         errors: missing + usize::from(compactor.try_join_next().is_some()),
         write_p99_ms: p99_ms(writes),
         event_p99_ms: p99_ms(events),
@@ -255,10 +283,21 @@ pub fn markdown(loads: &[NodeLoad]) -> String {
             write_p99_ms,
             event_p99_ms,
             errors,
+            ..
         } = load;
         let carried = if load.is_carried() { "yes" } else { "no" };
         text.push_str(&format!(
             "| {nodes} | {server} | {cpu_us:.0} | {write_p99_ms:.1} | {event_p99_ms:.1} | {errors} | {carried} |\n"));
+    }
+    for load in loads {
+        if let Some(micros) = load.consensus_us {
+            let limit = 1e6 / micros / WRITES_PER_NODE;
+            text.push_str(&format!(
+                "\n{}, {} nodes: the leader's consensus takes {micros:.0} us a write. \
+                 Computed: it fills a core at {limit:.0} nodes.\n",
+                load.server, load.nodes
+            ));
+        }
     }
     text
 }

@@ -38,6 +38,9 @@ pub struct Size {
     /// Leaves the join out of the workload `scale`. It needs three times the data on the disk.
     #[arg(long)]
     no_join: bool,
+    /// Makes no puts during that join, so that its CPU time is that of the transfer alone.
+    #[arg(long)]
+    quiet_join: bool,
 }
 
 /// The costs of one step for the first member.
@@ -220,8 +223,13 @@ impl Run {
                 }
             }
         };
-        let puts = self.beside_puts(|_| ("small".to_owned(), &self.noise[..100]), caught_up);
-        let remark = tokio::time::timeout(PATIENCE, puts).await??;
+        let remark = if self.size.quiet_join {
+            tokio::time::timeout(PATIENCE, caught_up).await??;
+            String::new()
+        } else {
+            let puts = self.beside_puts(|_| ("small".to_owned(), &self.noise[..100]), caught_up);
+            tokio::time::timeout(PATIENCE, puts).await??
+        };
         let cpu_seconds = learner.cpu_seconds()?;
         self.client
             .member_remove(added.member.context("the learner")?.id)

@@ -1,5 +1,7 @@
 //! The processes that are measured.
 
+use std::collections::HashMap;
+use std::ffi::OsString;
 use std::fs::File;
 use std::net::TcpListener;
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +18,9 @@ use kvd_api::pb::etcdserverpb::{RangeRequest, StatusRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
+use tokio::task::JoinSet;
 
+use crate::cloud;
 use crate::secure::{Auth, Connection, Security, Setup};
 
 /// Clock ticks in a second, as Linux reports CPU times to programs.
@@ -65,6 +69,8 @@ pub struct Start<'a> {
     pub dir: Option<&'a Path>,
     /// Reserves core 0 for the servers.
     pub pin: bool,
+    /// Slows the syncs and the network between members.
+    pub cloud: bool,
     /// TLS and users.
     pub security: Security,
 }
@@ -78,6 +84,8 @@ pub struct Cluster {
     folder: TempDir,
     pin: bool,
     setup: Setup,
+    /// The relays of a [`cloud`], or none.
+    relays: JoinSet<std::io::Result<()>>,
 }
 
 /// Returns a free port below those that the kernel gives to connections, so that it stays free.
@@ -128,8 +136,15 @@ impl Cluster {
             | Kind::Etcd(path) => path.clone(),
             Kind::Noop => std::env::current_exe()?,
         };
+        let mut relays = JoinSet::new();
+        if start.cloud {
+            for (_, peer) in &ports {
+                let listener = tokio::net::TcpListener::bind(("127.0.0.1", *peer)).await?;
+                relays.spawn(cloud::relay(listener));
+            }
+        }
         let commands = (0..members)
-            .map(|index| command(kind, index, &ports, folder.path(), &setup))
+            .map(|index| command(kind, index, &ports, folder.path(), &setup, start.cloud))
             .collect();
         let mut cluster = Cluster {
             processes: Vec::new(),
@@ -138,6 +153,7 @@ impl Cluster {
             ports,
             folder,
             pin: start.pin,
+            relays,
             setup,
         };
         cluster.spawn()?;
@@ -156,13 +172,18 @@ impl Cluster {
         }
         for (index, arguments) in self.commands.iter().enumerate() {
             let log = File::create(self.folder.path().join(format!("log.{index}")))?;
-            let child = Command::new(&self.program)
+            let mut command = if self.relays.is_empty() {
+                Command::new(&self.program)
+            } else {
+                cloud::with_slow_syncs(&self.program)
+            };
+            let child = command
                 .args(arguments)
                 .stdin(Stdio::null())
                 .stdout(log.try_clone()?)
                 .stderr(log)
                 .spawn()
-                .with_context(|| format!("starting {}", self.program.display()))?;
+                .with_context(|| format!("starting {}", command.get_program().display()))?;
             self.processes.push(child);
         }
         if self.pin {
@@ -241,19 +262,27 @@ impl Cluster {
     ///
     /// Errors: when a process has ended.
     pub fn cpu_seconds(&self) -> Result<f64> {
-        let mut ticks = 0.0;
-        for process in &self.processes {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id()))?;
-            let fields: Vec<&str> = stat
-                .rsplit_once(')')
-                .context("a stat line")?
-                .1
-                .split_whitespace()
-                .collect();
-            // utime and stime are fields 14 and 15 of the line; `fields` begins with the third.
-            ticks += fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
+        let ids = self.process_ids().into_iter();
+        ids.map(|id| cpu_seconds(&std::fs::read_to_string(format!("/proc/{id}/stat"))?))
+            .sum()
+    }
+
+    /// Returns the CPU seconds of each thread of the first leader that is named `consensus`, by its ID.
+    ///
+    /// Errors: when the process has ended.
+    pub fn consensus_seconds(&self) -> Result<HashMap<OsString, f64>> {
+        let leader = self.processes.last().context("a leader")?.id();
+        let mut threads = HashMap::new();
+        for thread in std::fs::read_dir(format!("/proc/{leader}/task"))? {
+            let thread = thread?;
+            // A thread may have ended since the listing.
+            if let Ok(stat) = std::fs::read_to_string(thread.path().join("stat"))
+                && stat.contains("(consensus)")
+            {
+                threads.insert(thread.file_name(), cpu_seconds(&stat)?);
+            }
         }
-        Ok(ticks / TICKS)
+        Ok(threads)
     }
 
     /// Returns the processes' IDs, in the order of [`Cluster::urls`].
@@ -320,7 +349,7 @@ impl Cluster {
         let auth = Auth::None;
         let all = [&self.ports[..], &[ports]].concat();
         let setup = Setup::new(Security { auth, tls: false }, folder.path())?;
-        let mut arguments = command(kind, self.ports.len(), &all, folder.path(), &setup);
+        let mut arguments = command(kind, self.ports.len(), &all, folder.path(), &setup, false);
         arguments.push("--initial-cluster-state=existing".to_owned());
         let mut member = Cluster {
             processes: Vec::new(),
@@ -329,6 +358,7 @@ impl Cluster {
             ports: vec![ports],
             folder,
             pin: self.pin,
+            relays: JoinSet::new(),
             setup,
         };
         member.spawn()?;
@@ -362,6 +392,14 @@ impl Drop for Cluster {
     }
 }
 
+/// Reads the CPU seconds, user and system, from the file `stat` of a process or thread.
+fn cpu_seconds(stat: &str) -> Result<f64> {
+    let (_, fields) = stat.rsplit_once(')').context("a stat line")?;
+    let fields: Vec<&str> = fields.split_whitespace().collect();
+    // utime and stime are fields 14 and 15 of the line; `fields` begins with the third.
+    Ok((fields[11].parse::<f64>()? + fields[12].parse::<f64>()?) / TICKS)
+}
+
 /// Returns the bytes of the files below `path`. Files that disappear meanwhile count as empty.
 fn disk_bytes(path: &Path) -> u64 {
     match std::fs::read_dir(path) {
@@ -376,6 +414,7 @@ fn command(
     ports: &[(u16, u16)],
     folder: &Path,
     setup: &Setup,
+    has_relay: bool,
 ) -> Vec<String> {
     let (client, peer) = ports[index];
     if matches!(kind, Kind::Noop) {
@@ -387,13 +426,21 @@ fn command(
         .enumerate()
         .map(|(index, (_, peer))| format!("m{index}={}", url(*peer)))
         .collect();
+    let peer_host = if has_relay {
+        cloud::MEMBER_HOST
+    } else {
+        "127.0.0.1"
+    };
     let data = folder.join(format!("m{index}"));
     let mut arguments: Vec<String> = [
         ("--name", format!("m{index}")),
         ("--data-dir", data.display().to_string()),
         ("--listen-client-urls", url(client)),
         ("--advertise-client-urls", url(client)),
-        ("--listen-peer-urls", url(peer)),
+        (
+            "--listen-peer-urls",
+            format!("{}://{peer_host}:{peer}", setup.scheme()),
+        ),
         ("--initial-advertise-peer-urls", url(peer)),
         ("--initial-cluster", initial.join(",")),
         ("--log-level", "error".to_owned()),
