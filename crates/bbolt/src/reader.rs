@@ -233,8 +233,9 @@ impl Page {
         if count > room {
             return Err(Error::corrupt(self.id, "a freelist longer than its page"));
         }
-        let number = |index: u64| u64_at(&self.bytes, PAGE_HEADER + 8 * index as usize);
-        Ok((first..first + count).filter_map(number).collect())
+        Ok((first..first + count)
+            .filter_map(|index| u64_at(&self.bytes, PAGE_HEADER + 8 * index as usize))
+            .collect())
     }
 
     fn checked<T>(&self, index: usize, entry: Option<T>) -> Result<T> {

@@ -125,12 +125,14 @@ pub(crate) fn measure(
 pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
     let hold = parts.index.holds.hold(revision);
-    let state_before = |event: &Arc<Event>| {
-        let key_state = parts.index.get(&event.key(), event.mod_revision() - 1);
-        let key_state = key_state.filter(|_| !event.is_create());
-        key_state.map_or_else(Default::default, |it| (it.modified, it.length))
-    };
-    let (revisions, lengths) = events.iter().map(state_before).unzip();
+    let (revisions, lengths) = events
+        .iter()
+        .map(|event| {
+            let key_state = parts.index.get(&event.key(), event.mod_revision() - 1);
+            let key_state = key_state.filter(|_| !event.is_create());
+            key_state.map_or_else(Default::default, |it| (it.modified, it.length))
+        })
+        .unzip();
     LongRange {
         records: parts.records.clone(),
         revisions,

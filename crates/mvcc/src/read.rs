@@ -121,14 +121,15 @@ impl View {
         let at = match self {
             View::At(revision) => revision,
             View::Pinned(place) => {
-                let visit = |key: &[u8], key_state, lease| each(&mut state, key, key_state, lease);
-                let visited = index.visit_pinned(range, place, most, visit)?;
+                let visited = index.visit_pinned(range, place, most, |key, key_state, lease| {
+                    each(&mut state, key, key_state, lease)
+                })?;
                 return Ok((state, visited));
             }
             View::Pending(current) => {
-                let visit =
-                    |key: &[u8], key_state, lease| each(&mut state, key, key_state, Some(lease));
-                let count = index.visit_latest(range, most.visited, visit);
+                let count = index.visit_latest(range, most.visited, |key, key_state, lease| {
+                    each(&mut state, key, key_state, Some(lease))
+                });
                 return Ok((state, Visited { count, current }));
             }
         };

@@ -37,18 +37,20 @@ impl Member {
 pub(crate) fn to_members(membership: &Membership) -> Vec<Member> {
     let (voters, _) = split(membership);
     let configs = membership.get_joint_config();
-    let member = |(id, node): (&u64, &PeerNode)| {
-        let votes = voters.binary_search(id).is_ok();
-        // While voters change, the new set counts. A voter never becomes a learner.
-        let leaves = !votes && configs.iter().any(|config| config.contains(id));
-        (!leaves).then(|| Member {
-            id: *id,
-            name: node.name.clone(),
-            peer_urls: node.peer_urls.clone(),
-            voter: votes || !node.learner,
+    membership
+        .nodes()
+        .filter_map(|(id, node)| {
+            let votes = voters.binary_search(id).is_ok();
+            // While voters change, the new set counts. A voter never becomes a learner.
+            let leaves = !votes && configs.iter().any(|config| config.contains(id));
+            (!leaves).then(|| Member {
+                id: *id,
+                name: node.name.clone(),
+                peer_urls: node.peer_urls.clone(),
+                voter: votes || !node.learner,
+            })
         })
-    };
-    membership.nodes().filter_map(member).collect()
+        .collect()
 }
 
 /// Returns true if one more voter raises the quorum, as from 3 to 4.
@@ -59,8 +61,10 @@ pub(crate) fn next_vote_raises_quorum(membership: &Membership) -> bool {
 /// Lists the members that were given a vote and have not caught up, ascending.
 pub(crate) fn pending(membership: &Membership) -> Vec<u64> {
     let (_, others) = split(membership);
-    let is_pending = |id: &u64| membership.get_node(id).is_some_and(|node| !node.learner);
-    others.into_iter().filter(is_pending).collect()
+    others
+        .into_iter()
+        .filter(|id| membership.get_node(id).is_some_and(|node| !node.learner))
+        .collect()
 }
 
 /// Lists the IDs of voters and of learners, each ascending.
@@ -69,11 +73,10 @@ pub(crate) fn split(membership: &Membership) -> (Vec<u64>, Vec<u64>) {
         Some(config) => config.iter().copied().collect(),
         None => Vec::new(),
     };
-    let is_learner = |id: &u64| voters.binary_search(id).is_err();
     let learners = membership
         .nodes()
         .map(|(id, _)| *id)
-        .filter(is_learner)
+        .filter(|id| voters.binary_search(id).is_err())
         .collect();
     (voters, learners)
 }

@@ -128,7 +128,7 @@ impl Supervisor {
 impl Reporter for Supervisor {
     /// The cause leaves out the message of a panic, which may hold data that the reader must not see.
     fn conditions(&self) -> Vec<Condition> {
-        let condition = |(task, has_failed): (&&str, &bool)| {
+        self.failures.lock().iter().map(|(task, has_failed)| {
             Condition::checked(
                 &format!("{task}_task"),
                 has_failed.then(|| {
@@ -139,8 +139,7 @@ impl Reporter for Supervisor {
                 }),
                 "This is a bug in kvd. Report it with the lines \"a task failed\" of the member's log.",
             )
-        };
-        self.failures.lock().iter().map(condition).collect()
+        }).collect()
     }
 }
 

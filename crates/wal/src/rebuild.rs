@@ -56,10 +56,11 @@ fn follows(run: &Log, stored: Option<LogId>) -> bool {
     if let Some(held) = run.id_at(stored.index) {
         return held == stored;
     }
-    let is_committed = |id: LogId| id.index > stored.index && run.id_at(id.index) == Some(id);
     run.id_at(stored.index + 1)
         .is_some_and(|next| next.term == stored.term)
-        || run.committed.is_some_and(is_committed)
+        || run
+            .committed
+            .is_some_and(|id| id.index > stored.index && run.id_at(id.index) == Some(id))
 }
 
 /// Writes the new log and removes the old one. `sequence` is above those of all frames that are known.

@@ -197,8 +197,7 @@ fn newest_vote(saved: &SavedVotes, scan: &Scan, last: Option<LogId>) -> Option<V
         .map(|run| run.vote);
     let vote = Vote::newest(of_runs.chain([saved.record.and_then(|record| record.vote)]));
     let is_foreign = !scan.damage.is_empty() || last != scan.log.last();
-    let is_later = |id: &LogId| is_foreign && id.term > vote.map_or(0, |vote| vote.term);
-    last.filter(is_later)
+    last.filter(|id| is_foreign && id.term > vote.map_or(0, |vote| vote.term))
         .map(|id| Vote::spent(id.term))
         .or(vote)
 }

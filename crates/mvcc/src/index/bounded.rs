@@ -57,14 +57,13 @@ impl Index {
         if limit > 0 && resume.is_none() {
             return Some(weight);
         }
-        let is_enough = |visited: &usize| {
+        weight.visited += [left.min(EDGE_KEYS), left].into_iter().find(|visited| {
             let most = CountLimits {
                 visited: *visited,
                 ..CountLimits::default()
             };
             state.count(range, resume.as_deref(), at, most).1.is_none()
-        };
-        weight.visited += [left.min(EDGE_KEYS), left].into_iter().find(is_enough)?;
+        })?;
         Some(weight)
     }
 

@@ -195,8 +195,8 @@ impl Verifier {
             None if self.entries.count > 0 => return Err(wrong_position()),
             None => {}
             Some(durable) => {
-                let place = || "the tables".to_owned();
-                self.entries.expect(durable.entries, place)?;
+                self.entries
+                    .expect(durable.entries, || "the tables".to_owned())?;
             }
         }
         Ok(self.stored)

@@ -178,8 +178,9 @@ mod tests {
             scope.spawn(|| {
                 let sender = sender;
                 // `locked` reads the same unit as the tables, because the writer cannot open the next one.
-                let locked = || ledger.state.is_locked();
-                sender.send(ledger.committed(locked)).expect("received");
+                sender
+                    .send(ledger.committed(|| ledger.state.is_locked()))
+                    .expect("received");
             });
             // It must not arrive before the end of the unit. A slow machine cannot make this fail.
             let early = taken.recv_timeout(Duration::from_millis(100));

@@ -88,19 +88,20 @@ impl Event {
     /// Returns the event with the previous pair, unless the event created the key. It calls
     /// `look_up` only once. Later calls return the same bytes.
     pub(crate) fn encoded_with_prev(&self, look_up: impl FnOnce() -> Option<Bytes>) -> Bytes {
-        let encode = || {
-            let prev = if self.is_create() { None } else { look_up() };
-            let Some(prev) = prev else {
-                return self.encoded.clone();
-            };
-            let mut encoded = BytesMut::with_capacity(self.encoded.len() + prev.len() + 8);
-            encoded.put_slice(&self.encoded);
-            encoded.put_u8(PREV_KV_TAG);
-            encode_varint(prev.len() as u64, &mut encoded);
-            encoded.put_slice(&prev);
-            encoded.freeze()
-        };
-        self.with_prev.get_or_init(encode).clone()
+        self.with_prev
+            .get_or_init(|| {
+                let prev = if self.is_create() { None } else { look_up() };
+                let Some(prev) = prev else {
+                    return self.encoded.clone();
+                };
+                let mut encoded = BytesMut::with_capacity(self.encoded.len() + prev.len() + 8);
+                encoded.put_slice(&self.encoded);
+                encoded.put_u8(PREV_KV_TAG);
+                encode_varint(prev.len() as u64, &mut encoded);
+                encoded.put_slice(&prev);
+                encoded.freeze()
+            })
+            .clone()
     }
 
     /// Returns the result of an earlier [`encoded_with_prev`](Event::encoded_with_prev).

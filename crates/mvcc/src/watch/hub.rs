@@ -443,8 +443,10 @@ impl Batch {
             }
             let event = event.get_or_insert_with(|| Arc::new(Event::new(record, kv.clone())));
             if watcher.wants(event) {
-                let empty = || (Arc::clone(watcher), Vec::new(), 0);
-                let (_, events, bytes) = self.parts.entry(watcher.serial).or_insert_with(empty);
+                let (_, events, bytes) = self
+                    .parts
+                    .entry(watcher.serial)
+                    .or_insert_with(|| (Arc::clone(watcher), Vec::new(), 0));
                 *bytes += event.encoded().len();
                 events.push(Arc::clone(event));
             }

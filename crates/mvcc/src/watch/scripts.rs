@@ -65,8 +65,8 @@ impl goldenscript::Runner for GroupRunner {
             }
             "who" => {
                 let mut serials = Vec::new();
-                let each = |watcher: &Arc<Watcher>| serials.push(watcher.serial);
-                self.group.each_watching(&bytes(Some(&first)), each);
+                self.group
+                    .each_watching(&bytes(Some(&first)), |watcher| serials.push(watcher.serial));
                 writeln!(output, "{serials:?} of {}", self.group.len())?;
             }
             name => return Err(format!("unknown command {name}").into()),
@@ -208,11 +208,10 @@ impl goldenscript::Runner for HubRunner {
                 let times: usize = first.unwrap_or("1").parse()?;
                 let mut deliveries: Vec<_> = (0..times).map(|_| self.next()).collect();
                 // Within a revision the order of the watchers does not matter.
-                let place = |delivery: &Option<Delivery>| match delivery {
+                deliveries.sort_by_key(|delivery| match delivery {
                     Some(Delivery::Events { id, revision, .. }) => (*revision, Some(*id)),
                     _ => (i64::MAX, None),
-                };
-                deliveries.sort_by_key(place);
+                });
                 for delivery in deliveries {
                     writeln!(output, "{}", tell(delivery))?;
                 }

@@ -78,8 +78,9 @@ impl Ballot {
         {
             return Some(true);
         }
-        let is_lost = |set: &BTreeSet<u64>| 2 * in_set(set, &count.abstaining) >= set.len();
-        sets.iter().any(is_lost).then_some(false)
+        sets.iter()
+            .any(|set| 2 * in_set(set, &count.abstaining) >= set.len())
+            .then_some(false)
     }
 }
 

@@ -296,18 +296,20 @@ mod tests {
     use super::*;
 
     fn membership(voters: &[u64], nodes: &[u64]) -> Membership {
-        let node = |id: &u64| {
-            let peer_urls = vec![format!("http://m{id}:2380")];
-            (
-                *id,
-                PeerNode {
-                    name: format!("m{id}"),
-                    peer_urls,
-                    learner: *id == 3,
-                },
-            )
-        };
-        let nodes: BTreeMap<u64, PeerNode> = nodes.iter().map(node).collect();
+        let nodes: BTreeMap<u64, PeerNode> = nodes
+            .iter()
+            .map(|id| {
+                let peer_urls = vec![format!("http://m{id}:2380")];
+                (
+                    *id,
+                    PeerNode {
+                        name: format!("m{id}"),
+                        peer_urls,
+                        learner: *id == 3,
+                    },
+                )
+            })
+            .collect();
         Membership::new(vec![voters.iter().copied().collect()], nodes).expect("valid")
     }
 

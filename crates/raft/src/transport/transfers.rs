@@ -71,8 +71,10 @@ impl Transfers {
 
     fn need_log_at(&self, now: Instant) -> bool {
         let counts = self.counts.lock();
-        let recent = |at| now.saturating_duration_since(at) < RELEASE_DELAY;
-        counts.under_way > 0 || counts.last_progress.is_some_and(recent)
+        counts.under_way > 0
+            || counts
+                .last_progress
+                .is_some_and(|at| now.saturating_duration_since(at) < RELEASE_DELAY)
     }
 }
 

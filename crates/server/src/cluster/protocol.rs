@@ -180,22 +180,21 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
 ///
 /// Errors: [`Error::Refused`] with the first member that has not.
 fn supporters(standings: &[Standing], level: u32) -> Result<Vec<u64>> {
-    let confirm = |standing: &Standing| {
-        let name = member_name(&standing.member);
-        match &standing.answer {
-            Ok(answer) if answer.protocol_level >= level => Ok(standing.member.id),
-            Ok(answer) => Err(format!(
-                "member {name:?} supports level {}; update kvd on it",
-                answer.protocol_level
-            )),
-            Err(reason) => Err(format!(
-                "member {name:?} did not answer ({reason}); start or remove it"
-            )),
-        }
-    };
     standings
         .iter()
-        .map(confirm)
+        .map(|standing| {
+            let name = member_name(&standing.member);
+            match &standing.answer {
+                Ok(answer) if answer.protocol_level >= level => Ok(standing.member.id),
+                Ok(answer) => Err(format!(
+                    "member {name:?} supports level {}; update kvd on it",
+                    answer.protocol_level
+                )),
+                Err(reason) => Err(format!(
+                    "member {name:?} did not answer ({reason}); start or remove it"
+                )),
+            }
+        })
         .collect::<Result<_, _>>()
         .map_err(Error::Refused)
 }

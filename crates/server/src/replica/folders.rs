@@ -22,6 +22,8 @@ pub async fn folders(
     if !member.config.v2_keys_visible {
         v2::hide(&query.key, &mut query.range_end);
     }
-    let count = move |store: &kvd_mvcc::Store| Ok(store.folders(&query)?);
-    read_off_thread(&member.store, client, count).await
+    read_off_thread(&member.store, client, move |store| {
+        Ok(store.folders(&query)?)
+    })
+    .await
 }

@@ -67,11 +67,12 @@ fn spawn_in_turn(
     AbortOnDropHandle::new(tokio::spawn(async move {
         let turn = PLACES.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
-        let read = move || {
-            let _turn = turn;
-            read()
-        };
-        THREADS.spawn_blocking(read).await
+        THREADS
+            .spawn_blocking(move || {
+                let _turn = turn;
+                read()
+            })
+            .await
     }))
 }
 

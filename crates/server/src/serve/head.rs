@@ -109,16 +109,15 @@ impl Head {
     /// here at once counts by its connection.
     pub(super) fn client(&self, member: &MemberContext, peer: &PeerInfo) -> ClientId {
         let auth = &member.auth;
-        let identify = || {
-            let credentials = Credentials {
-                token: self.token.clone(),
-                common_name: None,
-            };
-            auth.identify(&credentials, member.raft.applied_index())
-                .ok()?
-        };
         let caller = (self.token.is_some() && auth.is_enabled())
-            .then(identify)
+            .then(|| {
+                let credentials = Credentials {
+                    token: self.token.clone(),
+                    common_name: None,
+                };
+                auth.identify(&credentials, member.raft.applied_index())
+                    .ok()?
+            })
             .flatten();
         ClientId::new(caller.as_ref().map(|caller| &*caller.user), peer)
     }

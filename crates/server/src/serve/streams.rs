@@ -143,23 +143,22 @@ where
             whole(encoding, lender.bytes(PAGE_MAX, framed.boxed()))
         })
     };
-    let pass = move |opening: Opening, messages: Requests<Bytes>| -> Passing {
-        let lender = opening.host.member.budget.loans.to(&opening.peer);
-        let keeps_share = opening.head.rpc.path == RANGE_STREAM;
-        let requests = opening.decode(messages);
-        let opened = open(opening, requests);
-        Box::pin(async move {
-            let replies = opened.await?.map_ok(|(reply, _)| for_gateway(reply));
-            let replies = replies.try_flatten().boxed();
-            if !keeps_share {
-                return Ok(replies);
-            }
-            Ok(lender.items(PAGE_MAX, replies, Bytes::len))
-        })
-    };
     Handler {
         respond: Box::new(respond),
-        pass: Box::new(pass),
+        pass: Box::new(move |opening, messages| -> Passing {
+            let lender = opening.host.member.budget.loans.to(&opening.peer);
+            let keeps_share = opening.head.rpc.path == RANGE_STREAM;
+            let requests = opening.decode(messages);
+            let opened = open(opening, requests);
+            Box::pin(async move {
+                let replies = opened.await?.map_ok(|(reply, _)| for_gateway(reply));
+                let replies = replies.try_flatten().boxed();
+                if !keeps_share {
+                    return Ok(replies);
+                }
+                Ok(lender.items(PAGE_MAX, replies, Bytes::len))
+            })
+        }),
     }
 }
 
@@ -183,19 +182,20 @@ impl Opening {
     fn decode<T: Message + Default + 'static>(&self, messages: Requests<Bytes>) -> Requests<T> {
         let counters: Arc<Method> = Arc::clone(&self.head.rpc.counters);
         let client = ClientId::new(None, &self.peer);
-        let decode = move |message: Bytes| {
-            let length = message.len();
-            counters.received(length);
-            let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
-            async move {
-                if length <= limits::SHORT_REQUEST_BYTES {
-                    decode()
-                } else {
-                    Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?
+        messages
+            .and_then(move |message| {
+                let length = message.len();
+                counters.received(length);
+                let decode = move || T::decode(&message[..]).map_err(|error| undecodable(&error));
+                async move {
+                    if length <= limits::SHORT_REQUEST_BYTES {
+                        decode()
+                    } else {
+                        Box::pin(in_turn(client, length as u64, move || Ok(decode()))).await?
+                    }
                 }
-            }
-        };
-        messages.and_then(decode).boxed()
+            })
+            .boxed()
     }
 
     /// Admits the call and opens the stream of replies.

@@ -118,8 +118,9 @@ where
     let start: Start = Box::new(move |call, message, count| {
         let request = T::decode(message).map_err(|error| undecodable(&error))?;
         count.note(&call, &request);
-        let encode = |answer: Result<A, E>| answer.map_err(Into::into).and_then(Encode::encode);
-        Ok(Box::pin(service(call, request).map(encode)))
+        Ok(Box::pin(service(call, request).map(|answer| {
+            answer.map_err(Into::into).and_then(Encode::encode)
+        })))
     });
     let describe = |message| T::decode(message).map(|it| it.about()).unwrap_or_default();
     Handler { start, describe }

@@ -37,7 +37,7 @@ use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{off_thread, read_off_thread};
 use crate::replica::upstream::Freshness;
 use crate::state::apply::{self, Applied, Deferred, Work, commands, v2};
-use crate::state::auth::{Held, View};
+use crate::state::auth::Held;
 use crate::telemetry::traces;
 
 /// Answers Range.
@@ -125,8 +125,10 @@ async fn long_range(
     let share = reads::reserve_long(call, vec![request.clone()]).await?;
     let client = call.client();
     let context = Arc::clone(member);
-    let lay_out = move |store: &Store| Layout::of_range(store, &request, |at| context.header(at));
-    let layout = read_off_thread(&member.store, client, lay_out).await?;
+    let layout = read_off_thread(&member.store, client, move |store| {
+        Layout::of_range(store, &request, |at| context.header(at))
+    })
+    .await?;
     Ok(Answer::Long(layout.pieces(call, share)?))
 }
 
@@ -191,13 +193,12 @@ pub(crate) async fn delete_range(
     if deferred.is_empty() {
         return Ok(Answer::new(response, share));
     }
-    let lay_out = move |deferred| Layout::of_delete(&response, deferred);
     Box::pin(reads::complete(
         &call,
         Effect::Committed,
         deferred,
         share,
-        lay_out,
+        move |deferred| Layout::of_delete(&response, deferred),
     ))
     .await
 }
@@ -231,8 +232,9 @@ async fn reserve_before(
     reads: Vec<RangeRequest>,
 ) -> Result<Option<Share>> {
     let Call { member, caller, .. } = call;
-    let permit = |view: &View| commands::permit(view, &*member.leases, request, caller.as_ref());
-    member.authorize(permit).await?;
+    member
+        .authorize(|view| commands::permit(view, &*member.leases, request, caller.as_ref()))
+        .await?;
     match (reads::short_size(&member.store, &reads), request) {
         (Some(bytes), _) => reads::reserve_short(call, &reads, bytes).await,
         (None, command::Request::Txn(txn)) => {
@@ -252,8 +254,9 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     let (mut response, deferred, share) = if apply::is_read_only(&request) {
         effect = Effect::None;
         form?;
-        let check = |view: &View| view.txn(caller.as_ref(), &request, &*member.leases);
-        member.authorize(check).await?;
+        member
+            .authorize(|view| view.txn(caller.as_ref(), &request, &*member.leases))
+            .await?;
         let started = Instant::now();
         let result = read_only_txn(&call, request, reads).await;
         let durations = &member.metrics.reads.read_only_txn_request;
@@ -302,8 +305,10 @@ async fn read_only_txn(
     let (response, deferred) = if Work::new(true).txn(store, &request) {
         (apply::read_only_txn(store, &request)?, Vec::new())
     } else {
-        let choose = move |store: &Store| Ok(apply::deferred_txn(store, &request)?);
-        read_off_thread(store, call.client(), choose).await?
+        read_off_thread(store, call.client(), move |store| {
+            Ok(apply::deferred_txn(store, &request)?)
+        })
+        .await?
     };
     let ranges = &member.metrics.mvcc_range;
     ranges.inc_by(response.responses.len() as u64);

@@ -24,7 +24,7 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::Routed;
 use crate::state::apply::{Applied, Reply};
-use crate::state::auth::{Access, LeaseKeys, View};
+use crate::state::auth::{Access, LeaseKeys};
 use crate::state::leases::TimeToLive;
 use crate::telemetry::audit::Describe;
 
@@ -118,8 +118,9 @@ pub(crate) async fn time_to_live(
         TimeToLive::Unknown | TimeToLive::NotPrimary => (-1, 0, Vec::new()),
     };
     // These are the leader's keys, which may be more than this member knows.
-    let check = |view: &View| view.each_key(caller.as_ref(), Access::Read, &keys);
-    member.authorize(check).await?;
+    member
+        .authorize(|view| view.each_key(caller.as_ref(), Access::Read, &keys))
+        .await?;
     let response = LeaseTimeToLiveResponse {
         header: header(member),
         id,
@@ -205,11 +206,12 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     // A delay would cost the client its lease, so renewals are free.
     member.rate_limiter.check_not_shut_out(|| call.sender())?;
     let header = header(member);
-    let check = |view: &View| {
-        view.somebody(caller.as_ref())?;
-        view.lease(caller.as_ref(), id, &*member.leases)
-    };
-    member.authorize(check).await?;
+    member
+        .authorize(|view| {
+            view.somebody(caller.as_ref())?;
+            view.lease(caller.as_ref(), id, &*member.leases)
+        })
+        .await?;
     if let Some(upstream) = member.upstream.get() {
         upstream.authorize_renewal(caller.as_ref(), id).await?;
     }

@@ -26,8 +26,9 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
             "a quota needs a limit of bytes, keys or history".into(),
         ));
     }
-    let history_for = |bytes: u64| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN);
-    quota.history_bytes = quota.history_bytes.or(quota.bytes.map(history_for));
+    quota.history_bytes = quota.history_bytes.or(quota
+        .bytes
+        .map(|bytes| bytes.saturating_mul(HISTORY_FACTOR).max(HISTORY_BYTES_MIN)));
     while member.store.usage(&prefix).is_none() {
         let count = Request::CountPrefix(Prefix {
             prefix: prefix.clone(),

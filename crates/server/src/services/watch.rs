@@ -456,8 +456,9 @@ impl Session {
         let Some(encoded) = self.encode_short(&events, prev_kv, room) else {
             return Some(Work::Events(id, revision, events));
         };
-        let bytes = || encoded.iter().map(|event| event.len() as u64).sum();
-        self.count(id, encoded.len(), bytes);
+        self.count(id, encoded.len(), || {
+            encoded.iter().map(|event| event.len() as u64).sum()
+        });
         self.ready.push_back(WatchResponse {
             watch_id: id,
             events: encoded,

@@ -29,8 +29,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{
-    AmendFollowState, CopiedRecord, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers,
-    LeaseRecord,
+    AmendFollowState, CopyLeases, Follow, FollowCopy, FollowState, FollowUsers, LeaseRecord,
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{LeaseChange, RevKey, Store, Table, Writer};
@@ -421,12 +420,10 @@ impl Following {
             return Ok(false);
         }
         let is_partial = self.state().phase() == Phase::Copying;
-        let decode =
-            |record: &CopiedRecord| Ok((RevKey::decode(&record.key)?, record.pair.clone()));
         let records: Vec<_> = copy
             .records
             .iter()
-            .map(decode)
+            .map(|record| Ok((RevKey::decode(&record.key)?, record.pair.clone())))
             .collect::<kvd_mvcc::Result<_>>()?;
         if !is_partial && copy.after > 0 && copy.compacted > copy.after {
             writer.copy_gap(&records, copy.compacted)?;

@@ -97,7 +97,7 @@ pub fn deferred_txn(
 ) -> Result<(TxnResponse, Vec<Deferred>), Error> {
     let current = store.pin(0)?;
     let mut deferred = Vec::new();
-    let defer = |request: &RangeRequest| {
+    let response = read_at(&current, current.revision(), store, request, |request| {
         let pin = match request.revision {
             ..=0 => current.clone(),
             revision => store.pin(revision)?,
@@ -109,8 +109,7 @@ pub fn deferred_txn(
             header: Some(header(current.revision())),
             ..RangeResponse::default()
         })
-    };
-    let response = read_at(&current, current.revision(), store, request, defer)?;
+    })?;
     Ok((response, deferred))
 }
 

@@ -258,14 +258,13 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
     let continues = |history: &&Summary| {
         history.ancestors.contains_key(chosen) && history.last_written >= written
     };
-    let has_choice = |history: &&Summary| {
+    let made = histories.iter().filter(|history| {
         if history.name == chosen {
             !choice.is_empty() && history.ancestors.values().any(|flags| flags == choice)
         } else {
             continues(history) && history.ancestors[chosen] == choice
         }
-    };
-    let made = histories.iter().filter(has_choice);
+    });
     let Some(Summary {
         destination,
         name,

@@ -179,10 +179,11 @@ impl Space {
     /// Returns the disk that has no room for `cost` more bytes, if there is one. `waiting` returns
     /// the number of bytes that are not written yet.
     pub fn lacks(&self, cost: u64, waiting: impl FnOnce() -> u64) -> Option<Room> {
-        let spend = |credit: u64| credit.checked_sub(cost);
         let spent = self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend);
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| {
+                credit.checked_sub(cost)
+            });
         match spent {
             Ok(_) => None,
             Err(_) => self.measure(waiting() + cost),

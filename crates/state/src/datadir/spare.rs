@@ -41,15 +41,17 @@ fn path(member_dir: &Path) -> PathBuf {
 /// Errors: [`Error::Io`](crate::Error::Io).
 pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
     let before: Option<Spare> = sealed::load(&path(member_dir));
-    let read = |name: &str| {
-        // The first copy stays, because the file may have been damaged since.
-        let copy = before.as_ref().and_then(|spare| spare.files.get(name));
-        let text = copy
-            .cloned()
-            .or_else(|| fs::read_to_string(member_dir.join(name)).ok());
-        Some((name.to_owned(), text?))
-    };
-    let files = COPIED.into_iter().filter_map(read).collect();
+    let files = COPIED
+        .into_iter()
+        .filter_map(|name| {
+            // The first copy stays, because the file may have been damaged since.
+            let copy = before.as_ref().and_then(|spare| spare.files.get(name));
+            let text = copy
+                .cloned()
+                .or_else(|| fs::read_to_string(member_dir.join(name)).ok());
+            Some((name.to_owned(), text?))
+        })
+        .collect();
     let spare = Spare { files, peers };
     if before.as_ref() == Some(&spare) {
         Ok(())

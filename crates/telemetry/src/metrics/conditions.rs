@@ -119,17 +119,18 @@ pub(super) fn buckets(histograms: &impl Collector) -> Vec<(f64, f64)> {
 }
 
 fn by_port(gauges: &IntGaugeVec) -> Vec<(String, i64)> {
-    let read = |metric: Metric| {
-        let port = metric
-            .get_label()
-            .iter()
-            .find(|label| label.name() == "port")?;
-        Some((
-            port.value().to_owned(),
-            metric.get_gauge().get_value() as i64,
-        ))
-    };
-    let mut values: Vec<(String, i64)> = series(gauges).filter_map(read).collect();
+    let mut values: Vec<(String, i64)> = series(gauges)
+        .filter_map(|metric| {
+            let port = metric
+                .get_label()
+                .iter()
+                .find(|label| label.name() == "port")?;
+            Some((
+                port.value().to_owned(),
+                metric.get_gauge().get_value() as i64,
+            ))
+        })
+        .collect();
     values.sort();
     values
 }

@@ -131,10 +131,9 @@ pub struct Span {
 
 /// Begins a span within the call of this task. Returns `None` if the call is not sampled.
 pub fn span(name: &'static str) -> Option<Span> {
-    let make = |(tracer, place): &(Tracer, SpanIds)| {
-        Span::begin(tracer, Some(*place), name, Kind::Internal)
-    };
-    CURRENT.try_with(make).ok()
+    CURRENT
+        .try_with(|(tracer, place)| Span::begin(tracer, Some(*place), name, Kind::Internal))
+        .ok()
 }
 
 impl Span {

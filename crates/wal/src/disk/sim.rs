@@ -284,8 +284,9 @@ impl Disk for SimDisk {
             .names
             .keys()
             .filter(|path| path.parent() == Some(dir));
-        let name = |path: &PathBuf| path.file_name()?.to_str().map(str::to_owned);
-        Ok(inside.filter_map(name).collect())
+        Ok(inside
+            .filter_map(|path| path.file_name()?.to_str().map(str::to_owned))
+            .collect())
     }
 
     fn lock(&self, _path: &Path) -> io::Result<Box<dyn DiskLock>> {

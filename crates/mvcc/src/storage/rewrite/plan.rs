@@ -58,12 +58,14 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn sizes(live_and_dead: &[(u64, u64)]) -> Vec<SegmentSize> {
-        let size = |(live, dead): &(u64, u64)| SegmentSize {
-            live_bytes: live * MIB,
-            dead_bytes: dead * MIB,
-            ..SegmentSize::default()
-        };
-        live_and_dead.iter().map(size).collect()
+        live_and_dead
+            .iter()
+            .map(|(live, dead)| SegmentSize {
+                live_bytes: live * MIB,
+                dead_bytes: dead * MIB,
+                ..SegmentSize::default()
+            })
+            .collect()
     }
 
     #[test]

@@ -159,8 +159,10 @@ impl Cursor<'_> {
 /// The greatest cursor has the smallest key, and of those the oldest segment.
 impl Ord for Cursor<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
-        let by_age = || other.segment.first.cmp(&self.segment.first);
-        other.key.cmp(&self.key).then_with(by_age)
+        other
+            .key
+            .cmp(&self.key)
+            .then_with(|| other.segment.first.cmp(&self.segment.first))
     }
 }
 

@@ -209,23 +209,24 @@ pub(crate) async fn answer(member: &MemberContext, index: u64) -> Result<DigestR
         }
         _ => None,
     };
-    let encode = |LogicalDigest {
-                      revision,
-                      compacted,
-                      keys,
-                      tables,
-                      history,
-                  }| {
-        StoreDigest {
-            revision,
-            compacted,
-            keys,
-            tables,
-            history,
-        }
-    };
     Ok(DigestReply {
-        digest: digest.map(encode),
+        digest: digest.map(
+            |LogicalDigest {
+                 revision,
+                 compacted,
+                 keys,
+                 tables,
+                 history,
+             }| {
+                StoreDigest {
+                    revision,
+                    compacted,
+                    keys,
+                    tables,
+                    history,
+                }
+            },
+        ),
         is_checked: member.tie.is_checked.load(Ordering::Relaxed),
         has_kept_replaced_key: Some(member.store.has_kept_replaced_key()),
     })
@@ -263,18 +264,20 @@ mod tests {
     /// Judges the first of members that are written as letters: capitals vote, others learn, `-` abstains.
     /// `K` has kept a replaced key.
     fn judge(members: &str) -> DigestVerdict {
-        let vote = |letter: char| {
-            (letter != '-').then(|| Vote {
-                digest: StoreDigest {
-                    keys: letter.to_ascii_lowercase().into(),
-                    ..StoreDigest::default()
-                },
-                is_learner: letter.is_lowercase(),
-                is_checked: true,
-                has_kept_replaced_key: Some(letter == 'K'),
+        let votes: Vec<_> = members
+            .chars()
+            .map(|letter| {
+                (letter != '-').then(|| Vote {
+                    digest: StoreDigest {
+                        keys: letter.to_ascii_lowercase().into(),
+                        ..StoreDigest::default()
+                    },
+                    is_learner: letter.is_lowercase(),
+                    is_checked: true,
+                    has_kept_replaced_key: Some(letter == 'K'),
+                })
             })
-        };
-        let votes: Vec<_> = members.chars().map(vote).collect();
+            .collect();
         verdict(votes[0].expect("the member itself"), &votes[1..])
     }
 

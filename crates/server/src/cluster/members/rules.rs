@@ -36,8 +36,7 @@ impl View<'_> {
         let since = (self.connected_since)(id);
         // etcd counts from the connection, and kvd from the first answer over it.
         let enough = limits::HEALTH_INTERVAL.saturating_sub(limits::HEALTH_SLACK);
-        let long = |since| now.saturating_duration_since(since) >= enough;
-        since.is_some_and(long)
+        since.is_some_and(|since| now.saturating_duration_since(since) >= enough)
     }
 
     /// Refuses a change that would endanger the quorum (`--strict-reconfig-check`).

@@ -75,41 +75,43 @@ fn members(autopilot: &Autopilot, view: &View, leader: Option<u64>) -> Vec<Membe
     let leads = leader == Some(member.member_id);
     // The caller has reported damaged records. Here they only lack client URLs.
     let records = apply::members(&member.store).unwrap_or_default();
-    let describe = |member: &plan::Member| MemberStatus {
-        id: format!("{:x}", member.id),
-        name: member.name.clone(),
-        peer_urls: member.peer_urls.clone(),
-        client_urls: records
-            .iter()
-            .find(|record| record.id == member.id)
-            .map_or_else(Vec::new, |record| record.client_ur_ls.clone()),
-        role: match (leader == Some(member.id), member.learner, member.votes) {
-            (true, ..) => "leader",
-            (false, true, _) => "learner",
-            (false, false, true) => "voter",
-            (false, false, false) => "joining",
-        }
-        .to_owned(),
-        healthy: if leads {
-            member.is_healthy()
-        } else {
-            !member.name.is_empty() && member.answers()
-        },
-        last_contact_ms: if member.local {
-            Some(0)
-        } else {
-            autopilot.contact(member.id).map(millis)
-        },
-        lag: member.lag,
-        stable_ms: if member.local {
-            // For itself, a member reports the time for which it has had all entries.
-            member.caught_up_for.map_or(0, millis)
-        } else {
-            millis(member.stable_for())
-        },
-        desired: member
-            .is_surplus(view.desired, first)
-            .map(|surplus| !surplus),
-    };
-    view.members.iter().map(describe).collect()
+    view.members
+        .iter()
+        .map(|member| MemberStatus {
+            id: format!("{:x}", member.id),
+            name: member.name.clone(),
+            peer_urls: member.peer_urls.clone(),
+            client_urls: records
+                .iter()
+                .find(|record| record.id == member.id)
+                .map_or_else(Vec::new, |record| record.client_ur_ls.clone()),
+            role: match (leader == Some(member.id), member.learner, member.votes) {
+                (true, ..) => "leader",
+                (false, true, _) => "learner",
+                (false, false, true) => "voter",
+                (false, false, false) => "joining",
+            }
+            .to_owned(),
+            healthy: if leads {
+                member.is_healthy()
+            } else {
+                !member.name.is_empty() && member.answers()
+            },
+            last_contact_ms: if member.local {
+                Some(0)
+            } else {
+                autopilot.contact(member.id).map(millis)
+            },
+            lag: member.lag,
+            stable_ms: if member.local {
+                // For itself, a member reports the time for which it has had all entries.
+                member.caught_up_for.map_or(0, millis)
+            } else {
+                millis(member.stable_for())
+            },
+            desired: member
+                .is_surplus(view.desired, first)
+                .map(|surplus| !surplus),
+        })
+        .collect()
 }

@@ -186,35 +186,37 @@ impl Autopilot {
     ) -> View {
         let now = Instant::now();
         let watched = self.watched.lock();
-        let combine = |record: Member| {
-            let track = watched.members.get(&record.id);
-            let local = record.id == own_id;
-            let since = |at: Instant| now.saturating_duration_since(at);
-            let reachable = node.connected_since(record.id).map(since);
-            let lag = if local {
-                Some(0)
-            } else {
-                node.matched_index(record.id)
-                    .map(|matched| status.last_index.saturating_sub(matched))
-            };
-            plan::Member {
-                id: record.id,
-                name: record.name,
-                peer_urls: record.peer_ur_ls,
-                learner: record.is_learner,
-                votes: status.voters.contains(&record.id),
-                local,
-                reachable_for: reachable,
-                unreachable_for: match (reachable, track) {
-                    (None, Some(track)) => track.silent,
-                    _ => Duration::ZERO,
-                },
-                caught_up_for: track.and_then(|track| track.caught_up_since).map(since),
-                lag,
-            }
-        };
         View {
-            members: records.into_iter().map(combine).collect(),
+            members: records
+                .into_iter()
+                .map(|record| {
+                    let track = watched.members.get(&record.id);
+                    let local = record.id == own_id;
+                    let since = |at: Instant| now.saturating_duration_since(at);
+                    let reachable = node.connected_since(record.id).map(since);
+                    let lag = if local {
+                        Some(0)
+                    } else {
+                        node.matched_index(record.id)
+                            .map(|matched| status.last_index.saturating_sub(matched))
+                    };
+                    plan::Member {
+                        id: record.id,
+                        name: record.name,
+                        peer_urls: record.peer_ur_ls,
+                        learner: record.is_learner,
+                        votes: status.voters.contains(&record.id),
+                        local,
+                        reachable_for: reachable,
+                        unreachable_for: match (reachable, track) {
+                            (None, Some(track)) => track.silent,
+                            _ => Duration::ZERO,
+                        },
+                        caught_up_for: track.and_then(|track| track.caught_up_since).map(since),
+                        lag,
+                    }
+                })
+                .collect(),
             desired: self.desired.last().count,
         }
     }
@@ -282,11 +284,13 @@ impl Autopilot {
 
     pub(super) fn actions(&self) -> Vec<status::Done> {
         let actions = self.actions.lock();
-        let aged = |(at, done): &(Instant, status::Done)| status::Done {
-            age_ms: millis(at.elapsed()),
-            ..done.clone()
-        };
-        actions.iter().map(aged).collect()
+        actions
+            .iter()
+            .map(|(at, done)| status::Done {
+                age_ms: millis(at.elapsed()),
+                ..done.clone()
+            })
+            .collect()
     }
 }
 

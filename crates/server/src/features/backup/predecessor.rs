@@ -47,9 +47,11 @@ impl Uploader {
             return Ok(());
         }
         // A name is a time and a random number.
-        let is_earlier =
-            |name: &String| name != own && name.split('Z').next() <= own.split('Z').next();
-        let mut names = Vec::from_iter(names.into_iter().filter(is_earlier));
+        let mut names = Vec::from_iter(
+            names
+                .into_iter()
+                .filter(|name| name != own && name.split('Z').next() <= own.split('Z').next()),
+        );
         if let Some(owner) = self.settings.owner.as_ref().filter(|_| !names.is_empty()) {
             let owners = self.repository.owners().await?;
             names.retain(|name| owners.get(name).is_none_or(|other| other == owner));

@@ -181,8 +181,9 @@ impl Recovery {
         let mut histories = succession::summaries(&self.from, &repository).await?;
         let newest = if self.owner.is_some() {
             histories.retain(|history| history.owner == self.owner);
-            let gone = || Error::Config("the history of this --backup-owner is gone".to_owned());
-            Some(succession::choose_own(&histories)?.ok_or_else(gone)?)
+            Some(succession::choose_own(&histories)?.ok_or_else(|| {
+                Error::Config("the history of this --backup-owner is gone".to_owned())
+            })?)
         } else {
             succession::newest(&histories).filter(|_| self.target == Target::Newest)
         };

@@ -64,8 +64,10 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     for _ in 0..TRIES {
         let store = migration.member.store.clone();
         let notes = Arc::clone(&migration.notes);
-        let comparing = move |file: &Reader| compare_with(file, &store, &notes);
-        let verdict = download::read(migration, client, comparing).await?;
+        let verdict = download::read(migration, client, move |file| {
+            compare_with(file, &store, &notes)
+        })
+        .await?;
         forget_nested_txn(migration, client).await;
         match verdict {
             HistoryMatch::Incomparable => {}

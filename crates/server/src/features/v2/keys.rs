@@ -122,8 +122,10 @@ impl V2Keys {
             self.member.read_barrier().await?;
         }
         // A directory may have very many nodes.
-        let read = move |store: &Store| read(store, &path, recursive);
-        let reply = read_off_thread(&self.member.store, client, read).await?;
+        let reply = read_off_thread(&self.member.store, client, move |store| {
+            read(store, &path, recursive)
+        })
+        .await?;
         let is_found = matches!(reply.outcome, Some(Outcome::Event(_)));
         self.member.metrics.v2.count(Kind::Get, is_found);
         Ok(reply)

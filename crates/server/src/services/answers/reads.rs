@@ -157,8 +157,10 @@ pub(crate) async fn reserve_short(
 
 /// Does the same for reads that are known to be long.
 pub(crate) async fn reserve_long(call: &Call, reads: Vec<RangeRequest>) -> Result<Option<Share>> {
-    let measure = move |store: &Store| Ok(measure(store, &reads));
-    let needs = read_off_thread(&call.member.store, call.client(), measure).await?;
+    let needs = read_off_thread(&call.member.store, call.client(), move |store| {
+        Ok(measure(store, &reads))
+    })
+    .await?;
     reserve_needs(call, needs).await
 }
 
@@ -168,12 +170,12 @@ pub(crate) async fn reserve_likely(call: &Call, txn: TxnRequest) -> Result<Optio
         // A stale state would choose other branches.
         call.member.read_barrier().await?;
     }
-    let measure = move |store: &Store| {
+    let needs = read_off_thread(&call.member.store, call.client(), move |store| {
         let mut reads = Vec::new();
         apply::likely_reads(store, &txn, &mut reads)?;
         Ok(measure(store, &reads))
-    };
-    let needs = read_off_thread(&call.member.store, call.client(), measure).await?;
+    })
+    .await?;
     reserve_needs(call, needs).await
 }
 
@@ -248,7 +250,7 @@ pub(crate) async fn complete<M>(
 ) -> Result<Answer<M>> {
     let store = &call.member.store;
     let client = call.client();
-    let measure = move |_: &Store| {
+    let (needs, reads) = read_off_thread(store, client, move |_| {
         let mut needs = Needs::default();
         for Deferred { request, pin, .. } in &reads {
             needs.add(request, |options| {
@@ -256,8 +258,8 @@ pub(crate) async fn complete<M>(
             });
         }
         Ok((needs, reads))
-    };
-    let (needs, reads) = read_off_thread(store, client, measure).await?;
+    })
+    .await?;
     let reserved = share.as_ref().map_or(0, Share::bytes);
     if let Some(bytes) = needs.bytes(call)
         && bytes > reserved + reserved / GROWTH_PART

@@ -24,7 +24,7 @@ use super::on_behalf::{OnBehalf, pairs_of};
 use super::queue::{self, QueuedKey};
 use crate::services::call::Call;
 use crate::services::leader_check::{self, LeaderCheck, Replies};
-use crate::state::auth::{Held, View};
+use crate::state::auth::Held;
 
 /// Answers Campaign.
 pub(crate) async fn campaign(
@@ -269,8 +269,9 @@ pub(crate) async fn observe(
 ) -> Result<Replies<LeaderResponse>, Status> {
     let leader = LeaderCheck::wanted(&call);
     let (prefix, end) = queue::bounds(&request.name);
-    let check = |view: &View| view.read(call.caller.as_ref(), &prefix, &end);
-    call.member.authorize(check).await?;
+    call.member
+        .authorize(|view| view.read(call.caller.as_ref(), &prefix, &end))
+        .await?;
     let observation = Observation {
         held: Held::new(&call.member.auth, call.caller.clone())?,
         caller: OnBehalf::new(call),

@@ -22,7 +22,6 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_mvcc::{Delivery, WatchOptions};
 use tokio::runtime::Handle;
-use tokio::task::JoinError;
 use tonic::Status;
 
 use super::on_behalf::{OnBehalf, op, pairs_of};
@@ -118,8 +117,9 @@ pub(crate) async fn enter(
         };
         Ok::<_, Status>((waiting, answer))
     });
-    let failed = |error: JoinError| kvd_api::error::internal(error.to_string());
-    entering.await.map_err(failed)?
+    entering
+        .await
+        .map_err(|error| kvd_api::error::internal(error.to_string()))?
 }
 
 async fn ask(

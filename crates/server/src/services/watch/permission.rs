@@ -6,7 +6,7 @@ use tonic::Status;
 
 use crate::error::{Error, Result};
 use crate::services::call::Call;
-use crate::state::auth::{Held, View};
+use crate::state::auth::Held;
 
 /// Returns the caller if it may watch the range.
 ///
@@ -17,12 +17,14 @@ pub(super) async fn permitted(
 ) -> Result<Held, Status> {
     let key = &request.key;
     let range_end = &request.range_end;
-    let attempt = |Call { member, caller, .. }| async move {
-        let check = |view: &View| view.read(caller.as_ref(), key, range_end);
-        member.authorize(check).await?;
-        Ok::<_, Error>(Held::new(&member.auth, caller)?)
-    };
-    call?.retrying(attempt).await
+    call?
+        .retrying(|Call { member, caller, .. }| async move {
+            member
+                .authorize(|view| view.read(caller.as_ref(), key, range_end))
+                .await?;
+            Ok::<_, Error>(Held::new(&member.auth, caller)?)
+        })
+        .await
 }
 
 /// Returns the reason why a watcher is refused. Like etcd, it names three errors and reports all

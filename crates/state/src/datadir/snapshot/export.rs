@@ -163,25 +163,29 @@ fn pairs(bucket: &str, content: &Content, tables: &Entries) -> Result<Pairs> {
 }
 
 fn members(entries: &Pairs) -> Result<Pairs> {
-    let translate = |(_, record): &(Bytes, Bytes)| {
-        let stored = Member::decode(record.clone());
-        let stored = stored.map_err(|error| {
-            Error::Internal(format!("a stored member record is damaged: {error}"))
-        })?;
-        let value = member::value(&stored).map_err(unwritable)?;
-        Ok((member::key(stored.id).into(), value.into()))
-    };
-    entries.iter().map(translate).collect()
+    entries
+        .iter()
+        .map(|(_, record)| {
+            let stored = Member::decode(record.clone());
+            let stored = stored.map_err(|error| {
+                Error::Internal(format!("a stored member record is damaged: {error}"))
+            })?;
+            let value = member::value(&stored).map_err(unwritable)?;
+            Ok((member::key(stored.id).into(), value.into()))
+        })
+        .collect()
 }
 
 fn removed(entries: &Pairs) -> Result<Pairs> {
-    let translate = |(key, _): &(Bytes, Bytes)| {
-        let id = key.first_chunk().map(|id| u64::from_be_bytes(*id));
-        let id =
-            id.ok_or_else(|| Error::Internal("a record of a removed member has no ID".into()))?;
-        Ok((member::key(id).into(), Bytes::from_static(REMOVED)))
-    };
-    entries.iter().map(translate).collect()
+    entries
+        .iter()
+        .map(|(key, _)| {
+            let id = key.first_chunk().map(|id| u64::from_be_bytes(*id));
+            let id =
+                id.ok_or_else(|| Error::Internal("a record of a removed member has no ID".into()))?;
+            Ok((member::key(id).into(), Bytes::from_static(REMOVED)))
+        })
+        .collect()
 }
 
 fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {

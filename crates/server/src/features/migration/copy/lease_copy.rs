@@ -167,9 +167,10 @@ pub(crate) async fn copy_attached(
         .records
         .iter()
         .filter_map(|it| KeyValue::decode(it.pair.clone()).ok());
-    let is_missing =
-        |id: &i64| *id != 0 && store.table_get(Table::Lease, &id.to_be_bytes()).is_none();
-    let missing: BTreeSet<i64> = pairs.map(|pair| pair.lease).filter(is_missing).collect();
+    let missing: BTreeSet<i64> = pairs
+        .map(|pair| pair.lease)
+        .filter(|id| *id != 0 && store.table_get(Table::Lease, &id.to_be_bytes()).is_none())
+        .collect();
     grant(migration, &records(client, Vec::from_iter(missing)).await?).await
 }
 
