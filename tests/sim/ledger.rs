@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_raft::{Role, Status};
 use kvd_server::replica::context::MemberContext;
-use kvd_server::state::apply;
+use kvd_state::apply;
 
 use crate::dialer::peer_url;
 use crate::logs::Committed;

@@ -14,14 +14,14 @@ use kvd_api::health::Condition;
 use kvd_raft::disk::SimDisk;
 use kvd_raft::{Status, wal};
 use kvd_server::cluster::damage::repair;
-use kvd_server::config::{AutoCompaction, Config, Join};
-use kvd_server::datadir::{damage, forced};
 use kvd_server::features::backup::{self, Recovery};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::serve::ClientPort;
 use kvd_server::serve::peer_routes;
-use kvd_server::telemetry::metrics::{Level, Metrics};
 use kvd_server::{Server, features, limits};
+use kvd_state::config::{AutoCompaction, Config, Join};
+use kvd_state::datadir::{damage, forced};
+use kvd_telemetry::metrics::{Level, Metrics};
 use kvd_tests::member::copy_dir;
 use tower::util::MapRequest;
 
@@ -251,7 +251,7 @@ impl Machine {
             memory_available: u64::MAX,
             auto_finalize_after: None,
             auto_compaction: AutoCompaction::Off,
-            auth: kvd_server::state::auth::Settings {
+            auth: kvd_state::auth::Settings {
                 by_certificate: true,
                 ..Default::default()
             },

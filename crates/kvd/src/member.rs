@@ -21,10 +21,10 @@ use kvd_server::features::autopilot::Autopilot;
 use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
-use kvd_server::state::apply::{self, STORAGE_VERSION};
-use kvd_server::state::auth::{Credentials, ROOT_USER};
-use kvd_server::state::rate_limits::{Cost, Sender};
-use kvd_server::telemetry::audit::{About, Pending};
+use kvd_state::apply::{self, STORAGE_VERSION};
+use kvd_state::auth::{Credentials, ROOT_USER};
+use kvd_state::rate_limits::{Cost, Sender};
+use kvd_telemetry::audit::{About, Pending};
 
 use crate::auto;
 use crate::flags::secrets;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use kvd_raft::Dialer;
-use kvd_server::telemetry::metrics::Metrics;
+use kvd_telemetry::metrics::Metrics;
 use tracing::info;
 
 use crate::auto::find::Finder;

@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 use axum::extract::State;
 use http::{HeaderMap, Response};
 use kvd_server::Config;
-use kvd_server::datadir::identity;
 use kvd_server::features::backup::Recovery;
+use kvd_state::datadir::identity;
 use tokio::sync::mpsc;
 
 use crate::auto::early::Ports;

@@ -19,7 +19,7 @@ use kvd_base::settings_file;
 use kvd_gateway::Waiting;
 use kvd_server::Config;
 use kvd_server::cluster::damage::repair;
-use kvd_server::telemetry::metrics::Metrics;
+use kvd_telemetry::metrics::Metrics;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::auto::early::{BootstrapServer, Ports};

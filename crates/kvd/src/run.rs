@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_gateway::V2;
-use kvd_server::config::Join;
-use kvd_server::datadir::{damage, forced, identity, log_location};
 use kvd_server::features::autopilot;
 use kvd_server::serve::ClientPort;
 use kvd_server::serve::peer_routes;
-use kvd_server::telemetry::metrics::{Level, Metrics};
-use kvd_server::telemetry::traces::Tracer;
 use kvd_server::{Config, Ending, Server, limits as server_limits};
+use kvd_state::config::Join;
+use kvd_state::datadir::{damage, forced, identity, log_location};
+use kvd_telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::traces::Tracer;
 use tracing::{info, warn};
 
 use crate::auto;

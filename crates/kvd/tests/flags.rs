@@ -11,7 +11,7 @@ use kvd::flags::table::{Kind, Status, all, find};
 use kvd::flags::value;
 use kvd::notes::Note;
 use kvd::settings::{LogFormat, LogLevel, LogOutput, Settings};
-use kvd_server::config::AutoCompaction;
+use kvd_state::config::AutoCompaction;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};

@@ -43,10 +43,9 @@ pub mod services;
 mod supervisor;
 mod tasks;
 pub use kvd_base::urls;
-pub use kvd_state::{self as state, config, datadir, error};
-pub use kvd_telemetry as telemetry;
+pub use kvd_state::error;
 
-pub use config::Config;
 pub use error::{Error, Result};
+pub use kvd_state::config::Config;
 pub use server::Server;
 pub use supervisor::Ending;

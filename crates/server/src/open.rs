@@ -4,17 +4,23 @@ use std::sync::{Arc, Weak};
 
 use kvd_base::clock::unix_seconds;
 use kvd_raft::{Node, wal};
+use kvd_state::apply::{self, Alarms, Applier};
+use kvd_state::auth::Auth;
+use kvd_state::config::Config;
+use kvd_state::datadir::damage::Damage;
+use kvd_state::datadir::identity::{self, Identity};
+use kvd_state::datadir::space::Space;
+use kvd_state::datadir::{copied, directories, forced, log_location, origin, spare};
+use kvd_state::leases::Leases;
+use kvd_state::rate_limits::RateLimits;
+use kvd_telemetry::audit::{self, Audit};
+use kvd_telemetry::metrics::{self, Metrics};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::budget::Budget;
 use crate::admission::rate_limiter::RateLimiter;
 use crate::cluster::damage::mend::{self, Fetcher};
-use crate::config::Config;
-use crate::datadir::damage::Damage;
-use crate::datadir::identity::{self, Identity};
-use crate::datadir::space::Space;
-use crate::datadir::{copied, directories, forced, log_location, origin, spare};
 use crate::error::{Error, Result};
 use crate::features;
 use crate::features::migration::{self, Migration};
@@ -30,13 +36,7 @@ use crate::replica::standings::Standings;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
-use crate::state::apply::{self, Alarms, Applier};
-use crate::state::auth::Auth;
-use crate::state::leases::Leases;
-use crate::state::rate_limits::RateLimits;
 use crate::supervisor::{Ending, Supervisor};
-use crate::telemetry::audit::{self, Audit};
-use crate::telemetry::metrics::{self, Metrics};
 
 /// Opens the store and starts consensus. Returns the migration with the member in it, because each refers to
 /// the other.

@@ -7,22 +7,22 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::PublishMember;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_raft::{Node, Role};
+use kvd_state::apply;
+use kvd_state::config::Config;
+use kvd_state::datadir::damage::{self, Damage, DamageKind};
+use kvd_state::datadir::{copied, identity};
+use kvd_telemetry::metrics::Metrics;
 
 use crate::cluster::corruption;
 use crate::cluster::damage::Monitor;
-use crate::config::Config;
-use crate::datadir::damage::{self, Damage, DamageKind};
-use crate::datadir::{copied, identity};
 use crate::error::{Error, Result};
 use crate::features::autopilot::Autopilot;
 use crate::features::backup::Backup;
 use crate::features::{self, Features};
 use crate::open::open;
 use crate::replica::context::MemberContext;
-use crate::state::apply;
 use crate::supervisor::{Ending, Supervisor};
 use crate::tasks;
-use crate::telemetry::metrics::Metrics;
 
 /// Time between two tries to publish this member.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);

@@ -16,14 +16,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_api::health::Condition;
+use kvd_state::datadir::damage::Damage;
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::datadir::damage::Damage;
 use crate::replica::health::Reporter;
-use crate::telemetry::metrics::Metrics;
 
 /// First pause before a restart. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -165,7 +165,7 @@ mod tests {
     use kvd_api::health::State;
 
     use super::*;
-    use crate::telemetry::metrics::Level;
+    use kvd_telemetry::metrics::Level;
 
     fn supervisor() -> Arc<Supervisor> {
         Supervisor::new("m0".to_owned(), Arc::new(Metrics::new(Level::Basic, "0")))

@@ -9,21 +9,21 @@ use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::SetClusterVersion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_raft::Role;
+use kvd_state::apply::{self, STORAGE_VERSION};
+use kvd_state::datadir::damage::{Damage, DamageKind};
+use kvd_telemetry::metrics::SAMPLE_INTERVAL;
 use tokio::task::JoinSet;
 
 use crate::cluster::damage::{self, Monitor};
 use crate::cluster::lease::expiry_loop;
 use crate::cluster::removal::{outdated, removed};
 use crate::cluster::{compactor, corruption, no_space, protocol};
-use crate::datadir::damage::{Damage, DamageKind};
 use crate::error::Error;
 use crate::features::{Features, autopilot, migration};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::shortage;
-use crate::state::apply::{self, STORAGE_VERSION};
 use crate::supervisor::{Ending, Supervisor};
-use crate::telemetry::metrics::SAMPLE_INTERVAL;
 
 /// Time between two tries.
 const RETRY: Duration = Duration::from_millis(200);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_mvcc::EngineKind;
-use kvd_server::config::Join;
+use kvd_state::config::Join;
 use kvd_tests::workload::Way;
 use rand::Rng;
 use rand::rngs::StdRng;

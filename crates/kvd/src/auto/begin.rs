@@ -12,8 +12,8 @@ use kvd_autopilot::bootstrap::{
 use kvd_autopilot::name;
 use kvd_autopilot::status::{Phase, Status};
 use kvd_raft::Dialer;
-use kvd_server::datadir::identity::{self, Identity};
 use kvd_server::features::autopilot::Desired;
+use kvd_state::datadir::identity::{self, Identity};
 use tokio::time::Instant;
 
 use super::board::StatusBoard;

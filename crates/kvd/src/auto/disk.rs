@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use kvd_autopilot::bootstrap::Promise;
-use kvd_server::datadir::directories;
+use kvd_state::datadir::directories;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -106,7 +106,7 @@ impl Disk {
         let next = DiskRecord {
             nonce: format!(
                 "{:032x}",
-                u128::from_be_bytes(kvd_server::datadir::identity::random()?)
+                u128::from_be_bytes(kvd_state::datadir::identity::random()?)
             ),
             promise: None,
         };

@@ -6,10 +6,10 @@ use std::time::Duration;
 use kvd_autopilot::bootstrap::Promise;
 use kvd_autopilot::plan::Policy;
 use kvd_server::Config;
-use kvd_server::config::Join;
-use kvd_server::datadir::{forced, identity};
 use kvd_server::features::autopilot::{self, Desired};
 use kvd_server::features::backup::Recovery;
+use kvd_state::config::Join;
+use kvd_state::datadir::{forced, identity};
 
 use super::begin::{self, Bootstrapped, Bootstrapper};
 use super::desired;

@@ -35,7 +35,7 @@ pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Me
         .iter()
         .map(Url::to_string)
         .collect();
-    let id = kvd_server::datadir::identity::member_id(&urls, registry.token.expose());
+    let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
     let folder = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
         client: client(registry).map_err(refused)?,

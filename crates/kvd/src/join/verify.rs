@@ -7,8 +7,8 @@ use anyhow::{Result, bail, ensure};
 use futures_util::future::join_all;
 use kvd_api::health::replace_command;
 use kvd_raft::Dialer;
-use kvd_server::config::Join;
-use kvd_server::datadir::identity;
+use kvd_state::config::Join;
+use kvd_state::datadir::identity;
 use tokio::time::Instant;
 use tracing::{info, warn};
 

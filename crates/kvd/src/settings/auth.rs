@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_server::state::auth::{JwtSettings, TokenKind};
+use kvd_state::auth::{JwtSettings, TokenKind};
 
 use crate::error::{Error, Result, unusable};
 use crate::flags::value;

@@ -11,11 +11,11 @@ use kvd_mvcc::EngineKind;
 use kvd_raft::PlainDialer;
 use kvd_raft::disk::RealDisk;
 use kvd_raft::wal::StallLimits;
-use kvd_server::config::{AutoCompaction, Config};
 use kvd_server::features;
 use kvd_server::limits;
-use kvd_server::state::auth;
-use kvd_server::telemetry::audit;
+use kvd_state::auth;
+use kvd_state::config::{AutoCompaction, Config};
+use kvd_telemetry::audit;
 
 use super::follow;
 use super::reader::{Reader, not_positive};

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvd_server::telemetry::audit;
-use kvd_server::telemetry::traces;
+use kvd_telemetry::audit;
+use kvd_telemetry::traces;
 use tracing::{info, warn};
 
 use super::addresses::Addresses;

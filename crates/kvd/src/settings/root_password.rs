@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use kvd_base::secret::Secret;
-use kvd_server::state::auth::password::BYTES_MAX;
+use kvd_state::auth::password::BYTES_MAX;
 
 use crate::error::{Result, unusable};
 use crate::flags::env::Environment;

@@ -10,7 +10,7 @@
 //! Protocol Exporter".
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
-use kvd_server::telemetry::traces;
+use kvd_telemetry::traces;
 use percent_encoding::percent_decode_str;
 use tracing::warn;
 

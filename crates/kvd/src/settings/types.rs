@@ -186,7 +186,7 @@ pub struct Monitoring {
     /// `--warning-apply-duration`.
     pub slow_apply: Duration,
     /// `--distributed-tracing-*`, if enabled.
-    pub traces: Option<kvd_server::telemetry::traces::Settings>,
+    pub traces: Option<kvd_telemetry::traces::Settings>,
 }
 
 /// `--log-level`. With `panic` or `fatal`, only the line that ends the process is written.

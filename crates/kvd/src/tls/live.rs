@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use kvd_base::clock::unix_seconds;
 use kvd_base::settings_file;
-use kvd_server::telemetry::metrics::Metrics;
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tracing::{error, info, warn};
 

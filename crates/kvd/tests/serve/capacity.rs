@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvd::serve::{Options, Secure, Workers, limits, start};
 use kvd::tls::{self, Live, Port};
-use kvd_server::telemetry::metrics::{Level, Metrics};
+use kvd_telemetry::metrics::{Level, Metrics};
 use tokio::sync::Semaphore;
 
 use super::{

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand;
+use kvd_state::auth::password::{BYTES_MAX, COST, hash};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
@@ -25,7 +26,6 @@ use tokio::sync::oneshot;
 use crate::admission::refusal::Overload;
 use crate::admission::{ClientId, Turns};
 use crate::error::{Error, Result};
-use crate::state::auth::password::{BYTES_MAX, COST, hash};
 
 /// Costs that bcrypt supports.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
@@ -191,7 +191,7 @@ fn nobody(cost: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::auth::password::decode;
+    use kvd_state::auth::password::decode;
 
     const CHEAP: u32 = 4;
 

@@ -1,16 +1,16 @@
-//! Delays and refuses requests by the [rate limits](crate::state::rate_limits) of their sender.
+//! Delays and refuses requests by the [rate limits](kvd_state::rate_limits) of their sender.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvd_state::rate_limits::{Cost, RateLimits, Sender};
+use kvd_telemetry::metrics::Metrics;
 use tokio::time::{Instant, sleep};
 
 use crate::admission::refusal::Overload;
 use crate::error::Result;
 use crate::limits::RATE_WAIT_MAX;
-use crate::state::rate_limits::{Cost, RateLimits, Sender};
-use crate::telemetry::metrics::Metrics;
 
 /// Time between two tries of work that is never refused, because its limit may change.
 const RETRY: Duration = Duration::from_millis(500);

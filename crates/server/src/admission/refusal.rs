@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use kvd_api::error::WireError;
 use kvd_base::log_limit::LogLimit;
-
-use crate::telemetry::metrics::REFUSALS;
+use kvd_telemetry::metrics::REFUSALS;
 
 static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_state::config::AutoCompaction;
 use tokio::time::Instant;
 
-use crate::config::AutoCompaction;
 use crate::error::Error;
 use crate::replica::context::MemberContext;
 

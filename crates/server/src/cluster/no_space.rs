@@ -13,13 +13,13 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
+use kvd_state::apply;
+use kvd_telemetry::metrics::recent_private_bytes;
 
 use crate::error::Result;
 use crate::replica::context::MemberContext;
 use crate::replica::full::Full;
 use crate::replica::off_thread::off_thread;
-use crate::state::apply;
-use crate::telemetry::metrics::recent_private_bytes;
 
 /// Time between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -15,12 +15,12 @@ use kvd_api::pb::kvdpb::UpgradeStatus;
 use kvd_api::standing::Standing;
 use kvd_api::{PROTOCOL_LEVEL, ROLLBACK_LEVEL};
 use kvd_mvcc::Store;
+use kvd_state::apply;
 use tokio::time::sleep;
 
 use super::members;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
-use crate::state::apply;
 
 /// Time between two questions to the founders.
 const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::datadir::identity;
+use kvd_state::datadir::identity;
+
 use crate::replica::context::MemberContext;
 
 /// Logs that this member was removed from the cluster, and marks its data.

@@ -14,12 +14,12 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::secret::Secret;
+use kvd_state::apply;
+use kvd_state::auth::{ROOT_ROLE, ROOT_USER};
 
 use crate::admission::ClientId;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
-use crate::state::apply;
-use crate::state::auth::{ROOT_ROLE, ROOT_USER};
 
 /// Time between two tries of a step.
 const RETRY: Duration = Duration::from_millis(200);

@@ -4,13 +4,13 @@ use kvd_api::error::WireError;
 use kvd_api::folders::prefix_end;
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_state::apply::commands::{self, Scope};
+use kvd_state::apply::{Reply, Work};
+use kvd_state::auth::{Caller, View};
 
 use super::context::MemberContext;
 use crate::admission::ClientId;
 use crate::error::{Error, Result};
-use crate::state::apply::commands::{self, Scope};
-use crate::state::apply::{Reply, Work};
-use crate::state::auth::{Caller, View};
 
 impl MemberContext {
     /// Admits a client's command and has the owner of the data carry it out. Applying it checks the caller's

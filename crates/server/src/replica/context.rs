@@ -13,6 +13,16 @@ use kvd_api::pb::kvdpeerpb::LeaseAddress;
 use kvd_base::clock::unix_seconds;
 use kvd_mvcc::Store;
 use kvd_raft::{Node, Status, ticks};
+use kvd_state::apply::commands::{self, Durations, Row, Scope};
+use kvd_state::apply::{Alarms, Reply};
+use kvd_state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
+use kvd_state::config::Config;
+use kvd_state::datadir::space::Space;
+use kvd_state::leases::Leases;
+use kvd_telemetry::audit::Audit;
+use kvd_telemetry::busiest::Busiest;
+use kvd_telemetry::metrics::Metrics;
+use kvd_telemetry::traces;
 use prost::Message;
 use tokio::sync::watch;
 
@@ -22,8 +32,6 @@ use crate::admission::rate_limiter::RateLimiter;
 use crate::admission::refusal::Overload;
 use crate::admission::window::WriteWindow;
 use crate::admission::{Turn, Turns};
-use crate::config::Config;
-use crate::datadir::space::Space;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::clock::Clock;
@@ -36,14 +44,6 @@ use crate::replica::standings::Standings;
 use crate::replica::tie::Tie;
 use crate::replica::upstream::UpstreamLink;
 use crate::replica::waiters::Waiters;
-use crate::state::apply::commands::{self, Durations, Row, Scope};
-use crate::state::apply::{Alarms, Reply};
-use crate::state::auth::{Auth, Caller, Credentials, Unidentified, Verdict, View};
-use crate::state::leases::Leases;
-use crate::telemetry::audit::Audit;
-use crate::telemetry::busiest::Busiest;
-use crate::telemetry::metrics::Metrics;
-use crate::telemetry::traces;
 
 /// Gives services and tasks access to the member. All connections share one.
 pub struct MemberContext {

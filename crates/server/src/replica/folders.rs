@@ -1,13 +1,13 @@
 //! Counts keys by folder for clients.
 
 use kvd_api::folders::{FolderQuery, Folders};
+use kvd_state::apply::v2;
 
 use super::context::MemberContext;
 use super::off_thread::read_off_thread;
 use super::upstream::Freshness;
 use crate::admission::ClientId;
 use crate::error::Result;
-use crate::state::apply::v2;
 
 /// Counts keys by folder. It includes everything that was acknowledged before the call. The caller checks the
 /// permission.

@@ -23,12 +23,12 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage, command};
 use kvd_raft::Role;
+use kvd_state::datadir::space::Room;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use super::off_thread::off_thread;
 use crate::admission::refusal::Overload;
-use crate::datadir::space::Room;
 use crate::error::Result;
 use crate::limits;
 

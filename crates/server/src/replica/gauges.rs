@@ -1,9 +1,9 @@
 //! Sets the gauges that are read from the member's state when its metrics are requested.
 
 use kvd_base::clock::unix_time;
+use kvd_state::apply;
 
 use super::context::MemberContext;
-use crate::state::apply;
 
 impl MemberContext {
     /// Returns all metrics in Prometheus' format.

@@ -11,12 +11,12 @@ use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
 use kvd_health::{Figures, WATCH_LAG};
+use kvd_state::apply;
 use parking_lot::RwLock;
 
 use super::context::MemberContext;
 use super::status::status;
 use crate::error::Result;
-use crate::state::apply;
 
 /// Number of panics in this process.
 static PANICS: AtomicU64 = AtomicU64::new(0);

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use kvd_api::ROLLBACK_LEVEL;
+use kvd_state::apply;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, timeout};
 use super::context::MemberContext;
 use crate::error::{Error, Result};
 use crate::limits;
-use crate::state::apply;
 
 /// This member's requests for a higher level.
 pub(crate) struct LevelRequests {

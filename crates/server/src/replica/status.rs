@@ -3,10 +3,10 @@
 use kvd_api::ETCD_VERSION;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, DowngradeInfo, StatusResponse};
+use kvd_state::apply::{self, storage_version};
 
 use super::context::MemberContext;
 use crate::error::Result;
-use crate::state::apply::{self, storage_version};
 
 /// Returns the status of this member as `Maintenance.Status` answers it.
 ///

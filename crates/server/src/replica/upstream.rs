@@ -11,12 +11,12 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::TxnRequest;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_state::apply::Reply;
+use kvd_state::auth::Caller;
+use kvd_state::leases::TimeToLive;
 
 use super::context::MemberContext;
 use crate::error::Result;
-use crate::state::apply::Reply;
-use crate::state::auth::Caller;
-use crate::state::leases::TimeToLive;
 
 /// The outcome of a request that another cluster may own.
 pub(crate) enum Routed<T> {

@@ -14,13 +14,13 @@ use std::time::Instant;
 
 use kvd_mvcc::lanes::{Heaps, Lane, OfThread, Parcel};
 use kvd_raft::ProposeFailure;
+use kvd_state::apply::{Answers, Reply};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::admission::Turn;
 use crate::error::{Error, Result};
-use crate::state::apply::{Answers, Reply};
 
 /// Number of shards, so that handlers on different cores seldom wait for each other.
 const SHARDS: usize = 16;

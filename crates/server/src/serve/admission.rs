@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_state::auth::{Credentials, Rule};
 use tonic::Status;
 
 use super::count::Count;
@@ -24,7 +25,6 @@ use super::head::{Head, Host, On, When};
 use crate::limits;
 use crate::services::call::Call;
 use crate::services::leader_check;
-use crate::state::auth::{Credentials, Rule};
 
 /// The RPCs that the last known root of a locked copy may call while the source cluster does not answer.
 const RESCUE_RPCS: [&str; 3] = [

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use futures_util::future::Either;
 use kvd_api::call::PeerInfo;
+use kvd_state::auth::Caller;
+use kvd_telemetry::audit::{About, Describe, Pending};
+use kvd_telemetry::busiest::{Client, Visit};
+use kvd_telemetry::metrics::OpenCall;
+use kvd_telemetry::traces::Span;
 use prost::Message;
 use tonic::Code;
 
 use super::head::{Head, Host};
 use crate::admission::rate_limiter::Bill;
 use crate::services::call::Call;
-use crate::state::auth::Caller;
-use crate::telemetry::audit::{About, Describe, Pending};
-use crate::telemetry::busiest::{Client, Visit};
-use crate::telemetry::metrics::OpenCall;
-use crate::telemetry::traces::Span;
 
 /// A call that is under way. It counts as cancelled if it is dropped before its end.
 pub(super) struct Count {

@@ -6,6 +6,9 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_api::error::unsupported_encoding;
+use kvd_state::auth::{Credentials, Rule};
+use kvd_telemetry::metrics::Method;
+use kvd_telemetry::traces::Tracer;
 use prometheus::IntCounter;
 use tokio::time::Instant;
 use tonic::Status;
@@ -15,9 +18,6 @@ use crate::admission::ClientId;
 use crate::features::{Features, migration};
 use crate::replica::context::MemberContext;
 use crate::services::leader_check;
-use crate::state::auth::{Credentials, Rule};
-use crate::telemetry::metrics::Method;
-use crate::telemetry::traces::Tracer;
 
 /// The member that answers the calls.
 pub(super) struct Host {

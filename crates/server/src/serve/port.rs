@@ -12,6 +12,8 @@ use http_body::Body as HttpBody;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::unimplemented;
 use kvd_api::{DESCRIPTORS, OTHER_DESCRIPTORS};
+use kvd_telemetry::audit::Pending;
+use kvd_telemetry::traces::Tracer;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Code, Status};
@@ -29,8 +31,6 @@ use crate::features::Features;
 use crate::replica::off_thread::in_turn;
 use crate::services::call::Requests;
 use crate::services::leader_check::Replies;
-use crate::telemetry::audit::Pending;
-use crate::telemetry::traces::Tracer;
 
 /// The RPCs of the client port, for all connections.
 struct Port {

@@ -1,4 +1,4 @@
-//! Applies the [rate limits](crate::state::rate_limits) to a call that was admitted.
+//! Applies the [rate limits](kvd_state::rate_limits) to a call that was admitted.
 //!
 //! These calls are free:
 //! - health checks;
@@ -8,6 +8,8 @@
 use std::sync::Arc;
 
 use kvd_api::pb::etcdserverpb::AuthenticateRequest;
+use kvd_state::auth::{Caller, Rule};
+use kvd_state::rate_limits::{Cost, Sender};
 use prost::Message;
 
 use super::count::Count;
@@ -15,8 +17,6 @@ use super::head::Head;
 use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
 use crate::services::call::Call;
-use crate::state::auth::{Caller, Rule};
-use crate::state::rate_limits::{Cost, Sender};
 
 const LOGIN: &str = "/etcdserverpb.Auth/Authenticate";
 

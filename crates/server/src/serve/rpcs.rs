@@ -3,6 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use kvd_state::auth::Rule;
+use kvd_telemetry::metrics::Metrics;
+
 use super::head::{On, Rpc, When};
 use super::{streams, unary};
 use crate::services::concurrency::{election, lock};
@@ -10,8 +13,6 @@ use crate::services::{
     auth, cluster, downgrade, health, kv, lease, maintenance, operations, quota, rate_limit, relay,
     snapshot, watch,
 };
-use crate::state::auth::Rule;
-use crate::telemetry::metrics::Metrics;
 
 /// RPCs by path, with their handlers.
 type Table<H> = HashMap<&'static str, (Arc<Rpc>, Arc<H>)>;
@@ -157,7 +158,7 @@ mod tests {
     use prost_types::FileDescriptorSet;
 
     use super::*;
-    use crate::telemetry::metrics::Level;
+    use kvd_telemetry::metrics::Level;
 
     #[test]
     fn every_rpc_has_a_row_and_every_row_an_rpc() {

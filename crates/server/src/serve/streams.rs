@@ -11,6 +11,9 @@ use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::Response;
 use kvd_api::call::{PIECES_MARK, PeerInfo, before};
 use kvd_api::error::{deadline_exceeded, undecodable};
+use kvd_state::auth::Rule;
+use kvd_telemetry::audit::{About, Describe};
+use kvd_telemetry::metrics::Method;
 use prost::Message;
 use tokio::time::sleep_until;
 use tonic::body::Body;
@@ -28,9 +31,6 @@ use crate::replica::off_thread::in_turn;
 use crate::services::answers::long::Answer;
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::{self, Replies};
-use crate::state::auth::Rule;
-use crate::telemetry::audit::{About, Describe};
-use crate::telemetry::metrics::Method;
 
 /// The RPC whose replies keep a share of the memory between them.
 const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";

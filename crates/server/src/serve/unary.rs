@@ -16,6 +16,7 @@ use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
 use kvd_api::call::{PREFIX_BYTES, PeerInfo, before};
 use kvd_api::error::{internal, undecodable};
+use kvd_telemetry::audit::{About, Describe};
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
@@ -30,7 +31,6 @@ use crate::limits;
 use crate::services::answers::long::{Answer, Pieces};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
-use crate::telemetry::audit::{About, Describe};
 
 /// The RPC whose message may be much larger in memory than on the wire.
 const TXN: &str = "/etcdserverpb.KV/Txn";

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
+use kvd_state::auth::{Caller, Credentials, Rule};
+use kvd_state::rate_limits::Sender;
+use kvd_telemetry::audit::{About, Pending};
 use tonic::Status;
 
 use crate::admission::ClientId;
@@ -17,9 +20,6 @@ use crate::admission::rate_limiter::Bill;
 use crate::error::Result;
 use crate::features::Features;
 use crate::replica::context::MemberContext;
-use crate::state::auth::{Caller, Credentials, Rule};
-use crate::state::rate_limits::Sender;
-use crate::telemetry::audit::{About, Pending};
 
 /// A call that was admitted.
 #[derive(Clone)]

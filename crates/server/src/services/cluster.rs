@@ -7,11 +7,11 @@ use kvd_api::pb::etcdserverpb::{
     MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
 use kvd_raft::Change;
+use kvd_state::apply;
 
 use super::call::Call;
 use crate::cluster::members::change::{added, change};
 use crate::error::Result;
-use crate::state::apply;
 use crate::urls;
 
 /// Makes the header of a reply. As in etcd, it has no revision.

@@ -19,7 +19,11 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_api::wire::RangeResponse;
-use kvd_mvcc::{RangeOptions, Store};
+use kvd_mvcc::RangeOptions;
+use kvd_state::apply::{self, Applied, Deferred, Work, commands, v2};
+use kvd_state::auth::Held;
+use kvd_state::config::Config;
+use kvd_telemetry::traces;
 use prost::Message;
 
 use super::answers::layout::Layout;
@@ -30,15 +34,11 @@ use super::call::Call;
 use super::leader_check::Replies;
 use super::{header, range_stream, rate_limit, validate};
 use crate::admission::budget::Share;
-use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{off_thread, read_off_thread};
 use crate::replica::upstream::Freshness;
-use crate::state::apply::{self, Applied, Deferred, Work, commands, v2};
-use crate::state::auth::Held;
-use crate::telemetry::traces;
 
 /// Answers Range.
 pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Answer<RangeResponse>> {

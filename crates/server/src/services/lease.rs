@@ -12,6 +12,10 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_state::apply::{Applied, Reply};
+use kvd_state::auth::{Access, LeaseKeys};
+use kvd_state::leases::TimeToLive;
+use kvd_telemetry::audit::Describe;
 use tonic::{Code, Status};
 
 use super::answers::long::Answer;
@@ -23,10 +27,6 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::Routed;
-use crate::state::apply::{Applied, Reply};
-use crate::state::auth::{Access, LeaseKeys};
-use crate::state::leases::TimeToLive;
-use crate::telemetry::audit::Describe;
 
 /// Answers LeaseGrant.
 pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {

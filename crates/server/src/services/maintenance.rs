@@ -10,6 +10,8 @@ use kvd_api::pb::etcdserverpb::{
     StatusRequest, StatusResponse,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_state::apply::{Applied, Reply};
+use kvd_state::auth::View;
 
 use super::call::Call;
 use crate::admission::ClientId;
@@ -17,8 +19,6 @@ use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
 use crate::replica::status;
-use crate::state::apply::{Applied, Reply};
-use crate::state::auth::View;
 
 /// Answers Alarm.
 pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResponse> {

@@ -8,14 +8,14 @@ use kvd_api::pb::kvdpb::{
     CheckFollowRequest, CheckFollowResponse, Report, ReportRequest, TakeOverRequest,
     TakeOverResponse, UpgradeStatus,
 };
+use kvd_telemetry::busiest::Busiest;
+use kvd_telemetry::busiest::Load;
 use serde_json::{Value, json};
 
 use super::call::Call;
 use crate::cluster::protocol;
 use crate::error::Result;
 use crate::features::migration;
-use crate::telemetry::busiest::Busiest;
-use crate::telemetry::busiest::Load;
 
 /// Answers Times with a line for each revision whose time is known: the revision, and the seconds since 1970.
 pub(crate) async fn times(call: Call, _: ReportRequest) -> Result<Report> {

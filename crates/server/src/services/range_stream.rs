@@ -18,6 +18,8 @@ use futures_util::stream;
 use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader};
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Pin, RangeOptions, Store};
+use kvd_state::apply;
+use kvd_state::auth::Held;
 use prost::Message;
 use tonic::Status;
 
@@ -29,8 +31,6 @@ use crate::admission::loans::{Lender, Loan, Resource};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::read_off_thread;
-use crate::state::apply;
-use crate::state::auth::Held;
 
 /// Keys in the first chunk.
 const FIRST_CHUNK_KEYS: i64 = 10;

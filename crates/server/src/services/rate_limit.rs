@@ -10,6 +10,8 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdpb::{Deletion, ListLimitsRequest, RateLimit, RateLimits};
 use kvd_mvcc::Table;
+use kvd_state::apply::Applied;
+use kvd_state::rate_limits::{self, Cost};
 use prost::Message;
 
 use super::call::{Call, Requests};
@@ -18,8 +20,6 @@ use crate::admission::ClientId;
 use crate::admission::rate_limiter::Bill;
 use crate::error::{Error, Result};
 use crate::limits::LIMIT_NAME_BYTES_MAX;
-use crate::state::apply::Applied;
-use crate::state::rate_limits::{self, Cost};
 
 /// Answers SetRateLimit with the limit as it is stored.
 pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {

@@ -14,6 +14,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use kvd_api::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use kvd_state::apply::storage_version;
+use kvd_state::datadir::snapshot::Export;
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,11 +26,9 @@ use super::rate_limit::throttle_replies;
 use crate::admission::ClientId;
 use crate::admission::budget::{PAGE_MAX, Share, Use};
 use crate::admission::loans::Resource;
-use crate::datadir::snapshot::Export;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::in_turn;
-use crate::state::apply::storage_version;
 
 /// Bytes of the database in a message.
 const PIECE_BYTES: usize = 32 << 10;

@@ -18,8 +18,7 @@ use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_api::pb::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-
-use crate::state::apply::{has_revision_filters, is_default_order, v2};
+use kvd_state::apply::{has_revision_filters, is_default_order, v2};
 
 /// Most levels of transactions in transactions, the outermost included.
 ///

@@ -30,6 +30,10 @@ use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
 use kvd_mvcc::Store;
 use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
+use kvd_state::apply::v2;
+use kvd_state::auth::Held;
+use kvd_telemetry::audit::{About, Describe};
+use kvd_telemetry::busiest::{Client, Load};
 use tokio::sync::watch;
 use tokio_stream::wrappers;
 use tonic::{Code, Status};
@@ -45,10 +49,6 @@ use crate::admission::ClientId;
 use crate::error::Result;
 use crate::limits;
 use crate::replica::upstream::Freshness;
-use crate::state::apply::v2;
-use crate::state::auth::Held;
-use crate::telemetry::audit::{About, Describe};
-use crate::telemetry::busiest::{Client, Load};
 
 /// The watch ID of a response that is for no single watcher.
 const NO_WATCHER: i64 = -1;

@@ -10,6 +10,7 @@ use kvd_api::pb::kvdpeerpb::{
 };
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
+use kvd_state::apply;
 use tonic::{Request, Response, Status};
 
 use super::tally::{PeerHash, Refusal};
@@ -17,7 +18,6 @@ use crate::cluster::damage::{compare, supply};
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::apply;
 
 /// Asks all other members for their hash at the revision of `own_hash`, in parallel.
 pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<Vec<PeerHash>> {

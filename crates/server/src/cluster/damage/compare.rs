@@ -20,16 +20,16 @@ use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
 use kvd_mvcc::LogicalDigest;
+use kvd_state::apply;
+use kvd_state::datadir::damage::{Damage, DamageKind};
 use tokio::time::{sleep, timeout};
 
 use super::Monitor;
 use super::scrub::{Speed, finding, scrub};
 use crate::cluster::corruption;
-use crate::datadir::damage::{Damage, DamageKind};
 use crate::error::Result;
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;
-use crate::state::apply;
 
 /// Time before the first comparison. It doubles up to [`INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);

@@ -7,13 +7,13 @@ use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
 use kvd_mvcc::{DiskSpace, Position, Replacement};
 use kvd_raft::repair::{self, Intake};
+use kvd_state::config::Config;
+use kvd_state::datadir::identity;
+use kvd_state::datadir::spare::Peer;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::config::Config;
-use crate::datadir::identity;
-use crate::datadir::spare::Peer;
 use crate::error::{Error, Result};
 use crate::replica::off_thread::blocking;
 

@@ -10,13 +10,13 @@ use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdpeerpb::records_client::RecordsClient;
 use kvd_api::pb::kvdpeerpb::{FetchRecordsRequest, RecordSummary};
 use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
+use kvd_state::config::Config;
+use kvd_state::datadir::damage::DamageKind;
+use kvd_state::datadir::spare::{self, Peer};
 use tokio::time::{sleep, timeout};
 
 use super::Monitor;
 use super::download::connect;
-use crate::config::Config;
-use crate::datadir::damage::DamageKind;
-use crate::datadir::spare::{self, Peer};
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{blocking, off_thread};

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
 use kvd_base::clock::unix_seconds;
+use kvd_state::apply;
+use kvd_state::datadir::damage::Checks;
+use kvd_state::datadir::spare::{self, Peer};
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
 use super::compare::DigestVerdict;
-use crate::datadir::damage::Checks;
-use crate::datadir::spare::{self, Peer};
 use crate::error::Result;
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
 use crate::replica::off_thread::blocking;
-use crate::state::apply;
-use crate::telemetry::metrics::Metrics;
 
 /// Seconds for which a finding makes the condition `damage` bad.
 const RECENT: i64 = 3600;

@@ -21,6 +21,11 @@ use kvd_api::pb::kvdpeerpb::FetchStoreRequest;
 use kvd_base::amounts::{counted, size};
 use kvd_mvcc::{Position, Recheck, Replacement, RevKey, Summary};
 use kvd_raft::wal;
+use kvd_state::config::Config;
+use kvd_state::datadir::damage::{self, Checks, Marker};
+use kvd_state::datadir::spare::{self, Peer};
+use kvd_state::datadir::{identity, origin, remedies};
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::service::Routes;
@@ -29,13 +34,8 @@ use super::download::Download;
 use super::mend::Fetcher;
 use super::monitor::set_metrics;
 use super::supply::{RecordSource, RecordsService};
-use crate::config::Config;
-use crate::datadir::damage::{self, Checks, Marker};
-use crate::datadir::spare::{self, Peer};
-use crate::datadir::{identity, origin, remedies};
 use crate::error::{Error, Result};
 use crate::replica::off_thread::blocking;
-use crate::telemetry::metrics::Metrics;
 
 /// Number of new stores in a row that may fail their check.
 const REPAIRS_MAX: u32 = 3;

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use kvd_base::clock::unix_seconds;
 use kvd_raft::wal;
+use kvd_state::datadir::damage::{self, Damage, DamageKind};
+use kvd_state::datadir::log_location;
 use tokio_util::sync::CancellationToken;
 
 use super::monitor::{Monitor, save_spare};
-use crate::datadir::damage::{self, Damage, DamageKind};
-use crate::datadir::log_location;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::off_thread;

@@ -13,14 +13,14 @@ use kvd_api::pb::kvdpeerpb::{
     FetchRecordsReply, FetchRecordsRequest, FetchStoreReply, FetchStoreRequest,
 };
 use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
+use kvd_state::apply;
+use kvd_state::datadir::origin;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
-use crate::datadir::origin;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{blocking, off_thread};
-use crate::state::apply;
 
 const STRANGER: &str = "it does not know this member, or belongs to another cluster";
 

@@ -14,14 +14,14 @@ use futures_util::stream::{self, StreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRemaining, Renewals, command};
 use kvd_raft::Role;
+use kvd_state::leases::Leases;
+use kvd_state::leases::memory::Recalled;
 
 use super::renew::verify_leadership;
 use super::renewals;
 use crate::error::Error;
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::leases::Leases;
-use crate::state::leases::memory::Recalled;
 
 /// Manages the leases whenever this member leads. Returns when the member stops.
 pub async fn run(member: Arc<MemberContext>) {

@@ -1,12 +1,12 @@
 //! Asks the leader to renew a lease, or how much time is left of it.
 
 use kvd_api::pb::kvdpeerpb::{LeaseOutcome, LeaseRenewRequest, LeaseTtlRequest};
+use kvd_state::leases::TimeToLive;
 use tonic::{Response, Status};
 
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::{self, Client};
 use crate::replica::raft_view::RaftView;
-use crate::state::leases::TimeToLive;
 
 /// The answer of a member that was taken for the leader.
 pub(super) enum Here<T> {

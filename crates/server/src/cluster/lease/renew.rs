@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseRemaining, Renewals, command};
 use kvd_raft::Role;
+use kvd_state::leases::{Renewal, TimeToLive};
 
 use super::leader::{self, Here};
 use super::renewals;
@@ -17,7 +18,6 @@ use crate::replica::context::MemberContext;
 use crate::replica::lease_link::Noted;
 use crate::replica::raft_view::RaftView;
 use crate::replica::upstream::{Routed, Upstream};
-use crate::state::leases::{Renewal, TimeToLive};
 
 /// Time between two tries to find the leader.
 const RETRY: Duration = Duration::from_millis(50);

@@ -24,6 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, Renewals, command};
 use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
 use kvd_raft::Node;
+use kvd_state::leases::memory::{Memory, Recalled};
 use tokio::sync::oneshot;
 use tonic::{Code, Response, Status};
 
@@ -32,7 +33,6 @@ use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::LeaseLink;
 use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
-use crate::state::leases::memory::{Memory, Recalled};
 
 /// Has a quorum note a renewal by this member, which leads in `term`.
 ///

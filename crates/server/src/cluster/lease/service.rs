@@ -9,12 +9,12 @@ use kvd_api::pb::kvdpeerpb::{
     LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
     LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
 };
+use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
 
 use super::leader::Here;
 use super::{renew, renewals};
 use crate::replica::context::MemberContext;
-use crate::state::leases::TimeToLive;
 
 /// The `Lessor` service of this member.
 #[derive(Clone)]

@@ -6,17 +6,17 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_base::clock::unix_seconds;
 use kvd_raft::Change;
+use kvd_state::apply;
+use kvd_state::datadir::identity;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::leader::{Done, as_leader, check_quorum};
 use super::rules::VOTE_PATIENCE;
 use super::service;
-use crate::datadir::identity;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::raft_view::RaftView;
-use crate::state::apply;
 
 /// Returns the record of a member to add. As in etcd, its ID is a hash of the URLs and the time.
 pub fn added(peer_urls: Vec<String>, voter: bool) -> kvd_raft::Member {

@@ -6,6 +6,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_raft::Node;
 use kvd_raft::{Basis, Change};
+use kvd_state::apply;
 use tokio::time::{sleep, timeout};
 
 use super::rules::{self, VOTE_PATIENCE, View};
@@ -13,7 +14,6 @@ use super::status;
 use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::state::apply;
 
 /// A change that was made.
 #[derive(Clone, Debug)]

@@ -13,6 +13,7 @@ use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
+use kvd_state::apply;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
 
@@ -20,7 +21,6 @@ use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::status::status;
-use crate::state::apply;
 
 /// Asks all members for their status. The list is in order of ID. A member that does not answer
 /// within [`limits::STANDING_TIMEOUT`] is in it with the reason.

@@ -3,14 +3,14 @@
 use kvd_autopilot::bootstrap::{JoinReply, JoinRequest, KnownMember, PeerIdentity, Started};
 use kvd_autopilot::plan::{self, Admission, Applicant, Kind};
 use kvd_raft::Change;
+use kvd_state::apply;
+use kvd_state::datadir::identity;
 use parking_lot::Mutex;
 
 use super::Autopilot;
 use super::view::view;
 use crate::cluster::members;
-use crate::datadir::identity;
 use crate::error::Result;
-use crate::state::apply;
 
 /// Returns the identity of this member, for members that look for a cluster.
 pub fn identity(autopilot: &Autopilot) -> PeerIdentity {

@@ -3,11 +3,11 @@
 use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
 use kvd_raft::Role;
+use kvd_state::apply;
 
 use super::Autopilot;
 use super::state::{called, millis};
 use super::view::view;
-use crate::state::apply;
 
 /// Returns the answer of `GET /v1/autopilot`. Only the leader knows lags and plans.
 pub fn report(autopilot: &Autopilot) -> Status {

@@ -2,10 +2,10 @@
 
 use kvd_autopilot::plan::View;
 use kvd_raft::Status;
+use kvd_state::apply;
 
 use super::Autopilot;
 use crate::error::Result;
-use crate::state::apply;
 
 /// Returns the members as the plan needs them.
 ///

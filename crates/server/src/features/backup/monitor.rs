@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Ancestors, Audit, Auditor, Catalog, Head, Retention};
 use kvd_base::clock::unix_seconds;
+use kvd_state::apply;
 
 use super::schedule::UPLOAD_CHANGES;
 use super::status::{Epoch, Finding};
 use super::uploader::{Uploader, head};
 use crate::error::Result;
-use crate::state::apply;
 
 /// Time between two audits, in upload intervals, and its limits.
 const INTERVALS: u32 = 6;

@@ -6,13 +6,13 @@ use kvd_api::health::Condition;
 use kvd_backup::Catalog;
 use kvd_base::clock::unix_seconds;
 use kvd_base::escape::shell_word;
+use kvd_state::apply;
 use kvd_state::backup::succession::{self, Summary};
+use kvd_state::datadir::remedies;
 
 use super::feature::{Backup, Settings};
 use super::uploader::Uploader;
-use crate::datadir::remedies;
 use crate::error::Result;
-use crate::state::apply;
 
 /// Seconds for which a cluster with keys counts as new.
 const NEW: i64 = 24 * 3600;

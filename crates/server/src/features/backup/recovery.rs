@@ -7,16 +7,16 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_backup::{Choice, Fork, History, Keyring, Location, Repository, Tables, Target};
 use kvd_mvcc::Table;
+use kvd_state::auth::unlock_tables;
 use kvd_state::backup::point;
 use kvd_state::backup::succession::{self, Summary};
+use kvd_state::config::Config;
+use kvd_state::datadir::directories::{self, remove};
+use kvd_state::datadir::log_location;
+use kvd_state::datadir::snapshot::Restore;
 use prost::Message;
 
-use crate::config::Config;
-use crate::datadir::directories::{self, remove};
-use crate::datadir::log_location;
-use crate::datadir::snapshot::Restore;
 use crate::error::{Error, Result};
-use crate::state::auth::unlock_tables;
 
 /// The folder in which the member's directory is made, inside the data directory.
 const STAGING: &str = "restoring";

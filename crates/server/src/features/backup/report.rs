@@ -5,11 +5,11 @@ use std::time::Instant;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{KeyId, RestorableRange};
 use kvd_base::clock::unix_seconds;
+use kvd_state::apply;
 use serde_json::{Value, json};
 
 use super::feature::Backup;
 use super::status::{EndState, Restorability};
-use crate::state::apply;
 
 fn seconds_since(since: Instant) -> i64 {
     i64::try_from(since.elapsed().as_secs()).unwrap_or(i64::MAX)

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_base::clock::unix_seconds;
+use kvd_state::apply;
 use tokio::time::Instant;
 
 use super::uploader::Uploader;
 use super::verification::{self, Scope};
-use crate::state::apply;
 
 /// Longest time between two polls for changes, so that a compaction does not wait long.
 const POLL: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_backup::{Audit, RestorableRange};
 use kvd_base::clock::unix_seconds;
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
 use crate::error::Result;
-use crate::telemetry::metrics::Metrics;
 
 /// Time between two warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);

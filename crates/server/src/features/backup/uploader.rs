@@ -15,6 +15,7 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{BackupState, SetClusterVersion};
 use kvd_backup::{Head, Repository, Segment};
 use kvd_base::clock::unix_seconds;
+use kvd_state::apply::{self, Applied, commands};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +28,6 @@ use crate::cluster::members;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::blocking;
-use crate::state::apply::{self, Applied, commands};
 
 /// Number of tries to change the state while other members do so, too.
 const ATTEMPTS: usize = 5;

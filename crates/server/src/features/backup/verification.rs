@@ -14,10 +14,10 @@ use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment, Tables};
 use kvd_base::clock::unix_seconds;
 use kvd_mvcc::{HashKv, Store, Table};
 use kvd_state::backup::point::Point;
+use kvd_state::datadir::directories::remove;
 
 use super::upload;
 use super::uploader::{LISTED_LATE, Uploader, head};
-use crate::datadir::directories::remove;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::off_thread::blocking;

@@ -11,12 +11,12 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::secret::Secret;
 use kvd_base::{settings_file, text_file};
 use kvd_client::{Builder, Client, WireError};
+use kvd_state::auth::ROOT_ROLE;
 use parking_lot::Mutex;
 
 use super::source::SourceCluster;
 use super::steps::failed;
 use crate::error::Result;
-use crate::state::auth::ROOT_ROLE;
 
 /// A user of the source cluster, whose password is in a file.
 #[derive(Debug)]

@@ -12,6 +12,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, GetOptions, Op, Txn, WireError};
 use kvd_mvcc::{RevKey, Store};
+use kvd_state::apply::key_prefix;
 use prost::Message;
 use tokio::time::sleep;
 
@@ -23,7 +24,6 @@ use super::histories::{self, History, HistoryMatch};
 use super::source::{SourceCluster, header_of, revision_of};
 use super::steps::{failed, source_error};
 use crate::error::Result;
-use crate::state::apply::key_prefix;
 
 /// Most tries, if a compaction comes in between.
 const TRIES: usize = 3;

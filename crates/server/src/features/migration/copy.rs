@@ -23,6 +23,7 @@ use kvd_api::pb::mvccpb::{Event, KeyValue};
 use kvd_client::{Client, EventType, WatchOptions, WatchResponse, WatchUpdate};
 use kvd_mvcc::{RevKey, Revision};
 use kvd_raft::Role;
+use kvd_state::datadir;
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +34,6 @@ use super::source::{SourceCluster, header_of};
 use super::steps::{advance_phase, failed, give_up, propose_copy, source_error};
 use super::{account, compare, direct_writes, divergence, fence, guard, held_leases, identity};
 use crate::cluster::members;
-use crate::datadir;
 use crate::error::{Error, Result};
 
 /// Pause after a failure.

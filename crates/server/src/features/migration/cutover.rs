@@ -20,6 +20,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
 use kvd_client::Client;
+use kvd_state::apply;
 use tokio::time::timeout;
 
 use super::Migration;
@@ -31,7 +32,6 @@ use super::steps::{advance_phase, failed, give_up, propose_copy, propose_whole, 
 use super::{checks, direct_leases, divergence, fence};
 use crate::cluster::members;
 use crate::error::{Error, Result};
-use crate::state::apply;
 
 /// Time for which writes wait until a change of users or roles is copied.
 const USERS_WAIT: Duration = Duration::from_millis(500);

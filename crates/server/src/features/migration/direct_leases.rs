@@ -14,6 +14,7 @@ use kvd_api::pb::kvdpeerpb::StandingRequest;
 use kvd_api::standing::Standing;
 use kvd_base::escape;
 use kvd_client::Client;
+use kvd_state::apply::{key_prefix, stored_leases};
 use tokio::time::{Instant, sleep};
 
 use super::Migration;
@@ -21,7 +22,6 @@ use super::copy::lease_copy::{LEVEL, Sample, sample};
 use super::steps::{failed, source_error};
 use crate::cluster::members;
 use crate::error::Result;
-use crate::state::apply::{key_prefix, stored_leases};
 
 /// Time between two looks at the suspects.
 const INTERVAL: Duration = Duration::from_millis(500);

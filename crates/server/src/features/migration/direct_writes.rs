@@ -15,6 +15,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::standing::Standing;
 use kvd_base::escape;
 use kvd_mvcc::{RangeOptions, Store};
+use kvd_state::apply::Owner;
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,7 +27,6 @@ use super::steps::{failed, source_error};
 use crate::cluster::members;
 use crate::error::Result;
 use crate::limits;
-use crate::state::apply::Owner;
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -16,6 +16,9 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::escape;
 use kvd_mvcc::Store;
+use kvd_state::apply::{Following, Owner, Reply};
+use kvd_state::auth::Caller;
+use kvd_state::leases::TimeToLive;
 use tokio::time::timeout;
 
 use super::copy::users;
@@ -27,9 +30,6 @@ use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::health::Reporter;
 use crate::replica::upstream::{ChangedBy, Freshness, Routed, Upstream};
-use crate::state::apply::{Following, Owner, Reply};
-use crate::state::auth::Caller;
-use crate::state::leases::TimeToLive;
 
 /// Name of the health condition.
 const CONDITION: &str = "migration";

@@ -11,13 +11,13 @@ use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{AmendFollowState, FollowState};
 use kvd_client::Client;
+use kvd_state::apply::Applied;
 use tokio::time::timeout;
 
 use super::source::{SourceCluster, refuses_account};
 use super::steps::{failed, last_copied};
 use super::{Migration, fence, held_leases};
 use crate::error::Result;
-use crate::state::apply::Applied;
 
 /// Time between two checks of the source cluster.
 const INTERVAL: Duration = Duration::from_secs(1);

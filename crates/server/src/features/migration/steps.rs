@@ -7,11 +7,11 @@ use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState};
 use kvd_mvcc::RevKey;
+use kvd_state::apply::Applied;
 use tokio::time::sleep;
 
 use super::Migration;
 use crate::error::{Error, Result};
-use crate::state::apply::Applied;
 
 /// Number of times that a batch of the copy is proposed again, and the pause before.
 const TRIES: usize = 10;

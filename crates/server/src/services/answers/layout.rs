@@ -18,6 +18,7 @@ use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{DeleteRangeResponse, RangeRequest, ResponseHeader, TxnResponse};
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
+use kvd_state::apply::{self, Deferred};
 use prost::Message;
 
 use super::long::{Pieces, begin_field, cuts, field_length, read_lent};
@@ -26,7 +27,6 @@ use crate::error::Result;
 use crate::limits;
 use crate::replica::off_thread::in_turn;
 use crate::services::call::Call;
-use crate::state::apply::{self, Deferred};
 
 /// Number of pieces that are encoded before the connection needs them.
 pub(crate) const AHEAD: usize = 2;

@@ -7,6 +7,7 @@ use kvd_api::call::prefix;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
 use kvd_mvcc::{RangeOptions, RangeSize, Store};
+use kvd_state::apply::{self, Deferred, Work};
 use prost::Message;
 use tokio::time::timeout;
 
@@ -18,7 +19,6 @@ use crate::error::{Error, Result};
 use crate::limits;
 use crate::replica::off_thread::read_off_thread;
 use crate::services::call::Call;
-use crate::state::apply::{self, Deferred, Work};
 
 /// Part of its share by which an answer may have grown since the reservation.
 const GROWTH_PART: u64 = 4;

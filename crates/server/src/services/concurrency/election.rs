@@ -17,6 +17,7 @@ use kvd_api::pb::v3electionpb::{
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
+use kvd_state::auth::Held;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -24,7 +25,6 @@ use super::on_behalf::{OnBehalf, pairs_of};
 use super::queue::{self, QueuedKey};
 use crate::services::call::Call;
 use crate::services::leader_check::{self, LeaderCheck, Replies};
-use crate::state::auth::Held;
 
 /// Answers Campaign.
 pub(crate) async fn campaign(

@@ -17,13 +17,13 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
+use kvd_state::auth::Rule;
 use tonic::{Code, Status};
 
 use crate::error::Result;
 use crate::replica::context::MemberContext;
 use crate::services::call::Call;
 use crate::services::{kv, lease};
-use crate::state::auth::Rule;
 
 /// TTL in seconds of a lease that the server grants if the caller has none. Source: etcd
 /// `client/v3/concurrency/session.go`, `defaultSessionTTL`.

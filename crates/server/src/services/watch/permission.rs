@@ -2,11 +2,11 @@
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::WatchCreateRequest;
+use kvd_state::auth::Held;
 use tonic::Status;
 
 use crate::error::{Error, Result};
 use crate::services::call::Call;
-use crate::state::auth::Held;
 
 /// Returns the caller if it may watch the range.
 ///

@@ -15,6 +15,7 @@ use kvd_api::pb::kvdcommandpb::{CopyLeases, FollowCopy, LeaseRecord};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_client::Client;
 use kvd_mvcc::Table;
+use kvd_state::apply::{self, stored_leases};
 use prost::Message;
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +24,6 @@ use crate::features::migration::forwarding::reads::wait_for_revision;
 use crate::features::migration::source::SourceCluster;
 use crate::features::migration::steps::source_error;
 use crate::features::migration::{Migration, divergence};
-use crate::state::apply::{self, stored_leases};
 
 /// The protocol level of copied leases, of reported renewals, and of a migration's ID.
 pub(crate) const LEVEL: u32 = 2;

@@ -20,6 +20,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_bbolt::{Cursor, Reader};
 use kvd_client::Client;
 use kvd_mvcc::{RangeOptions, RevKey, Revision, Store};
+use kvd_state::apply::v2;
 use prost::Message;
 use tokio::sync::mpsc;
 
@@ -30,7 +31,6 @@ use crate::features::migration::Migration;
 use crate::features::migration::divergence;
 use crate::features::migration::histories::key_of;
 use crate::features::migration::steps::{compact, failed, propose_copy, propose_step};
-use crate::state::apply::v2;
 
 /// Number of batches that are read ahead.
 const BATCHES_AHEAD: usize = 2;

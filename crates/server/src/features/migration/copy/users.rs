@@ -23,6 +23,8 @@ use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, Code, WireError};
+use kvd_state::apply::commands;
+use kvd_state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -32,8 +34,6 @@ use crate::features::migration::Migration;
 use crate::features::migration::source::{ANSWER_WAIT, SourceCluster, header_of, refusal};
 use crate::features::migration::steps::{failed, propose_step, source_error};
 use crate::features::migration::{account, divergence};
-use crate::state::apply::commands;
-use crate::state::auth::{Caller, ENABLED, LeaseKeys, REVISION, ROOT_ROLE};
 
 /// Number of the state in which a new cluster makes its first copy.
 const FIRST_COPY: u64 = 1;

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use kvd_state::apply::Owner;
+use kvd_state::auth::Caller;
+use kvd_state::leases::TimeToLive;
+
 use crate::error::Result;
 use crate::features::migration::Migration;
 use crate::features::migration::copy::users;
 use crate::features::migration::divergence;
 use crate::features::migration::source::unless_cut_over;
 use crate::replica::upstream::Routed;
-use crate::state::apply::Owner;
-use crate::state::auth::Caller;
-use crate::state::leases::TimeToLive;
 
 /// Renews a lease at the source cluster, if that manages the leases. Returns its TTL, or `None` if there is
 /// no such lease.

@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering;
 
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
+use kvd_state::apply::Owner;
 use tokio::time::timeout;
 
 use crate::error::Result;
 use crate::features::migration::source::{SourceCluster, header_of, refusal};
 use crate::features::migration::{Migration, divergence, fence};
-use crate::state::apply::Owner;
 
 /// Waits until a read is linearizable, whichever cluster takes the writes.
 ///

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::TxnRequest;
 use kvd_client::{Client, Txn};
+use kvd_state::auth::Caller;
 
 use crate::error::Result;
 use crate::features::migration::Migration;
@@ -15,7 +16,6 @@ use crate::features::migration::copy::users;
 use crate::features::migration::divergence;
 use crate::features::migration::source::{ANSWER_WAIT, unless_cut_over};
 use crate::replica::upstream::Routed;
-use crate::state::auth::Caller;
 
 /// Returns a token of the source cluster, unless this cluster makes the tokens. A read-only copy does,
 /// because its users must be able to log in when the source cluster is lost.

@@ -10,6 +10,7 @@ use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::Client;
+use kvd_state::auth::Caller;
 use tokio::time::timeout;
 
 use super::tokens;
@@ -20,7 +21,6 @@ use crate::features::migration::source::{ANSWER_WAIT, SourceCluster, refusal};
 use crate::features::migration::steps::source_error;
 use crate::features::migration::{account, divergence};
 use crate::replica::upstream::ChangedBy;
-use crate::state::auth::Caller;
 
 /// Has the source cluster change users or roles, if it takes the writes. Passwords must not be hashed yet.
 ///

@@ -15,6 +15,9 @@ use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse}
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_client::{Client, Txn};
+use kvd_state::apply::commands::{self, Scope};
+use kvd_state::apply::{Applied, Reply, key_prefix};
+use kvd_state::auth::Caller;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::notes::Notes;
@@ -26,9 +29,6 @@ use crate::features::migration::copy::users;
 use crate::features::migration::source::refusal;
 use crate::features::migration::steps::compact;
 use crate::features::migration::{divergence, fence};
-use crate::state::apply::commands::{self, Scope};
-use crate::state::apply::{Applied, Reply, key_prefix};
-use crate::state::auth::Caller;
 
 /// Pause before a write is sent again that no member of the source cluster has accepted.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
