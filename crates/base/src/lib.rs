@@ -1,4 +1,4 @@
-//! Helpers that know nothing of gRPC or the store: files, the clock, escaping, rates, URLs and Go's formats.
+//! Helpers below gRPC and the store: files, the clock, tasks, escaping, rates, URLs and Go's formats.
 
 pub mod amounts;
 pub mod clock;
@@ -9,6 +9,7 @@ pub mod log_limit;
 pub mod secret;
 pub mod seed;
 pub mod settings_file;
+pub mod tasks;
 pub mod text_file;
 pub mod token_bucket;
 pub mod urls;

@@ -10,6 +10,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use kvd_api::call::{PeerInfo, before};
 use kvd_api::error::{WireError, internal};
+use kvd_base::tasks;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::Status;
@@ -71,7 +72,7 @@ pub trait Rpcs: Send + Sync + 'static {
         _bytes: u64,
         work: Box<dyn FnOnce() + Send>,
     ) -> BoxFuture<'static, Result<(), Status>> {
-        let done = tokio::task::spawn_blocking(work);
+        let done = tasks::spawn_blocking(work);
         Box::pin(async { done.await.map_err(|error| internal(error.to_string())) })
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::stream;
+use kvd_base::tasks;
 use openraft::RaftTypeConfig;
 use openraft::entry::RaftEntry;
 use openraft::storage::{
@@ -289,7 +290,7 @@ impl LogStore {
             .iter()
             .any(|place| matches!(place, EntryPlace::In(..)));
         let entries = if on_disk {
-            let loading = tokio::task::spawn_blocking(move || wal::load(places));
+            let loading = tasks::spawn_blocking(move || wal::load(places));
             loading.await.map_err(io::Error::other)?
         } else {
             wal::load(places)

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdpeerpb::peer_server::PeerServer;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use kvd_base::log_limit::LogLimit;
+use kvd_base::tasks;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{InitializeError, RaftError};
 use tokio::runtime::Handle;
@@ -363,7 +364,7 @@ impl Node {
             status.leader = None;
         });
         let log = parts.context.log.clone();
-        let closed = tokio::task::spawn_blocking(move || log.close()).await;
+        let closed = tasks::spawn_blocking(move || log.close()).await;
         closed.map_err(|error| Error::Stopped {
             fault: Some(error.to_string()),
         })??;
@@ -484,7 +485,7 @@ async fn open_log(
     wal.stalled = stalled.clone();
     wal.space_is_tight = options.space_is_tight.clone();
     wal.is_only_copy = !is_forced && is_sole_voter(options, &wal, position)?;
-    let opened = tokio::task::spawn_blocking(move || LogStore::open(wal))
+    let opened = tasks::spawn_blocking(move || LogStore::open(wal))
         .await
         .map_err(|error| Error::Stopped {
             fault: Some(error.to_string()),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -35,7 +36,7 @@ impl Supplies {
     pub(crate) fn begin(&self, peer: Arc<Peer>, id: u64, source: Box<dyn SnapshotSource>) {
         let (opener, streams) = mpsc::channel(1);
         self.0.lock().insert(peer.id, (id, opener));
-        tokio::spawn(supply(peer, source, streams));
+        tasks::spawn(supply(peer, source, streams));
     }
 
     pub(crate) fn stream(&self, to: u64, id: u64, offset: u64) -> Option<mpsc::Receiver<Part>> {

@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvd_base::tasks;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, sleep_until};
 
@@ -113,7 +114,7 @@ pub fn before_limit() {
         && runtime.runtime_flavor() == RuntimeFlavor::CurrentThread
     {
         HAS_TIMER_TASK.set(true);
-        runtime.spawn(keep_timer_armed());
+        tasks::spawn_on(&runtime, keep_timer_armed());
     }
 }
 

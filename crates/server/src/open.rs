@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use kvd_base::clock::unix_seconds;
+use kvd_base::tasks;
 use kvd_raft::{Node, wal};
 use kvd_state::apply::{self, Alarms, Applier};
 use kvd_state::auth::Auth;
@@ -250,7 +251,7 @@ async fn open_store(
     let compactions = Arc::clone(metrics);
     options.on_compaction = Some(Arc::new(move |step| compactions.compacted(step)));
     let dir = config.member_dir().join("store");
-    let opened = tokio::task::spawn_blocking(move || kvd_mvcc::open(&dir, options)).await;
+    let opened = tasks::spawn_blocking(move || kvd_mvcc::open(&dir, options)).await;
     let opened =
         opened.map_err(|error| Error::Internal(format!("opening the store failed: {error}")));
     let (store, writer) = opened??;
@@ -285,8 +286,7 @@ async fn defragment_at_start(config: &Config, store: &kvd_mvcc::Store) -> Result
         return Ok(());
     }
     let store = store.clone();
-    let done =
-        tokio::task::spawn_blocking(move || kvd_mvcc::patiently(|| store.defragment())).await;
+    let done = tasks::spawn_blocking(move || kvd_mvcc::patiently(|| store.defragment())).await;
     let done = done.map_err(|error| {
         Error::Internal(format!("defragmenting the store did not finish: {error}"))
     })??;

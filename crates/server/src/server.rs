@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use kvd_api::pb::kvdcommandpb::PublishMember;
 use kvd_api::pb::kvdcommandpb::command::Request;
+use kvd_base::tasks::spawn_blocking;
 use kvd_raft::{Node, Role};
 use kvd_state::apply;
 use kvd_state::config::Config;
@@ -265,7 +266,7 @@ async fn check_at_start(member: &MemberContext) -> Result<()> {
 async fn stop_parts(member: &MemberContext) -> Result<()> {
     let stopped = member.node.shutdown().await;
     let store = member.store.clone();
-    let closing = tokio::task::spawn_blocking(move || store.close());
+    let closing = spawn_blocking(move || store.close());
     match tokio::time::timeout(CLOSE_DEADLINE, closing).await {
         Ok(closed) => {
             closed

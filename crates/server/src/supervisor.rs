@@ -83,10 +83,10 @@ impl Supervisor {
     /// Starts a task of the core.
     pub(crate) fn start_core(self: &Arc<Self>, name: &'static str, task: BoxFuture<'static, ()>) {
         let supervisor = Arc::clone(self);
-        self.tasks.lock().spawn(async move {
+        self.tasks.lock().spawn(FutureExt::boxed(async move {
             let failure = run_to_failure(task).await;
             supervisor.end(Ending::Failed(format!("the task {name} {failure}")));
-        });
+        }));
     }
 
     /// Starts a task of a feature. `make` returns the task for each start.
@@ -98,7 +98,7 @@ impl Supervisor {
         self.failures.lock().insert(name, false);
         let restarts = self.metrics.task_restarts.with_label_values(&[name]);
         let supervisor = Arc::clone(self);
-        self.tasks.lock().spawn(async move {
+        self.tasks.lock().spawn(FutureExt::boxed(async move {
             let mut pause = PAUSE_MIN;
             loop {
                 let mut running = run_to_failure(make()).boxed();
@@ -116,7 +116,7 @@ impl Supervisor {
                 pause = PAUSE_MAX.min(2 * pause);
                 restarts.inc();
             }
-        });
+        }));
     }
 
     /// Aborts all tasks.

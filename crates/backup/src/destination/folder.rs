@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvd_base::directory::{NameSync, replace_with};
+use kvd_base::tasks;
 
 use crate::destination::objects::{ListedObject, Objects, UNFINISHED};
 use crate::error::{Error, Result};
@@ -46,7 +47,7 @@ impl Folder {
         let folder = self.clone();
         async move {
             let path = folder.0.clone();
-            let done = tokio::task::spawn_blocking(move || work(&path)).await;
+            let done = tasks::spawn_blocking(move || work(&path)).await;
             let done = done.unwrap_or_else(|panic| Err(io::Error::other(panic)));
             done.map_err(|error| folder.error(&action, &error))
         }

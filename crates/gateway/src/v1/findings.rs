@@ -1,6 +1,5 @@
 //! The findings of `kvctl doctor`, as far as this member and the caller's rights reach.
 
-use futures_util::future::join_all;
 use http::request::Parts;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
@@ -8,6 +7,7 @@ use kvd_api::pb::kvdpb::{
 };
 use kvd_api::standing::Standing;
 use kvd_base::escape::shell_word;
+use kvd_base::tasks;
 use kvd_health::{ClusterView, Load, MemberView, judge};
 use prost::Message;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ async fn load(v1: &V1, head: &Parts, members: &[MemberView]) -> Load {
         };
         ask::<Report>(v1, head, "Relay", &request).await
     });
-    let reports = join_all(questions).await.into_iter().flatten();
+    let reports = tasks::join_all(questions).await.into_iter().flatten();
     Load::sum(reports.map(|it| it.text), |prefix| shell_word(prefix))
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use http::StatusCode;
 use kvd_api::health::START_MISSING;
+use kvd_base::tasks;
 use kvd_client::{Client, Error};
 use kvd_health::Presence;
 use tokio::task::JoinSet;
@@ -63,11 +64,11 @@ pub(crate) async fn explain(globals: &Globals, diagnosis: Diagnosis) -> String {
         Diagnosis::Silent => of_silence(&client, endpoints).await,
         Diagnosis::Unreached => {
             let findings = endpoints.iter().map(|endpoint| of_start(&client, endpoint));
-            futures_util::future::join_all(findings).await.concat()
+            tasks::join_all(findings).await.concat()
         }
         Diagnosis::Unknown => {
             let findings = endpoints.iter().map(|endpoint| of_port(&client, endpoint));
-            futures_util::future::join_all(findings).await.concat()
+            tasks::join_all(findings).await.concat()
         }
     }
 }
@@ -106,7 +107,7 @@ async fn of_silence(client: &Client, endpoints: Vec<String>) -> String {
         .find_map(|(endpoint, status)| Some((endpoint, status.ok()?)));
     let Some((endpoint, status)) = alive else {
         let findings = endpoints.iter().map(|endpoint| of_login(client, endpoint));
-        return futures_util::future::join_all(findings).await.concat();
+        return tasks::join_all(findings).await.concat();
     };
     if status.leader != 0 {
         return String::new();

@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 
 use http::Method;
+use kvd_base::tasks;
 
 use super::args::Words;
 use super::client::Client;
@@ -110,7 +111,7 @@ pub(super) async fn exec_watch(words: &Words, to: &mut Streams<'_>) -> Outcome {
                 .spawn();
             match child {
                 // The thread waits for the command, so that it does not become a zombie.
-                Ok(mut child) => drop(tokio::task::spawn_blocking(move || child.wait())),
+                Ok(mut child) => drop(tasks::spawn_blocking(move || child.wait())),
                 Err(error) => {
                     let text = format!("exec: {program:?}: {error}\n");
                     return Err(Failure::new(BAD_ARGS, text));

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvd_autopilot::bootstrap::{
     self, Desired as Wanted, Founder, JoinReply, JoinRequest, PeerIdentity, Promise, Round,
     Started, Step, ThisMember,
 };
 use kvd_autopilot::name;
 use kvd_autopilot::status::{Phase, Status};
+use kvd_base::tasks;
 use kvd_raft::Dialer;
 use kvd_server::features::autopilot::Desired;
 use kvd_state::datadir::identity::{self, Identity};
@@ -323,7 +323,7 @@ impl<'a> Bootstrapper<'a> {
             },
             ..Round::default()
         };
-        for (address, answer) in join_all(asking).await {
+        for (address, answer) in tasks::join_all(asking).await {
             match answer {
                 Ok(answer) => round.answers.push((address, answer)),
                 Err(why) => round.silent.push((address, why)),

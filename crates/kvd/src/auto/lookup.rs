@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use futures_util::future::join_all;
 use kvd_autopilot::discovery::{self, Source};
+use kvd_base::tasks;
 
 /// Most addresses of one name. More are a mistake in DNS.
 const PLACES_MAX: usize = 256;
@@ -35,7 +35,7 @@ pub async fn lookup(sources: &[Source], port: u16) -> Addresses {
         let resolved = kvd_raft::lookup::addresses(&host, port).await;
         (host, resolved)
     });
-    for (host, resolved) in join_all(resolving).await {
+    for (host, resolved) in tasks::join_all(resolving).await {
         match resolved {
             Ok(addresses) if addresses.is_empty() => {
                 all.failures

@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use futures_util::future::join_all;
 use kvd_api::health::replace_command;
+use kvd_base::tasks;
 use kvd_raft::Dialer;
 use kvd_state::config::Join;
 use kvd_state::datadir::identity;
@@ -123,7 +123,7 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
     let limit = BOOTSTRAPPED_LIMIT.max(settings.member.election_timeout);
     let asking = urls.iter().map(|url| remote::cluster(dialer, url, limit));
     let mut failures = Vec::new();
-    for (url, answer) in urls.iter().zip(join_all(asking).await) {
+    for (url, answer) in urls.iter().zip(tasks::join_all(asking).await) {
         let cluster = match answer {
             Ok(cluster) => cluster,
             Err(why) => {

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use kvd_base::tasks;
 use kvd_raft::{Connection, Dialer, Dialing, Hints, PlainDialer};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -111,7 +112,7 @@ impl PeerDialer {
         let material = live.material();
         let result = match material.dialling_in_use() {
             Some(dialling) => Ok(dialling.clone()),
-            None => tokio::task::spawn_blocking(move || material.dialling()).await?,
+            None => tasks::spawn_blocking(move || material.dialling()).await?,
         };
         let dialling = result.map_err(io::Error::other)?;
         let stream = PlainDialer.dial_with(to, vec![plain], hints).await?;

@@ -14,6 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
+use kvd_base::tasks;
 use kvd_raft::lookup::{self, Lookups};
 use kvd_tls::Certificate;
 
@@ -83,7 +84,7 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
         }
     }
     let ask = |_| async move {
-        let lookup = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address));
+        let lookup = tasks::spawn_blocking(move || dns_lookup::lookup_addr(&address));
         Ok(lookup.await??)
     };
     match NAMES.join(&address.to_string(), ask).await {

@@ -79,7 +79,7 @@ impl AsyncRuntime for Runtime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        Tokio::spawn(future)
+        Tokio::spawn(futures_util::FutureExt::boxed(future))
     }
 
     fn sleep(duration: Duration) -> Sleep {

@@ -52,8 +52,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::tasks;
 use openraft::raft::VoteRequest;
 
 pub(crate) use self::memberships::Memberships;
@@ -172,7 +172,7 @@ async fn ask_voters(context: &NodeContext, previous: &Round) -> Round {
         }
     }
     others.remove(&asker);
-    let replies = join_all(others.iter().map(|(id, node)| ask(context, *id, node))).await;
+    let replies = tasks::join_all(others.iter().map(|(id, node)| ask(context, *id, node))).await;
     let own = Answer {
         term: context.log.voted_term(),
         last: context.log.last(),

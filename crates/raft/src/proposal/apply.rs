@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures_util::{FutureExt, Stream, StreamExt, TryStreamExt};
+use kvd_base::tasks;
 use openraft::RaftLogReader as _;
 use openraft::storage::{
     ApplyResponder, EntryResponder, RaftLogStorage as _, RaftSnapshotBuilder, RaftStateMachine,
@@ -367,7 +368,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
         tracing::info!(index = last.index, "installing a snapshot");
         self.events.snapshot_installing(true);
         let installed =
-            tokio::task::spawn_blocking(move || machine.lock().install(loaded, position)).await;
+            tasks::spawn_blocking(move || machine.lock().install(loaded, position)).await;
         self.events.snapshot_installing(false);
         installed
             .map_err(io::Error::other)?

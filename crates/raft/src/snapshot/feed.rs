@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use kvd_api::error::internal;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::tasks;
 use tokio::sync::{Notify, mpsc};
-use tokio::task::{JoinHandle, spawn_blocking};
 use tonic::Status;
 
 use crate::snapshot::pace::Pace;
@@ -33,7 +33,7 @@ impl Feed {
     pub(crate) fn start(
         source: Box<dyn SnapshotSource>,
         peer: Arc<Peer>,
-    ) -> (Feed, JoinHandle<Result<(), Fault>>) {
+    ) -> (Feed, tasks::Task<Result<(), Fault>>) {
         let (parts, unsent) = mpsc::channel(CHUNKS_AHEAD);
         let feed = Feed {
             unsent,
@@ -43,7 +43,7 @@ impl Feed {
         };
         (
             feed,
-            spawn_blocking(move || read_source(source, &parts, &peer)),
+            tasks::spawn_blocking(move || read_source(source, &parts, &peer)),
         )
     }
 
@@ -81,7 +81,7 @@ impl Feed {
 }
 
 /// Waits until the transfer is [cancelled](crate::Node::cancel_transfers) while it is `reading` the snapshot.
-pub(crate) async fn cancellation<T>(peer: &Peer, reading: &JoinHandle<T>) -> Status {
+pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> Status {
     loop {
         peer.transfers.cancelled.notified().await;
         if !reading.is_finished() {

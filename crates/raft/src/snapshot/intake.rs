@@ -3,8 +3,9 @@
 use std::io::{self, ErrorKind, Read};
 
 use bytes::{Buf, Bytes};
+use kvd_base::tasks;
 use tokio::sync::mpsc;
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::task::JoinError;
 
 /// Maximum number of chunks between the network and the disk.
 const CHUNKS_AHEAD: usize = 8;
@@ -20,7 +21,7 @@ pub fn room_for(size_hint: u64) -> u64 {
 pub struct Intake<T> {
     /// `None` marks the end.
     chunks: mpsc::Sender<Option<Bytes>>,
-    loading: JoinHandle<T>,
+    loading: tasks::Task<T>,
 }
 
 impl<T: Send + 'static> Intake<T> {
@@ -28,7 +29,7 @@ impl<T: Send + 'static> Intake<T> {
     pub fn start(load: impl FnOnce(&mut dyn Read) -> T + Send + 'static) -> Intake<T> {
         let (chunks, arriving) = mpsc::channel(CHUNKS_AHEAD);
         let rest = Some(Bytes::new());
-        let loading = spawn_blocking(move || load(&mut ChunkReader { arriving, rest }));
+        let loading = tasks::spawn_blocking(move || load(&mut ChunkReader { arriving, rest }));
         Intake { chunks, loading }
     }
 

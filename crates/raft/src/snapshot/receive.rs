@@ -15,6 +15,7 @@ use futures_util::future::{BoxFuture, Shared};
 use kvd_api::error::{internal, peer_malformed};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
+use kvd_base::tasks;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -133,7 +134,7 @@ impl Receiver {
                 if download.id != 0 {
                     let context = Arc::downgrade(context);
                     let term = vote.leader_id.term;
-                    tokio::spawn(keep(download.clone(), context, term));
+                    tasks::spawn(keep(download.clone(), context, term));
                 }
                 download
             }
@@ -163,7 +164,7 @@ impl Receiver {
         drop(pace);
         let installation = download.installation.get_or_init(|| {
             let installing = install(download.clone(), crc, vote, meta, context.clone());
-            let task = tokio::spawn(installing);
+            let task = tasks::spawn(installing);
             task.map(|ended| ended.map_err(failed)?).boxed().shared()
         });
         let installed = installation.clone().await;

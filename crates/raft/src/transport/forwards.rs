@@ -16,6 +16,7 @@ use kvd_api::error::peer_unavailable;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::forward_reply::Reply;
 use kvd_api::pb::kvdpeerpb::forward_request::Request;
+use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -132,7 +133,7 @@ impl Forwards {
 fn open(route: &Route, outgoing: Arc<Mutex<Outgoing>>) {
     let (requests, messages) = mpsc::unbounded_channel();
     let (mut client, request) = route.prepare(UnboundedReceiverStream::new(messages));
-    route.runtime.spawn(async move {
+    tasks::spawn_on(&route.runtime, async move {
         let serving = async {
             let mut replies = client.forward(request).await?.into_inner();
             outgoing.lock().requests = Some(requests);

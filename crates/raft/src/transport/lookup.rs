@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -111,7 +112,7 @@ impl<T: Clone + Send + Sync + 'static> Lookups<T> {
         answers.insert(question.to_owned(), receiver.clone());
         drop(answers);
         let asking = ask(question.to_owned());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let result = asking.await;
             let is_late = result.is_ok() && now.elapsed() > IN_TIME;
             sender.send_replace(Some(LookupResult {

@@ -12,6 +12,7 @@ use kvd_api::call::PeerInfo;
 use kvd_api::error::{peer_malformed, peer_refused, peer_unavailable};
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::peer_server::{Peer, PeerServer};
+use kvd_base::tasks;
 use openraft::raft::AppendEntriesResponse;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
@@ -277,7 +278,7 @@ impl Peer for PeerService {
             && let Some(peer) = self.context.peer(from)
         {
             let context = self.context.clone();
-            tokio::spawn(prober::report_loss(context, peer, request, address));
+            tasks::spawn(prober::report_loss(context, peer, request, address));
         }
         let evidence = self.context.peers.evidence(from);
         Ok(Response::new(pb::ProbeReply {

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kvd_api::pb::kvdpeerpb as pb;
+use kvd_base::tasks;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -87,7 +88,7 @@ impl Outgoing {
         let (mut client, request) = route.prepare(UnboundedReceiverStream::new(outgoing));
         let waiting = unanswered.clone();
         // The task ends with the stream, at the latest when the peer is dropped.
-        route.runtime.spawn(async move {
+        tasks::spawn_on(&route.runtime, async move {
             // The prober reports a peer that cannot be reached.
             let _ = read_answers(id, client.append(request).await, &waiting).await;
             let mut unanswered = waiting.lock();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvd_base::tasks;
 use kvd_state::datadir::identity;
 
 use crate::replica::context::MemberContext;
@@ -20,7 +21,7 @@ pub(crate) async fn removed(member: &Arc<MemberContext>) {
 /// Marks the data of a removed member. Logs a failure.
 pub(crate) async fn note_removal(member: &Arc<MemberContext>) {
     let marking = Arc::clone(member);
-    let marked = tokio::task::spawn_blocking(move || identity::mark_removed(&marking.config));
+    let marked = tasks::spawn_blocking(move || identity::mark_removed(&marking.config));
     match marked.await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
@@ -36,7 +37,7 @@ pub(crate) async fn note_removal(member: &Arc<MemberContext>) {
 pub(crate) async fn outdated(member: &Arc<MemberContext>, lost: &str) -> String {
     let marking = Arc::clone(member);
     let lost = lost.to_owned();
-    let marked = tokio::task::spawn_blocking(move || {
+    let marked = tasks::spawn_blocking(move || {
         let config = &marking.config;
         let what = identity::outdated(config, marking.member_id, &lost);
         if let Err(error) = identity::mark_unusable(config, &what) {

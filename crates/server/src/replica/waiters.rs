@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use kvd_base::tasks;
 use kvd_mvcc::lanes::{Heaps, Lane, OfThread, Parcel};
 use kvd_raft::ProposeFailure;
 use kvd_state::apply::{Answers, Reply};
@@ -195,7 +196,7 @@ impl Drop for PendingResult<'_> {
             return;
         };
         let receiver = std::mem::replace(&mut self.receiver, oneshot::channel().1);
-        runtime.spawn(async move {
+        tasks::spawn_on(&runtime, async move {
             // No caller wants the result.
             drop(tokio::time::timeout_at(deadline.into(), receiver).await);
             waiters.shard(id).lock().remove(&id);

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader,
 };
 use kvd_api::pb::kvdcommandpb::command;
+use kvd_base::tasks;
 use kvd_state::apply::{Applied, Reply};
 use kvd_state::auth::{Access, LeaseKeys};
 use kvd_state::leases::TimeToLive;
@@ -48,7 +49,7 @@ pub(crate) async fn grant(call: Call, request: LeaseGrantRequest) -> Result<Leas
     };
     let member = Arc::clone(member);
     // A task of its own, because the lease also counts if the client gives up.
-    let granting = tokio::spawn(async move {
+    let granting = tasks::spawn(async move {
         let granted = propose_grant(call, request).await?;
         member.leases.keep_permit(granted.id, permit);
         Ok(granted)

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use futures_util::stream;
 use kvd_api::pb::etcdserverpb::{RangeRequest, RangeStreamResponse, ResponseHeader};
 use kvd_api::wire::RangeResponse;
+use kvd_base::tasks;
 use kvd_mvcc::{Pin, RangeOptions, Store};
 use kvd_state::apply;
 use kvd_state::auth::Held;
@@ -57,7 +58,7 @@ pub(crate) fn stream(
         member.config.request_bytes_max,
     )?;
     let read = move |cursor| {
-        tokio::spawn(read_chunk(
+        tasks::spawn(read_chunk(
             Arc::clone(&member),
             held.clone(),
             client,

@@ -14,6 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, stream};
 use kvd_api::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use kvd_base::tasks;
 use kvd_state::apply::storage_version;
 use kvd_state::datadir::snapshot::Export;
 use tokio::sync::mpsc;
@@ -61,7 +62,7 @@ pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Replies<S
         _share: share,
     };
     let recalled = call.lender().recalled(Resource::Snapshot);
-    let sending = tokio::spawn(async move {
+    let sending = tasks::spawn(async move {
         tokio::select! {
             sent = download.send(export) => sent,
             error = recalled => Err(Error::Peer(Box::new(error))),

@@ -12,8 +12,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvd_api::pb::etcdserverpb::Member;
+use kvd_base::tasks;
 use tokio::time::timeout;
 
 use super::{directories, identity};
@@ -132,7 +132,7 @@ pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Resu
             config.dialer.dial(other.id, other.peer_ur_ls.clone()),
         )
     });
-    let running = join_all(dials)
+    let running = tasks::join_all(dials)
         .await
         .iter()
         .filter(|dialed| matches!(dialed, Ok(Ok(_))))

@@ -9,6 +9,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
+use kvd_base::tasks;
 use kvd_mvcc::{EngineKind, Options, Store, Table};
 use kvd_raft::Member;
 use sha1::{Digest, Sha1};
@@ -44,7 +45,7 @@ pub async fn resolve(
             .is_some_and(|position| kvd_raft::is_seeded(position.bytes));
     let origin = if is_restored {
         let store = store.clone();
-        let hashed = tokio::task::spawn_blocking(move || hash(&store)).await;
+        let hashed = tasks::spawn_blocking(move || hash(&store)).await;
         hashed
             .map_err(|error| Error::Internal(format!("hashing the restored store: {error}")))??
     } else if founders.is_some_and(|founders| founders.len() > 1)

@@ -13,9 +13,9 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdpb::ReportRequest;
+use kvd_base::tasks;
 use kvd_client::pb::{
     DefragmentRequest, Member, MemberListResponse, MoveLeaderRequest, StatusResponse,
 };
@@ -57,9 +57,9 @@ pub(crate) async fn contacts(client: &Client) -> Result<Vec<Contact>, Failure> {
 /// Asks each of the listed members for its status.
 pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> Vec<Contact> {
     let cluster_id = listed.header.map_or(0, |header| header.cluster_id);
-    let endpoints = join_all(client.endpoints().map(|url| probe(client, url))).await;
+    let endpoints = tasks::join_all(client.endpoints().map(|url| probe(client, url))).await;
     let locate = |member| locate(client, member, cluster_id, &endpoints);
-    let mut contacts = join_all(listed.members.into_iter().map(locate)).await;
+    let mut contacts = tasks::join_all(listed.members.into_iter().map(locate)).await;
     if (contacts.iter()).any(|it| matches!(it.presence, Presence::Unknown(_))) {
         add_connections(client, &mut contacts).await;
     }
@@ -70,7 +70,7 @@ pub(crate) async fn contacts_of(client: &Client, listed: MemberListResponse) -> 
 /// nor does any member for a user without the role root.
 pub(crate) async fn load(client: &Client, contacts: &[Contact]) -> Load {
     let answering = contacts.iter().filter(|it| it.status().is_some());
-    let answers = join_all(answering.map(|it| it.busiest(client))).await;
+    let answers = tasks::join_all(answering.map(|it| it.busiest(client))).await;
     Load::sum(answers.into_iter().flatten(), excerpt)
 }
 
@@ -149,7 +149,7 @@ fn check_identity(
 
 /// Judges the members that kvctl cannot reach by the connections of those that it can.
 async fn add_connections(client: &Client, contacts: &mut [Contact]) {
-    let metrics = join_all(contacts.iter().map(|it| it.metrics(client))).await;
+    let metrics = tasks::join_all(contacts.iter().map(|it| it.metrics(client))).await;
     let views: Vec<_> = (metrics.iter().map(|it| it.by(ACTIVE_PEERS, "Remote"))).collect();
     for contact in contacts {
         let Presence::Unknown(reason) = &contact.presence else {

@@ -12,9 +12,9 @@ mod waiting;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use futures_util::future::join_all;
 use kvd_api::health::{Condition, State};
 use kvd_api::pb::kvdpb::Timing;
+use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_client::pb::Member;
 use kvd_health::{ClusterView, Finding, Judgement, Load, MemberView, Presence, judge};
@@ -151,7 +151,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let members: Vec<Member> = contacts.iter().map(|it| it.member.clone()).collect();
     let questions = contacts.iter().map(|it| ask(client, it, &members, began));
     let (mut reports, load, (quotas, limit_notes, rate_limits)) = tokio::join!(
-        join_all(questions),
+        tasks::join_all(questions),
         measure_load(client, &contacts),
         limits::examine(client)
     );

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::os::unix::ffi::OsStrExt as _;
 
+use kvd_base::tasks;
 use kvd_client::pb::ResponseHeader;
 use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
 use kvd_viewer::Viewer;
@@ -263,7 +264,7 @@ async fn interactive(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) 
                             Ok(watch) => Events::On(Box::new(watch)),
                             Err(error) => Events::Refused(error),
                         };
-                        tokio::spawn(forward(events, command, responses.clone()));
+                        tasks::spawn(forward(events, command, responses.clone()));
                     }
                     Instruction::Progress => stream.request_progress().await?,
                     Instruction::Nothing(refusal) => writeln!(to.err, "{refusal}")?,

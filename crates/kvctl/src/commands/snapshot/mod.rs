@@ -1,5 +1,7 @@
 //! snapshot save and status: files in etcd's format, a bbolt database and its SHA-256.
 
+use kvd_base::tasks;
+
 use super::Session;
 use crate::args::{Globals, SnapshotCommand};
 use crate::failure::{Failure, Outcome};
@@ -23,7 +25,7 @@ pub(crate) async fn run(
             };
             let printer = printer(&globals.write_out, globals.hex)?;
             let path = path.to_string_lossy().into_owned();
-            let read = tokio::task::spawn_blocking(move || status::status(&path)).await;
+            let read = tasks::spawn_blocking(move || status::status(&path)).await;
             let status = read.map_err(|err| Failure::error(err.to_string()))??;
             printer.snapshot_status(to, &status)
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_health::{Load, Presence};
@@ -40,7 +41,7 @@ impl Sample {
                 metrics: contact.metrics(client).await,
             })
         });
-        let figures = futures_util::future::join_all(questions).await;
+        let figures = tasks::join_all(questions).await;
         Ok(Sample {
             at: Instant::now(),
             load: roster::load(client, &contacts).await,

@@ -11,6 +11,7 @@ mod draw;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
+use kvd_base::tasks;
 use kvd_client::Client;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
 use serde_json::json;
@@ -62,7 +63,7 @@ async fn watch(
         loop {
             terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
             let rest = left.saturating_duration_since(std::time::Instant::now());
-            let pressed = tokio::task::spawn_blocking(move || key(rest)).await;
+            let pressed = tasks::spawn_blocking(move || key(rest)).await;
             match pressed.map_err(|error| Failure::error(error.to_string()))?? {
                 Pressed::Leave => return Ok(()),
                 Pressed::Nothing => break,

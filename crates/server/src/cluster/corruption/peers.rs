@@ -8,6 +8,7 @@ use kvd_api::pb::kvdpeerpb::integrity_server::{Integrity, IntegrityServer};
 use kvd_api::pb::kvdpeerpb::{
     DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
 };
+use kvd_base::tasks;
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
 use kvd_state::apply;
@@ -46,7 +47,7 @@ pub(super) async fn hashes(member: &MemberContext, own_hash: &HashKv) -> Result<
         }
         PeerHash { id, answer }
     });
-    Ok(futures_util::future::join_all(asking).await)
+    Ok(tasks::join_all(asking).await)
 }
 
 async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashKv, Refusal> {

@@ -19,6 +19,7 @@ use std::time::Duration;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{DigestReply, DigestRequest, StoreDigest};
+use kvd_base::tasks;
 use kvd_mvcc::LogicalDigest;
 use kvd_state::apply;
 use kvd_state::datadir::damage::{Damage, DamageKind};
@@ -159,10 +160,7 @@ async fn compare(member: &MemberContext, index: u64) -> Result<DigestVerdict> {
         return Ok(DigestVerdict::Unknown);
     };
     let asking = others.iter().map(|other| ask(member, other, index));
-    let (reply, mut votes) = tokio::join!(
-        answer(member, index),
-        futures_util::future::join_all(asking)
-    );
+    let (reply, mut votes) = tokio::join!(answer(member, index), tasks::join_all(asking));
     let Some(own) = vote(own, reply?) else {
         return Ok(DigestVerdict::Unknown);
     };

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
 use kvd_base::clock::unix_seconds;
+use kvd_base::tasks;
 use kvd_state::apply;
 use kvd_state::datadir::damage::Checks;
 use kvd_state::datadir::spare::{self, Peer};
@@ -191,7 +192,7 @@ pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
         if has_joined(&member) {
             if saved.as_ref() != Some(&peers) {
                 let saving = Arc::clone(&member);
-                match tokio::task::spawn_blocking(move || save_spare(&saving)).await {
+                match tasks::spawn_blocking(move || save_spare(&saving)).await {
                     Ok(Ok(())) => saved = Some(peers),
                     failure => {
                         tracing::debug!(?failure, "cannot save the members' URLs; trying again")

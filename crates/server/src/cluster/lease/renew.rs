@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseRemaining, Renewals, command};
+use kvd_base::tasks;
 use kvd_raft::Role;
 use kvd_state::leases::{Renewal, TimeToLive};
 
@@ -187,7 +188,7 @@ async fn note(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<bool> {
 async fn clear_checkpoint(member: &Arc<MemberContext>, id: i64, term: u64) -> Result<()> {
     // A separate task, because the caller may be a stream whose client does not read. Such a stream
     // is not polled, and it would hold the gate that the expiry of all leases needs.
-    let clearing = tokio::spawn(clear_behind_gate(Arc::clone(member), id, term));
+    let clearing = tasks::spawn(clear_behind_gate(Arc::clone(member), id, term));
     clearing.await.unwrap_or_else(|error| {
         let what = format!("clearing the checkpoint of lease {id:x} did not finish: {error}");
         Err(Error::Internal(what))

@@ -23,6 +23,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, Renewals, command};
 use kvd_api::pb::kvdpeerpb::{LeaseNoteRequest, LeaseRecallRequest};
+use kvd_base::tasks;
 use kvd_raft::Node;
 use kvd_state::leases::memory::{Memory, Recalled};
 use tokio::sync::oneshot;
@@ -49,7 +50,7 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: u64, id: i64) -> Not
     if !is_running {
         let member = Arc::clone(member);
         let runtime = member.lease_link.runtime().clone();
-        runtime.spawn(async move {
+        tasks::spawn_on(&runtime, async move {
             while let Some(batch) = take(&member.lease_link) {
                 let outcome = ask_to_note(&member, batch.term, batch.ids).await;
                 for caller in batch.callers {
@@ -168,7 +169,7 @@ where
         };
         let asking = ask(client, to);
         let (sender, receiver) = oneshot::channel();
-        member.lease_link.runtime().spawn(async move {
+        tasks::spawn_on(member.lease_link.runtime(), async move {
             if let Ok(answer) = tokio::time::timeout(limits::LEASE_NOTE_WAIT, asking).await {
                 // The caller may have had enough answers.
                 let _late = sender.send(answer);

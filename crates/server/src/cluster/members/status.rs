@@ -13,6 +13,7 @@ use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
+use kvd_base::tasks;
 use kvd_state::apply;
 use serde_json::{Value, json};
 use tonic::{Request, Response, Status};
@@ -40,7 +41,7 @@ pub(crate) async fn ask_all(
     let standings = members
         .into_iter()
         .map(|record| ask(member, record, request));
-    Ok(futures_util::future::join_all(standings).await.into())
+    Ok(tasks::join_all(standings).await.into())
 }
 
 /// Asks a member again and again, until `is_reached` accepts its status. `None` stands for no answer.
@@ -98,7 +99,7 @@ pub async fn histories(member: &MemberContext) -> Result<Vec<Value>> {
         }
         entry
     });
-    Ok(futures_util::future::join_all(histories).await)
+    Ok(tasks::join_all(histories).await)
 }
 
 async fn reply_of(

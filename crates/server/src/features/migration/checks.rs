@@ -21,6 +21,7 @@ use kvd_api::follow::QUIET_FOR;
 use kvd_api::health::{Condition, State};
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
+use kvd_base::tasks;
 use kvd_client::Client;
 use tokio::time::sleep;
 
@@ -259,7 +260,7 @@ async fn old_alarms(migration: &Migration, source: &SourceCluster, client: &Clie
         let is_full = quota > 0 && status.db_size / QUOTA_PERCENT > quota / 100;
         member.endpoints().next().filter(|_| is_full)
     });
-    let full = futures_util::future::join_all(questions)
+    let full = tasks::join_all(questions)
         .await
         .into_iter()
         .flatten()

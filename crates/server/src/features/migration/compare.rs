@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::tasks;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, GetOptions, Op, Txn, WireError};
 use kvd_mvcc::{RevKey, Store};
@@ -150,7 +150,7 @@ async fn follower(source: &SourceCluster) -> Result<&Client> {
         let status = client.any_status().await.ok()?;
         Some((status.header?.member_id == status.leader, client))
     });
-    let answers = join_all(questions).await.into_iter().flatten();
+    let answers = tasks::join_all(questions).await.into_iter().flatten();
     let best = answers.min_by_key(|(is_leader, _)| *is_leader);
     Ok(best
         .ok_or_else(|| failed("no member of the source cluster answers"))?

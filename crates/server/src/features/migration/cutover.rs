@@ -12,13 +12,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_api::error::WireError;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_api::pb::kvdcommandpb::{Follow, FollowCopy, FollowState, LeaseRecord};
 use kvd_api::pb::kvdpb::TakeOverRequest;
+use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_state::apply;
 use tokio::time::timeout;
@@ -71,7 +71,7 @@ pub async fn take_over(migration: Arc<Migration>, request: TakeOverRequest) -> R
 
 /// Runs `work` to its end, also if the caller goes away.
 async fn uninterrupted(work: impl Future<Output = Result<i64>> + Send + 'static) -> Result<i64> {
-    tokio::spawn(work)
+    tasks::spawn(work)
         .await
         .map_err(|error| Error::Internal(error.to_string()))?
 }
@@ -86,9 +86,12 @@ async fn wait_for_members(migration: &Migration) -> Result<()> {
                 it.is_none_or(|it| !it.needs_old_cluster)
             })
         });
-    if timeout(migration.member.config.request_timeout(), join_all(waits))
-        .await
-        .is_err()
+    if timeout(
+        migration.member.config.request_timeout(),
+        tasks::join_all(waits),
+    )
+    .await
+    .is_err()
     {
         tracing::warn!("a member has not learned of the cutover yet");
     }

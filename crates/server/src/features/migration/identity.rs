@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use http::HeaderMap;
 use kvd_api::pb::etcdserverpb::cluster_client::ClusterClient;
@@ -19,6 +18,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{MemberListRequest, WatchCreateRequest, WatchRequest};
 use kvd_api::pb::kvdcommandpb::FollowState;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_base::tasks;
 use kvd_client::{Builder, Client, WireError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -204,13 +204,13 @@ impl Migration {
 ///
 /// Errors: no endpoint answers.
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
-    let answers = join_all(unverified.iter().map(header_of)).await;
+    let answers = tasks::join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
     let votes = |id: &&u64| ids.iter().filter(|other| other == id).count();
     if let Some(id) = ids.iter().min_by_key(|id| Reverse(votes(id))) {
         return Ok(*id);
     }
-    if join_all(unverified.iter().map(has_no_copy))
+    if tasks::join_all(unverified.iter().map(has_no_copy))
         .await
         .contains(&true)
     {

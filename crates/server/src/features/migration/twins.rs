@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use kvd_base::tasks;
 use kvd_client::Client;
 use tokio::time::timeout;
 
@@ -70,7 +71,7 @@ async fn ask(client: &Client) -> Option<i64> {
         Err(kvd_client::Error::Etcd { code, .. }) if needs_login(code) => {
             // A login is slow. If the connection gives up on it, the next one finds its token.
             let client = client.clone();
-            let asking = tokio::spawn(async move { revision_of(&client).await });
+            let asking = tasks::spawn(async move { revision_of(&client).await });
             asking.await.ok()?.ok()
         }
         answer => answer.ok(),

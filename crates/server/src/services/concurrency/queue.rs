@@ -20,6 +20,7 @@ use kvd_api::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, ResponseHeader, TxnRequest, TxnResponse,
 };
 use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::tasks;
 use kvd_mvcc::{Delivery, WatchOptions};
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -107,7 +108,7 @@ pub(crate) async fn enter(
 ) -> Result<(PlaceGuard, TxnResponse), Status> {
     let caller = caller.clone();
     let key = key(name, lease);
-    let entering = tokio::spawn(async move {
+    let entering = tasks::spawn(async move {
         let (place, answer) = ask(&caller, key, lease, value, also).await?;
         let waiting = PlaceGuard {
             caller,

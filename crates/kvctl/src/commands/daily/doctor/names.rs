@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kvd_base::tasks;
 use kvd_client::Endpoint;
 
 use crate::commands::cluster::roster::{Contact, PATIENCE};
@@ -31,7 +32,7 @@ async fn unresolved(hosts: BTreeSet<String>) -> Vec<String> {
         let is_found = lookup.is_ok_and(|result| result.is_ok_and(|mut all| all.next().is_some()));
         (!is_found).then_some(host)
     });
-    let hosts = futures_util::future::join_all(lookups).await;
+    let hosts = tasks::join_all(lookups).await;
     hosts.into_iter().flatten().collect()
 }
 

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use futures_util::future::join_all;
 use http::StatusCode;
 use kvd_api::error::NotServing;
 use kvd_api::health::START_MISSING;
 use kvd_base::escape;
+use kvd_base::tasks;
 use kvd_client::{Client, Subject};
 use kvd_health::{Finding, repair_remedy};
 
@@ -33,7 +33,11 @@ pub(super) async fn of_endpoints(client: &Client, failure: &Failure) -> Vec<Find
         let (process, member) = tokio::join!(of_process(client, endpoint), member);
         process.or(member)
     });
-    let mut findings: Vec<Finding> = join_all(questions).await.into_iter().flatten().collect();
+    let mut findings: Vec<Finding> = tasks::join_all(questions)
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
     if findings.is_empty() || !is_unreached {
         findings.extend(of_quorum_loss(client).await);
     }
@@ -118,7 +122,7 @@ fn list_ids(survivors: &[Survivor], metric: &str, label: &str) -> BTreeSet<Strin
 
 /// Returns the members at the endpoints, each once, or `None` if one has a leader.
 async fn leaderless_members(client: &Client) -> Option<Vec<Survivor>> {
-    let pages = join_all(client.endpoints().map(|endpoint| client.metrics(endpoint))).await;
+    let pages = tasks::join_all(client.endpoints().map(|endpoint| client.metrics(endpoint))).await;
     let mut by_id = BTreeMap::new();
     for (endpoint, page) in client.endpoints().zip(pages) {
         let Ok(metrics) = page.map(Metrics) else {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvd_backup::{
     Choice, Entry, History, Keyring, Location, Pages, Plan, Replay, Repository, Target,
 };
+use kvd_base::tasks;
 use kvd_client::pb::{RangeRequest, ResponseHeader};
 use kvd_client::{Client, Event, EventType, KeyValue, RangeResponse, Subject, WireError};
 use prost::Message;
@@ -225,7 +226,7 @@ impl Backup {
         };
         let history = self.history.clone();
         let runtime = Handle::current();
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = tasks::spawn_blocking(move || {
             let read = |plan| runtime.block_on(pairs(&history, plan, &bounds));
             history.restore(target, &runtime, |error| Some(error), read)
         });

@@ -2,6 +2,7 @@
 
 use std::{fs, io};
 
+use kvd_base::tasks;
 use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_client::Client;
 use tokio::io::AsyncWriteExt;
@@ -53,7 +54,7 @@ pub(crate) async fn read<T: Send + 'static>(
         file.write_all(&piece).await.map_err(in_folder)?;
     }
     file.flush().await.map_err(in_folder)?;
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = tasks::spawn_blocking(move || {
         let file = SnapshotFile::open(&path)?;
         file.verify_hash()?;
         reader(&file.database()?)

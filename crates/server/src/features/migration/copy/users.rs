@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use kvd_api::pb::authpb::{Role, User};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::{LeaseRevokeRequest, RequestOp, TxnRequest};
@@ -21,6 +21,7 @@ use kvd_api::pb::kvdcommandpb::FollowUsers;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow::Step;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_base::tasks;
 use kvd_bbolt::Reader;
 use kvd_client::{Client, Code, WireError};
 use kvd_state::apply::commands;
@@ -91,7 +92,7 @@ impl Migration {
             .iter()
             .map(|client| async move { header_of(&client.with_token(None)).await });
         let is_silent = self.member.auth.view().unlocked().is_some()
-            && join_all(questions).await.iter().all(|answer| {
+            && tasks::join_all(questions).await.iter().all(|answer| {
                 answer.as_ref().is_err_and(|error| {
                     error.is_temporary() || !matches!(error, kvd_client::Error::Etcd { .. })
                 })

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvd_base::tasks;
 use kvd_state::apply::Owner;
 use kvd_state::auth::Caller;
 use kvd_state::leases::TimeToLive;
@@ -26,7 +27,7 @@ pub(crate) async fn renew(migration: &Migration, id: i64) -> Result<Routed<Optio
             let client = source.client.clone();
             let notes = Arc::clone(&migration.notes);
             notes.add_renewal(id);
-            tokio::spawn(async move {
+            tasks::spawn(async move {
                 if client.lease_renew(id).await.is_ok() {
                     notes.add_renewal(id);
                 }

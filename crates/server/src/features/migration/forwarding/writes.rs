@@ -14,6 +14,7 @@ use kvd_api::pb::etcdserverpb::response_op::Response;
 use kvd_api::pb::etcdserverpb::{LeaseGrantResponse, ResponseHeader, TxnResponse};
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_base::tasks;
 use kvd_client::{Client, Txn};
 use kvd_state::apply::commands::{self, Scope};
 use kvd_state::apply::{Applied, Reply, key_prefix};
@@ -152,7 +153,7 @@ async fn send_and_note(
     request: Request,
 ) -> kvd_client::Result<(ResponseHeader, Applied)> {
     let in_flight = notes.begin_write();
-    let sending = tokio::spawn(async move {
+    let sending = tasks::spawn(async move {
         let bytes = request.encoded_len();
         let key = first_put_key(&request);
         let (header, applied) = send(client, request).await?;
