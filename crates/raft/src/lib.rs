@@ -55,7 +55,7 @@
 //!
 //! - Lease reads, because they trust clocks.
 //! - Transport security. The server brings a [`Dialer`] that speaks TLS, and mounts
-//!   [`Node::peer_service`] behind it.
+//!   [`Node::routes`] behind it.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 #![allow(rustdoc::private_intra_doc_links)] // Contributors read this page, too.
 

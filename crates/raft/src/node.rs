@@ -8,7 +8,6 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvd_api::pb::kvdpeerpb::peer_server::PeerServer;
 use kvd_api::pb::kvdpeerpb::snapshot_part::Part;
 use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
@@ -19,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 
 use crate::adapter::config::config;
 use crate::adapter::network::NetworkFactory;
@@ -344,11 +344,9 @@ impl Node {
     /// Returns the service that peers call. The server mounts it on the peer port. Accepted sockets
     /// must have `TCP_NODELAY` set, as those of [`PlainDialer`](crate::PlainDialer) have. Without
     /// it each reply waits some 40 ms for a delayed acknowledgement.
-    pub fn peer_service(&self) -> SenderCheck<PeerServer<PeerService>> {
-        self.check_senders(PeerService::server(
-            self.parts.context.clone(),
-            self.parts.snapshots.clone(),
-        ))
+    pub fn routes(&self) -> Routes {
+        let service = PeerService::server(self.parts.context.clone(), self.parts.snapshots.clone());
+        Routes::new(self.check_senders(service))
     }
 
     /// Leaves consensus and closes the log. Everything written to the log is durable on return.

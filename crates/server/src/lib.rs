@@ -3,6 +3,7 @@
 //! ```text
 //! server      starts and stops a member: opens it, wires its features, and supervises its tasks
 //! serve       the way of every call: finds the RPC, admits the caller, counts, encodes
+//! peers       the services of the peer port
 //! services    a function for each RPC: checks a request, acts on it and answers
 //! features    migration, backup, autopilot, API version 2
 //! cluster     members, leases, compaction, corruption, space, the protocol level
@@ -36,6 +37,7 @@ pub mod cluster;
 pub mod features;
 pub mod limits;
 mod open;
+pub mod peers;
 pub mod replica;
 pub mod serve;
 pub mod server;

@@ -95,7 +95,7 @@ impl Server {
         &self.features
     }
 
-    /// Consensus. The peer port serves its `peer_service`.
+    /// Consensus. The peer port serves its `routes`.
     pub fn node(&self) -> &Node {
         &self.member.node
     }

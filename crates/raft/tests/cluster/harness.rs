@@ -161,9 +161,9 @@ impl TestMember {
             .expect("a free port");
         self.net
             .listens(self.id, listener.local_addr().expect("bound"));
-        let service = node.peer_service();
+        let service = node.routes();
         runtime.spawn(async move {
-            let server = tonic::transport::Server::builder().add_service(service);
+            let server = tonic::transport::Server::builder().add_routes(service);
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             server.serve_with_incoming(incoming).await
         });

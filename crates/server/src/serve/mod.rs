@@ -16,12 +16,10 @@ mod head;
 mod incoming;
 mod operations;
 mod outgoing;
-mod peers;
 mod port;
 mod rate_limits;
 mod rpcs;
 mod streams;
 mod unary;
 
-pub use peers::peer_routes;
 pub use port::{ClientPort, UnaryCalls};

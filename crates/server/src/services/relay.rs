@@ -7,14 +7,11 @@
 //!
 //! This member checks the caller. The named member trusts it, as with every call on the peer port.
 
-use std::sync::Arc;
-
-use kvd_api::error::{WireError, peer_malformed};
+use kvd_api::error::WireError;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{InspectRequest, Inspection, RelayRequest, Report};
 use kvd_api::pb::kvdpeerpb::tasks_client::TasksClient;
-use kvd_api::pb::kvdpeerpb::tasks_server::{Tasks, TasksServer};
-use tonic::{Code, Request, Response, Status};
+use tonic::Code;
 
 use super::call::Call;
 use super::{maintenance, operations};
@@ -54,33 +51,11 @@ pub(crate) async fn relay(call: Call, request: RelayRequest) -> Result<Report> {
     Err(Error::Refused(format!("kvd: member {id:x}: {reason}")))
 }
 
-async fn run(member: &MemberContext, task: Task) -> Result<Report> {
+pub(crate) async fn run(member: &MemberContext, task: Task) -> Result<Report> {
     match task {
         Task::Busiest(_) => return Ok(operations::busiest_names(&member.busiest)),
         Task::Defragment(_) => maintenance::defragment_store(member).await?,
         Task::MoveLeader(request) => maintenance::hand_over(member, request.target_id).await?,
     }
     Ok(Report::default())
-}
-
-/// Runs the tasks that other members pass on.
-#[derive(Clone)]
-pub struct TasksService {
-    member: Arc<MemberContext>,
-}
-
-impl TasksService {
-    /// Makes the service for the peer port.
-    pub fn server(member: Arc<MemberContext>) -> TasksServer<TasksService> {
-        TasksServer::new(TasksService { member })
-    }
-}
-
-#[tonic::async_trait]
-impl Tasks for TasksService {
-    async fn run(&self, request: Request<RelayRequest>) -> Result<Response<Report>, Status> {
-        let task = request.into_inner().task;
-        let task = task.ok_or_else(|| peer_malformed("a request without a task"))?;
-        Ok(Response::new(run(&self.member, task).await?))
-    }
 }

@@ -24,7 +24,7 @@ mod tally;
 
 pub(crate) use check::alarm;
 pub use check::{compaction, initial, periodic};
-pub use peers::IntegrityService;
+pub(crate) use peers::may_differ_from_older;
 
 #[cfg(test)]
 mod tests;

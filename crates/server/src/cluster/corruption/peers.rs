@@ -1,22 +1,16 @@
-//! Asks other members for a hash of their data, and answers them, over the peer port.
+//! Asks other members for a hash of their data, over the peer port.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
-use kvd_api::pb::kvdpeerpb::integrity_server::{Integrity, IntegrityServer};
-use kvd_api::pb::kvdpeerpb::{
-    DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
-};
+use kvd_api::pb::kvdpeerpb::{HashKvPeerReply, HashKvPeerRequest, HashOutcome};
 use kvd_base::tasks;
 use kvd_mvcc::HashKv;
 use kvd_mvcc::Store;
 use kvd_state::apply;
-use tonic::{Request, Response, Status};
 
 use super::tally::{PeerHash, Refusal};
-use crate::cluster::damage::{compare, supply};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::limits;
 use crate::replica::context::MemberContext;
 
@@ -96,81 +90,6 @@ fn may_differ(member: &MemberContext, hash: &HashKv, peer: &HashKvPeerReply) -> 
 }
 
 /// The same for a peer of 0.2.0 or earlier.
-fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
+pub(crate) fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
     hash.compact_revision > 0 && (!hash.has_keys || store.may_keep_replaced_key())
-}
-
-/// Answers requests of other members for the hash, the digest and the store of this one.
-#[derive(Clone)]
-pub struct IntegrityService {
-    member: Arc<MemberContext>,
-}
-
-impl IntegrityService {
-    /// Makes the service for the peer port.
-    pub fn server(member: Arc<MemberContext>) -> IntegrityServer<IntegrityService> {
-        IntegrityServer::new(IntegrityService { member })
-    }
-}
-
-#[tonic::async_trait]
-impl Integrity for IntegrityService {
-    type FetchStoreStream = supply::Chunks;
-
-    async fn digest(
-        &self,
-        request: Request<DigestRequest>,
-    ) -> Result<Response<DigestReply>, Status> {
-        let DigestRequest { address, index } = request.into_inner();
-        self.member.check_address(address.as_ref())?;
-        Ok(Response::new(compare::answer(&self.member, index).await?))
-    }
-
-    async fn fetch_store(
-        &self,
-        request: Request<FetchStoreRequest>,
-    ) -> Result<Response<supply::Chunks>, Status> {
-        Ok(Response::new(
-            supply::send(&self.member, request.into_inner()).await?,
-        ))
-    }
-
-    async fn hash_kv(
-        &self,
-        request: Request<HashKvPeerRequest>,
-    ) -> Result<Response<HashKvPeerReply>, Status> {
-        let HashKvPeerRequest {
-            address,
-            revision,
-            reads_has_keys,
-        } = request.into_inner();
-        self.member.check_address(address.as_ref())?;
-        let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
-        let hashed = self.member.scan(hash).await;
-        let refused = |outcome: HashOutcome| HashKvPeerReply {
-            outcome: outcome.into(),
-            ..HashKvPeerReply::default()
-        };
-        Ok(Response::new(match hashed {
-            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
-                refused(HashOutcome::HashCompacted)
-            }
-            Ok(hash) => HashKvPeerReply {
-                outcome: HashOutcome::HashMade.into(),
-                hash: hash.hash,
-                compact_revision: hash.compact_revision,
-                hash_revision: hash.revision,
-                current_revision: hash.current_revision,
-                has_keys: Some(hash.has_keys),
-                has_kept_replaced_key: self.member.store.has_kept_replaced_key(),
-            },
-            Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => {
-                refused(HashOutcome::HashCompacted)
-            }
-            Err(Error::Store(kvd_mvcc::Error::FutureRevision { .. })) => {
-                refused(HashOutcome::HashFuture)
-            }
-            Err(error) => return Err(error.into()),
-        }))
-    }
 }

@@ -9,7 +9,7 @@ use crate::replica::lease_link::{self, Client};
 use crate::replica::raft_view::RaftView;
 
 /// The answer of a member that was taken for the leader.
-pub(super) enum Here<T> {
+pub(crate) enum Here<T> {
     /// The member does not lead.
     NotLeader,
     /// The lease does not exist.

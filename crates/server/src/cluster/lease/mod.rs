@@ -22,10 +22,8 @@
 //!   (`state/apply/lease.rs`).
 
 pub mod expiry_loop;
-mod leader;
-mod renew;
-mod renewals;
-mod service;
+pub(crate) mod leader;
+pub(crate) mod renew;
+pub(crate) mod renewals;
 
 pub use renew::{renew, time_to_live};
-pub use service::LessorService;

@@ -127,7 +127,7 @@ fn out_of_time(raft: &RaftView) -> Error {
 /// Renews a lease if this member leads.
 ///
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
-pub(super) async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64>> {
+pub(crate) async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<Here<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
     // A quorum that notes the renewal also confirms the leadership.
@@ -216,7 +216,7 @@ async fn clear_behind_gate(member: Arc<MemberContext>, id: i64, term: u64) -> Re
 /// Returns the remaining time of a lease if this member leads.
 ///
 /// Errors: [`WireError::TimeoutWaitAppliedIndex`].
-pub(super) async fn time_to_live_here(
+pub(crate) async fn time_to_live_here(
     member: &MemberContext,
     id: i64,
     keys: bool,

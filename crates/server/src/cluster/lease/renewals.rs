@@ -75,7 +75,7 @@ fn take(lease_link: &LeaseLink) -> Option<PendingRenewals> {
 
 /// Returns true unless this member has voted for, or followed, a leader of a later term than
 /// `term`.
-pub(super) async fn is_current(node: &Node, term: u64) -> bool {
+pub(crate) async fn is_current(node: &Node, term: u64) -> bool {
     let promised = node.promised_term().await;
     promised.is_ok_and(|promised| promised <= term)
 }

@@ -27,7 +27,7 @@ pub struct Done {
 /// Makes a change as the leader.
 ///
 /// Errors: [`WireError::NotLeader`] if this member does not lead, and then nothing was done.
-pub(super) async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
+pub(crate) async fn as_leader(member: &Arc<MemberContext>, change: &Change) -> Result<Done> {
     let done = match timeout(member.config.request_timeout(), commit(member, change)).await {
         Ok(done) => done,
         Err(_) => Err(WireError::Timeout.into()),

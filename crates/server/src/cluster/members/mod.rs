@@ -21,7 +21,7 @@ mod service;
 mod status;
 
 pub(crate) use change::change;
-pub(crate) use leader::as_leader_if;
-pub use service::MembersService;
-pub use status::{StandingService, histories, standings};
-pub(crate) use status::{ask_all, ask_until, inspect};
+pub(crate) use leader::{as_leader, as_leader_if};
+pub(crate) use service::from_message;
+pub(crate) use status::{ask_all, ask_until, inspect, own_reply};
+pub use status::{histories, standings};

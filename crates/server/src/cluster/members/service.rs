@@ -1,20 +1,15 @@
 //! Passes changes of the membership to the leader, over the peer port. `Members` in
 //! `proto/peer.proto` is the whole protocol.
 
-use std::sync::Arc;
-
-use kvd_api::error::{WireError, peer_malformed};
+use kvd_api::error::WireError;
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_api::pb::kvdpeerpb::member_change_request::Change as Message;
 use kvd_api::pb::kvdpeerpb::members_client::MembersClient;
-use kvd_api::pb::kvdpeerpb::members_server::{Members, MembersServer};
 use kvd_raft::Change;
 use kvd_raft::Node;
-use tonic::{Request, Response, Status};
 
-use super::leader::{Done, as_leader};
+use super::leader::Done;
 use crate::error::{Error, Result};
-use crate::replica::context::MemberContext;
 
 /// Asks `leader` to make a change.
 ///
@@ -61,7 +56,7 @@ fn to_message(change: &Change) -> Message {
     }
 }
 
-fn from_message(message: Message) -> Change {
+pub(crate) fn from_message(message: Message) -> Change {
     match message {
         Message::Add(add) => Change::Add(kvd_raft::Member {
             id: add.id,
@@ -72,35 +67,5 @@ fn from_message(message: Message) -> Change {
         Message::Promote(id) => Change::Promote(id),
         Message::Remove(id) => Change::Remove(id),
         Message::Update(pb::MemberUpdate { id, peer_urls }) => Change::Update { id, peer_urls },
-    }
-}
-
-/// Makes changes for other members while this member leads.
-#[derive(Clone)]
-pub struct MembersService {
-    member: Arc<MemberContext>,
-}
-
-impl MembersService {
-    /// Makes the service for the peer port.
-    pub fn server(member: Arc<MemberContext>) -> MembersServer<MembersService> {
-        MembersServer::new(MembersService { member })
-    }
-}
-
-#[tonic::async_trait]
-impl Members for MembersService {
-    async fn change(
-        &self,
-        request: Request<pb::MemberChangeRequest>,
-    ) -> std::result::Result<Response<pb::MemberChangeReply>, Status> {
-        let Some(message) = request.into_inner().change else {
-            return Err(peer_malformed("a change of members without content"));
-        };
-        let done = as_leader(&self.member, &from_message(message)).await?;
-        Ok(Response::new(pb::MemberChangeReply {
-            index: done.index,
-            members: done.members,
-        }))
     }
 }

@@ -9,14 +9,13 @@ use kvd_api::PROTOCOL_LEVEL;
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpb::{Inspection, Timing};
 use kvd_api::pb::kvdpeerpb::standing_client::StandingClient;
-use kvd_api::pb::kvdpeerpb::standing_server::{self, StandingServer};
 use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
 use kvd_base::tasks;
 use kvd_state::apply;
 use serde_json::{Value, json};
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
 use crate::error::Result;
 use crate::limits;
@@ -120,7 +119,7 @@ async fn reply_of(
     }
 }
 
-fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
+pub(crate) fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
     let mut reply = StandingReply {
         status: Some(status(member)?),
         kvd_version: member.config.version.to_owned(),
@@ -160,30 +159,4 @@ fn explain(status: &Status) -> String {
         return kvd_api::error::NotServing::NotJoined.message().to_owned();
     }
     status.message().to_owned()
-}
-
-/// Answers other members about this one.
-#[derive(Clone)]
-pub struct StandingService {
-    member: Arc<MemberContext>,
-}
-
-impl StandingService {
-    /// Makes the service for the peer port.
-    pub fn server(member: Arc<MemberContext>) -> StandingServer<StandingService> {
-        StandingServer::new(StandingService { member })
-    }
-}
-
-#[tonic::async_trait]
-impl standing_server::Standing for StandingService {
-    async fn tell(
-        &self,
-        request: Request<StandingRequest>,
-    ) -> std::result::Result<Response<StandingReply>, Status> {
-        Ok(Response::new(own_reply(
-            &self.member,
-            request.into_inner(),
-        )?))
-    }
 }

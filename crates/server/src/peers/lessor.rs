@@ -1,10 +1,9 @@
 //! Answers other members about leases, on the peer port. `Lessor` in `proto/peer.proto` is the
 //! whole protocol.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use kvd_api::pb::kvdpeerpb::lessor_server::{Lessor, LessorServer};
+use kvd_api::pb::kvdpeerpb::lessor_server::Lessor;
 use kvd_api::pb::kvdpeerpb::{
     LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
     LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
@@ -12,29 +11,18 @@ use kvd_api::pb::kvdpeerpb::{
 use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
 
-use super::leader::Here;
-use super::{renew, renewals};
-use crate::replica::context::MemberContext;
+use super::PeerPort;
+use crate::cluster::lease::leader::Here;
+use crate::cluster::lease::{renew, renewals};
 
-/// The `Lessor` service of this member.
-#[derive(Clone)]
-pub struct LessorService {
-    member: Arc<MemberContext>,
-}
-
-impl LessorService {
-    /// Makes the service for the peer port.
-    pub fn server(member: Arc<MemberContext>) -> LessorServer<LessorService> {
-        LessorServer::new(LessorService { member })
-    }
-
+impl PeerPort {
     async fn is_current(&self, term: u64) -> bool {
         renewals::is_current(&self.member.node, term).await
     }
 }
 
 #[tonic::async_trait]
-impl Lessor for LessorService {
+impl Lessor for PeerPort {
     async fn renew(
         &self,
         request: Request<LeaseRenewRequest>,

@@ -1,0 +1,74 @@
+//! Gives other members the hash, the digest and the store of this one.
+
+use kvd_api::pb::kvdpeerpb::integrity_server::Integrity;
+use kvd_api::pb::kvdpeerpb::{
+    DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
+};
+use tonic::{Request, Response, Status};
+
+use super::PeerPort;
+use crate::cluster::corruption::may_differ_from_older;
+use crate::cluster::damage::{compare, supply};
+use crate::error::Error;
+
+#[tonic::async_trait]
+impl Integrity for PeerPort {
+    type FetchStoreStream = supply::Chunks;
+
+    async fn digest(
+        &self,
+        request: Request<DigestRequest>,
+    ) -> Result<Response<DigestReply>, Status> {
+        let DigestRequest { address, index } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        Ok(Response::new(compare::answer(&self.member, index).await?))
+    }
+
+    async fn fetch_store(
+        &self,
+        request: Request<FetchStoreRequest>,
+    ) -> Result<Response<supply::Chunks>, Status> {
+        Ok(Response::new(
+            supply::send(&self.member, request.into_inner()).await?,
+        ))
+    }
+
+    async fn hash_kv(
+        &self,
+        request: Request<HashKvPeerRequest>,
+    ) -> Result<Response<HashKvPeerReply>, Status> {
+        let HashKvPeerRequest {
+            address,
+            revision,
+            reads_has_keys,
+        } = request.into_inner();
+        self.member.check_address(address.as_ref())?;
+        let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
+        let hashed = self.member.scan(hash).await;
+        let refused = |outcome: HashOutcome| HashKvPeerReply {
+            outcome: outcome.into(),
+            ..HashKvPeerReply::default()
+        };
+        Ok(Response::new(match hashed {
+            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
+                refused(HashOutcome::HashCompacted)
+            }
+            Ok(hash) => HashKvPeerReply {
+                outcome: HashOutcome::HashMade.into(),
+                hash: hash.hash,
+                compact_revision: hash.compact_revision,
+                hash_revision: hash.revision,
+                current_revision: hash.current_revision,
+                has_keys: Some(hash.has_keys),
+                has_kept_replaced_key: self.member.store.has_kept_replaced_key(),
+            },
+            Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => {
+                refused(HashOutcome::HashCompacted)
+            }
+            Err(Error::Store(kvd_mvcc::Error::FutureRevision { .. })) => {
+                refused(HashOutcome::HashFuture)
+            }
+            Err(error) => return Err(error.into()),
+        }))
+    }
+}

@@ -1,0 +1,26 @@
+//! Changes the membership for other members, while this member leads.
+
+use kvd_api::error::peer_malformed;
+use kvd_api::pb::kvdpeerpb as pb;
+use kvd_api::pb::kvdpeerpb::members_server::Members;
+use tonic::{Request, Response, Status};
+
+use super::PeerPort;
+use crate::cluster::members::{as_leader, from_message};
+
+#[tonic::async_trait]
+impl Members for PeerPort {
+    async fn change(
+        &self,
+        request: Request<pb::MemberChangeRequest>,
+    ) -> Result<Response<pb::MemberChangeReply>, Status> {
+        let Some(message) = request.into_inner().change else {
+            return Err(peer_malformed("a change of members without content"));
+        };
+        let done = as_leader(&self.member, &from_message(message)).await?;
+        Ok(Response::new(pb::MemberChangeReply {
+            index: done.index,
+            members: done.members,
+        }))
+    }
+}

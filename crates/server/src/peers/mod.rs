@@ -1,0 +1,42 @@
+//! The services of the peer port. Raft brings its own, and records are also served during a repair.
+
+mod integrity;
+mod lessor;
+mod members;
+mod standing;
+mod tasks;
+
+use std::sync::Arc;
+
+use kvd_api::pb::kvdpeerpb::integrity_server::IntegrityServer;
+use kvd_api::pb::kvdpeerpb::lessor_server::LessorServer;
+use kvd_api::pb::kvdpeerpb::members_server::MembersServer;
+use kvd_api::pb::kvdpeerpb::standing_server::StandingServer;
+use kvd_api::pb::kvdpeerpb::tasks_server::TasksServer;
+use tonic::service::Routes;
+
+use crate::cluster::damage::supply::{RecordSource, RecordsService};
+use crate::replica::context::MemberContext;
+
+/// Answers the calls of other members.
+#[derive(Clone)]
+struct PeerPort {
+    member: Arc<MemberContext>,
+}
+
+/// Returns all services of `proto/peer.proto`, each behind the check of the sender.
+pub fn peer_routes(member: &Arc<MemberContext>) -> Routes {
+    let port = PeerPort {
+        member: Arc::clone(member),
+    };
+    let node = &member.node;
+    let records = RecordSource::Store(member.store.clone());
+    node.routes()
+        .add_service(node.check_senders(MembersServer::new(port.clone())))
+        .add_service(node.check_senders(LessorServer::new(port.clone())))
+        .add_service(node.check_senders(IntegrityServer::new(port.clone())))
+        .add_service(node.check_senders(StandingServer::new(port.clone())))
+        .add_service(node.check_senders(TasksServer::new(port.clone())))
+        .add_service(node.check_senders(RecordsService::server(member.cluster_id, records)))
+        .prepare()
+}

@@ -1,0 +1,20 @@
+//! Tells other members the status of this one.
+
+use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest, standing_server};
+use tonic::{Request, Response, Status};
+
+use super::PeerPort;
+use crate::cluster::members::own_reply;
+
+#[tonic::async_trait]
+impl standing_server::Standing for PeerPort {
+    async fn tell(
+        &self,
+        request: Request<StandingRequest>,
+    ) -> Result<Response<StandingReply>, Status> {
+        Ok(Response::new(own_reply(
+            &self.member,
+            request.into_inner(),
+        )?))
+    }
+}

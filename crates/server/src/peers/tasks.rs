@@ -1,0 +1,18 @@
+//! Runs the tasks that other members relay.
+
+use kvd_api::error::peer_malformed;
+use kvd_api::pb::kvdpb::{RelayRequest, Report};
+use kvd_api::pb::kvdpeerpb::tasks_server::Tasks;
+use tonic::{Request, Response, Status};
+
+use super::PeerPort;
+use crate::services::relay::run;
+
+#[tonic::async_trait]
+impl Tasks for PeerPort {
+    async fn run(&self, request: Request<RelayRequest>) -> Result<Response<Report>, Status> {
+        let task = request.into_inner().task;
+        let task = task.ok_or_else(|| peer_malformed("a request without a task"))?;
+        Ok(Response::new(run(&self.member, task).await?))
+    }
+}
