@@ -1,7 +1,10 @@
 //! Texts as Go's libraries read and write them, which etcd's flags and tools show.
 
 mod duration;
+pub mod error;
 mod json;
+pub mod number;
+pub mod quote;
 mod table;
 mod value;
 

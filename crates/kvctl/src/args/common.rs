@@ -3,8 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
-
-use crate::go_text::number;
+use kvd_base::go::number;
 
 pub(super) fn decimal(text: &str) -> Result<i64, String> {
     number::parse_int(text, 10)

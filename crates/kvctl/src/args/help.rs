@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 
 use clap::{Arg, Command};
+use kvd_base::go::quote::quote;
 use strsim::levenshtein;
 
 use super::limits::LIMITED_USER;
-use crate::go_text::quote::quote;
 
 const OPTIONS_HINT: &str =
     "Use \"kvctl options\" for a list of global command-line options (applies to all commands).\n";

@@ -37,14 +37,14 @@ pub(super) fn message(err: &clap::Error) -> Option<String> {
         ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {name}"),
         ErrorKind::ValueValidation => {
             let why = err.source().map(ToString::to_string).unwrap_or_default();
-            let value = crate::go_text::quote::quote(value.as_bytes());
+            let value = kvd_base::go::quote::quote(value.as_bytes());
             format!("invalid argument {value} for \"{name}\" flag: {why}")
         }
         ErrorKind::InvalidSubcommand => {
             let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
             format!(
                 "unknown command {}",
-                crate::go_text::quote::quote(word.as_bytes())
+                kvd_base::go::quote::quote(word.as_bytes())
             )
         }
         _ => {

@@ -6,6 +6,8 @@
 
 use std::ffi::OsString;
 
+use kvd_base::go::quote::quote;
+
 use super::cluster::{
     AutopilotCommand, BackupCommand, DowngradeCommand, EndpointCommand, FollowCommand,
     MemberCommand, UpgradeCommand,
@@ -14,7 +16,6 @@ use super::kv::{DelArgs, GetArgs, LeaseCommand, LineOp, PutArgs, WatchArgs};
 use super::tools::CheckCommand;
 use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
 use crate::failure::{Failure, Outcome};
-use crate::go_text::quote::quote;
 
 const CLIENT: &str = "name the client with --user or --address";
 const ENDPOINTS: &str = "name servers with --endpoints";

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand};
+use kvd_base::go::number;
 
 use super::common::revision;
-use crate::go_text::number;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CheckCommand {

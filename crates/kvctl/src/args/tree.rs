@@ -1,6 +1,7 @@
 //! All commands. Texts are etcdctl's.
 
 use clap::{ArgAction, CommandFactory, Parser, Subcommand};
+use kvd_base::go::number;
 
 use super::Globals;
 use super::auth::{AuthCommand, RoleCommand, UserCommand};
@@ -20,7 +21,6 @@ use super::kv::{
 };
 use super::limits::{LIMIT_LONG, LimitCommand, QUOTA_LONG, QuotaCommand};
 use super::tools::{CheckCommand, MirrorArgs};
-use crate::go_text::number;
 
 #[derive(Parser, Debug)]
 #[command(

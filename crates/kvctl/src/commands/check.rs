@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use kvd_base::go::quote::quote;
 use kvd_base::token_bucket::TokenBucket;
 use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use rand::Rng;
@@ -19,7 +20,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::Session;
 use crate::args::{Globals, PerfArgs};
 use crate::failure::{self, Failure, Outcome};
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 const KEY_BYTES: usize = 256;

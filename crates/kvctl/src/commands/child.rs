@@ -5,12 +5,12 @@ use std::io;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 
+use kvd_base::go::error::os_error;
+use kvd_base::go::quote::quote;
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::failure::{self, Failure};
-use crate::go_text::error::os_error;
-use crate::go_text::quote::quote;
 
 /// The reason why a command failed, in the words of Go's `os/exec`.
 #[derive(Debug)]

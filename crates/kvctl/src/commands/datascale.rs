@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use indicatif::ProgressBar;
+use kvd_base::go::quote::quote;
 use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use tokio::task::JoinSet;
 
@@ -17,7 +18,6 @@ use super::Session;
 use super::check::{bar_style, compact, defragment, random_key};
 use crate::args::{DatascaleArgs, Globals};
 use crate::failure::{self, Failure, Outcome};
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 const KEY_BYTES: usize = 512;

@@ -2,9 +2,10 @@
 //!
 //! Source: etcd `client/pkg/srv/srv.go`, `etcdctl/ctlv3/command/global.go`.
 
+use kvd_base::go::quote::quote;
+
 use crate::args::Discovery;
 use crate::failure::{Failure, Outcome};
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 /// Looks up the endpoints of the domain, those with TLS first.

@@ -158,7 +158,7 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
         "l" => Ok(false),
         "s" => Ok(true),
         other => {
-            let quoted = crate::go_text::quote::quote(other.as_bytes());
+            let quoted = kvd_base::go::quote::quote(other.as_bytes());
             Err(Failure::bad_feature(format!(
                 "unknown consistency flag {quoted}"
             )))

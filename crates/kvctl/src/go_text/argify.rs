@@ -5,7 +5,7 @@
 //!
 //! Source: etcd `etcdctl/ctlv3/command/util.go`, `Argify`.
 
-use super::quote::unquote_prefix;
+use kvd_base::go::quote::unquote_prefix;
 
 /// A double-quoted argument has an escape that Go does not know.
 #[derive(Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::go_text::quote::quote;
+    use kvd_base::go::quote::quote;
 
     fn split(line: &str) -> Vec<String> {
         let args = argify(line.as_bytes()).expect("valid");

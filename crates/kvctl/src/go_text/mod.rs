@@ -2,7 +2,4 @@
 
 pub(crate) mod argify;
 pub(crate) mod duration;
-pub(crate) mod error;
 pub(crate) mod json;
-pub(crate) mod number;
-pub(crate) mod quote;

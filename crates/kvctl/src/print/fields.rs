@@ -1,5 +1,6 @@
 //! `fields`: lines of the form `"Name" : value`.
 
+use kvd_base::go::quote::quote;
 use kvd_client::pb::response_op::Response;
 use kvd_client::pb::{
     AlarmResponse, AuthRoleGetResponse, AuthRoleListResponse, DeleteRangeResponse,
@@ -14,7 +15,6 @@ use super::{
     Watched, decode,
 };
 use crate::failure::Outcome;
-use crate::go_text::quote::quote;
 
 pub(super) struct Fields {
     pub(super) hex: bool,

@@ -11,9 +11,9 @@
 //! Source: etcd `server/etcdserver/bootstrap.go`, `cluster_util.go`, `api/membership/cluster.go`
 //! (`ValidateClusterAndAssignIDs`).
 
+mod initial_cluster;
 pub mod remote;
 pub mod removal;
-mod verify;
 mod version;
 
-pub use verify::{has_been_bootstrapped, verify};
+pub use initial_cluster::{has_been_bootstrapped, verify};

@@ -21,7 +21,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::live::Live;
 use super::registry::{Closing, End, Open, Registration};
-use super::verify::verify_again;
+use super::trust::verify_again;
 use crate::urls::Url;
 
 /// Most time for a handshake with another member.

@@ -17,7 +17,7 @@ use super::files::{Contents, FileStamps};
 use super::material::Material;
 use super::options::Options;
 use super::registry::{End, Open, Registry};
-use super::verify::verify_again;
+use super::trust::verify_again;
 
 /// Time after which files are read even if their metadata did not change, because some file systems
 /// have coarse timestamps.

@@ -14,7 +14,7 @@ use rustls::{ClientConfig, ServerConfig};
 use super::error::{Error, bad_file, refused, unusable};
 use super::files::{self, Contents};
 use super::options::Options;
-use super::verify::{ClientVerifier, Rules, server_trust};
+use super::trust::{ClientVerifier, Rules, server_trust};
 
 /// The configurations of a port, all from one read of the files.
 pub(super) struct Material {

@@ -14,7 +14,7 @@
 //! certificate expires, the connection is checked again, and closed if it would no longer be
 //! accepted.
 //!
-//! [`verify`] decides which certificates are accepted: a chain to a trusted certificate
+//! [`trust`] decides which certificates are accepted: a chain to a trusted certificate
 //! (`kvd-tls`), the revocation list, and the lists of allowed names. [`san`] adds etcd's rule that
 //! a member's certificate must fit the address that it calls from.
 //!
@@ -33,7 +33,7 @@ mod options;
 mod protocol;
 mod registry;
 mod san;
-mod verify;
+mod trust;
 mod watch;
 
 pub use accept::{Accepted, Client, Rejected};

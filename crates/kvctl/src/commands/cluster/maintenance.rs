@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::time::Instant;
 
 use kvd_base::go::format_duration;
+use kvd_base::go::number;
 use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::targets;
@@ -14,7 +15,6 @@ use super::roster::{self, Contact};
 use crate::args::{DefragArgs, DowngradeCommand, Globals};
 use crate::commands::{Session, progress};
 use crate::failure::{self, Failure, Outcome};
-use crate::go_text::number;
 use crate::print::{Done, Streams};
 
 pub(crate) async fn defrag(globals: &Globals, args: &DefragArgs, to: &mut Streams<'_>) -> Outcome {

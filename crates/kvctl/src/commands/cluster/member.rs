@@ -5,6 +5,8 @@
 use std::ffi::OsString;
 
 use kvd_api::health::member_name;
+use kvd_base::go::number;
+use kvd_base::go::quote::quote;
 use kvd_client::Client;
 use kvd_client::pb::{Member, MemberListResponse, ResponseHeader};
 use kvd_health::initial_cluster;
@@ -13,8 +15,6 @@ use super::{receiving, replace};
 use crate::args::{Globals, MemberAddArgs, MemberCommand, MemberListArgs, MemberUpdateArgs};
 use crate::commands::{Session, is_serializable};
 use crate::failure::{Failure, Outcome};
-use crate::go_text::number;
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 pub(crate) async fn run(

@@ -29,13 +29,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub(crate) use kvd_base::amounts::{counted, size};
 use kvd_base::escape::is_special;
+use kvd_base::go::quote::quote;
 use kvd_client::{Client, GetOptions};
 use serde_json::{Value, json};
 
 use super::{Session, bytes};
 use crate::args::Globals;
 use crate::failure::{Failure, Outcome};
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 pub(crate) use backup::backup;

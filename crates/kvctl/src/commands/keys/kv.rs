@@ -5,6 +5,8 @@ use std::io::Read as _;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_base::go::number;
+use kvd_base::go::quote::quote;
 use kvd_client::{
     DeleteOptions, Error, GetOptions, PutOptions, RangeResponse, SortOrder, SortTarget, Span,
     WireError,
@@ -15,8 +17,6 @@ use prost::Message as _;
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
 use crate::commands::{Session, bytes, daily, is_serializable, progress};
 use crate::failure::{Failure, Outcome};
-use crate::go_text::number;
-use crate::go_text::quote::quote;
 use crate::print::Streams;
 
 /// Time in which the user can interrupt a range delete.

@@ -2,10 +2,11 @@
 
 use std::ffi::OsString;
 
+use kvd_base::go::number;
+
 use crate::args::{Globals, LeaseCommand};
 use crate::commands::Session;
 use crate::failure::{self, Failure, Outcome};
-use crate::go_text::number;
 use crate::print::Streams;
 
 pub(crate) async fn run(

@@ -15,6 +15,8 @@
 use std::io::BufRead;
 
 use bytes::Bytes;
+use kvd_base::go::number;
+use kvd_base::go::quote::{quote, unquote_prefix};
 use kvd_client::pb::compare::CompareResult;
 use kvd_client::{Compare, CompareBuilder, Op, Txn};
 
@@ -23,8 +25,6 @@ use crate::args::{Globals, LineOp, TxnArgs, line_op};
 use crate::commands::Session;
 use crate::failure::{Failure, Outcome};
 use crate::go_text::argify::argify;
-use crate::go_text::number;
-use crate::go_text::quote::{quote, unquote_prefix};
 use crate::print::Streams;
 
 pub(crate) async fn txn(globals: &Globals, args: &TxnArgs, to: &mut Streams<'_>) -> Outcome {

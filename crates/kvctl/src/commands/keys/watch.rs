@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::os::unix::ffi::OsStrExt as _;
 
+use kvd_base::go::quote::quote;
 use kvd_base::tasks;
 use kvd_client::pb::ResponseHeader;
 use kvd_client::{Error, EventType, WatchOptions, WatchResponse};
@@ -19,7 +20,6 @@ use crate::commands::daily::EventTimes;
 use crate::commands::{Session, bytes, daily};
 use crate::failure::{self, Failure, Outcome};
 use crate::go_text::argify::argify;
-use crate::go_text::quote::quote;
 use crate::print::{Streams, Watched};
 
 /// Most responses that wait to be printed, of all watches together.

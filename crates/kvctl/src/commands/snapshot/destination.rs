@@ -11,13 +11,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvd_base::directory::{self, NameSync};
+use kvd_base::go::error::os_error;
 use rustix::io::Errno;
 use tokio::fs::{self, File, OpenOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::time::sleep;
-
-use crate::go_text::error::os_error;
 
 /// Time between two looks for a reader of a pipe.
 const LOOK: Duration = Duration::from_millis(20);

@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
+use kvd_base::go::error::os_error;
 use kvd_bbolt::{Error, SnapshotFile, SnapshotStatus};
 
 use crate::failure::Failure;
-use crate::go_text::error::os_error;
 
 /// Reads the whole file, which takes a while for a large one.
 pub(super) fn status(path: &str) -> Result<SnapshotStatus, Failure> {

@@ -1,9 +1,9 @@
 //! Reads integers and booleans as Go's `strconv` does.
 
-use kvd_base::go;
+use crate::go;
 
 /// Reads a signed 64-bit integer. The error is Go's.
-pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
+pub fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
     let all_digits = !digits.is_empty() && digits.chars().all(|digit| digit.is_digit(radix));
     if !all_digits {
@@ -13,7 +13,7 @@ pub(crate) fn parse_int(text: &str, radix: u32) -> Result<i64, String> {
 }
 
 /// Reads an unsigned 64-bit integer. The error is Go's.
-pub(crate) fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
+pub fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
     let all_digits = !text.is_empty() && text.chars().all(|digit| digit.is_digit(radix));
     if !all_digits {
         return Err(failed("ParseUint", text, "invalid syntax"));
@@ -22,7 +22,7 @@ pub(crate) fn parse_uint(text: &str, radix: u32) -> Result<u64, String> {
 }
 
 /// Reads a boolean in any of Go's forms. The error is Go's.
-pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
+pub fn parse_bool(text: &str) -> Result<bool, String> {
     go::parse_bool(text.as_bytes()).ok_or_else(|| failed("ParseBool", text, "invalid syntax"))
 }
 

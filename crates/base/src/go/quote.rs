@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 /// Quotes as `%q` does: printable characters stay, others are escaped, and invalid UTF-8 becomes
 /// `\x..`.
-pub(crate) fn quote(bytes: &[u8]) -> String {
+pub fn quote(bytes: &[u8]) -> String {
     let mut quoted = String::with_capacity(bytes.len() + 2);
     quoted.push('"');
     for chunk in bytes.utf8_chunks() {
@@ -56,7 +56,7 @@ fn is_printable(character: char) -> bool {
 
 /// Reads the quoted string at the start of `text`, in double quotes or backquotes. Returns it with
 /// the rest of the text, or `None` if there is no opening quote, no closing quote, or a bad escape.
-pub(crate) fn unquote_prefix(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+pub fn unquote_prefix(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let (quote, mut rest) = text.split_first()?;
     match quote {
         b'`' => {

@@ -3,7 +3,7 @@
 use std::io;
 
 /// Returns the text without its capital letter and its number: `no such file or directory`.
-pub(crate) fn os_error(err: &io::Error) -> String {
+pub fn os_error(err: &io::Error) -> String {
     let message = err.to_string();
     let text = message.split(" (os error").next().unwrap_or(&message);
     let mut letters = text.chars();
