@@ -61,7 +61,8 @@ fn rest_of(flag: &Flag) -> String {
         "" => "none".to_owned(),
         text => format!("`{text}`"),
     };
-    format!("{} | {default} | {}{status}", value(flag.kind), flag.help)
+    let help = flag.help.replace('|', "\\|");
+    format!("{} | {default} | {help}{status}", value(flag.kind))
 }
 
 fn value(kind: Kind) -> String {

@@ -76,7 +76,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Ignored("kvd always sets SO_REUSEADDR"),
         "Set SO_REUSEADDR on listeners."),
     row(Member, "enable-grpc-gateway", Bool, "true", Works,
-        "Serve the JSON gateway under /v3."),
+        "Serve the gateways /v3 and /v1/kv."),
     row(Member, "enable-v2", Bool, "true", Works,
         "Serve etcd's API version 2 under /v2. Its keys are separate from those of version 3."),
     row(Member, "raft-read-timeout", Duration, "5s",
