@@ -8,7 +8,7 @@ use kvd_base::log_limit::LogLimit;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::adapter::type_config::TypeConfig;
 use crate::election::failover::Failover;
@@ -17,7 +17,6 @@ use crate::limits::Limits;
 use crate::log_store::LogStore;
 use crate::options::{Options, ProposeFailure};
 use crate::proposal::apply::{Applier, Progress};
-use crate::proposal::group_commit::Write;
 use crate::proposal::verdicts::Verdicts;
 use crate::read::rounds::Rounds;
 use crate::status::Status;
@@ -48,8 +47,6 @@ pub(crate) struct NodeContext {
     /// Time limits for peers' answers.
     pub(crate) limits: Limits,
     pub(crate) raft: Raft,
-    /// The queue of the [group commit](crate::proposal::group_commit).
-    pub(crate) writes: mpsc::UnboundedSender<Write>,
     /// The apply task writes the applied index and faults, the watcher everything else.
     pub(crate) status: Arc<watch::Sender<Status>>,
     /// The apply task writes it.

@@ -4,7 +4,6 @@
 //! back after the sync. Only votes are waited for. Truncations and purges are queued in the same
 //! file, so anything acknowledged after them is also behind them on disk.
 
-pub(crate) mod commit;
 pub(crate) mod purge;
 pub(crate) mod seed;
 
@@ -12,7 +11,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +26,6 @@ use openraft::storage::{
 };
 use prost::Message;
 
-use self::commit::CommitIndex;
 use crate::adapter::type_config::{
     Entry, EntryPayload, LeaderId, LogId, StoredMembership, TypeConfig, Vote, log_id,
 };
@@ -51,7 +49,8 @@ pub(crate) struct LogStore {
     pub(crate) vote_pause: Arc<VotePause>,
     /// True if the cluster has no other member.
     is_alone: Arc<AtomicBool>,
-    pub(crate) commit: Arc<CommitIndex>,
+    /// The index after the last entry that is known to be committed.
+    commit_end: Arc<AtomicU64>,
 }
 
 impl LogStore {
@@ -64,8 +63,13 @@ impl LogStore {
             wal,
             vote_pause: Arc::default(),
             is_alone: Arc::default(),
-            commit: Arc::new(CommitIndex::new(commit_end)),
+            commit_end: Arc::new(commit_end.into()),
         })
+    }
+
+    /// Returns true if the entry at `index` is known to be committed.
+    pub(crate) fn is_committed(&self, index: u64) -> bool {
+        index < self.commit_end.load(Ordering::Acquire)
     }
 
     /// Adds the membership in `entry`, if it has one, to the copy beside the vote.
@@ -106,7 +110,7 @@ impl LogStore {
         let is_held = held.first() == Some(&applied);
         if !is_held || self.wal.committed() < Some(applied) {
             self.wal.save_committed(Some(applied));
-            self.commit.reset(applied.index + 1);
+            self.commit_end.store(applied.index + 1, Ordering::Release);
         }
         if !is_held {
             tracing::warn!(
@@ -219,10 +223,6 @@ impl LogStore {
     /// sends no heartbeats.
     pub(crate) fn set_alone(&self, is_alone: bool) {
         self.is_alone.store(is_alone, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_alone(&self) -> bool {
-        self.is_alone.load(Ordering::Relaxed)
     }
 
     /// Returns true if an append would not have to wait for the disk.
@@ -443,7 +443,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // An error and no assertion, because a leader that has lost committed entries can cause it.
         let end = committed.map_or(0, |id| id.index.saturating_add(1));
-        let previous = self.commit.advance(end);
+        let previous = self.commit_end.fetch_max(end, Ordering::Release);
         if end < previous {
             return Err(io::Error::other(format!(
                 "the commit index would go back from {} to {}: the leader has lost committed entries",
@@ -473,7 +473,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let entries = entries.into_iter().map(entry_out).collect();
         self.wal.room().await;
         let done = Box::new(move |outcome| callback.io_completed(outcome));
-        let appended = if is_lone_command && self.is_alone() {
+        let appended = if is_lone_command && self.is_alone.load(Ordering::Relaxed) {
             self.wal.append_here(entries, done)
         } else {
             self.wal.append(entries, done)

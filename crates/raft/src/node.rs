@@ -35,7 +35,6 @@ use crate::membership::{force, promoter};
 use crate::options::Options;
 use crate::proposal::apply::{Applier, Progress};
 use crate::proposal::batcher::{Batcher, Proposer, Queue};
-use crate::proposal::group_commit::{self, Write};
 use crate::read::read_index::{self, ReadIndex};
 use crate::read::rounds::Rounds;
 use crate::repair::Supplies;
@@ -123,16 +122,18 @@ impl Node {
         let verdicts = applier.verdicts();
         let raft = Raft::new(options.member_id, config, network, log.clone(), applier)
             .await
-            .map_err(failed_start)?;
+            .map_err(|fatal| Error::Stopped {
+                fault: Some(fatal.to_string()),
+            })?;
         raft.with_state_machine(|applier| Box::pin(async { applier.serve() }))
             .await
-            .map_err(failed_start)?;
-        let (writes, queued_writes) = mpsc::unbounded_channel();
+            .map_err(|fatal| Error::Stopped {
+                fault: Some(fatal.to_string()),
+            })?;
         let context = Arc::new(NodeContext {
             options,
             limits: peers.limits,
             raft,
-            writes,
             status,
             progress,
             verdicts,
@@ -154,7 +155,7 @@ impl Node {
         context.allow_elections();
         watcher::refresh(&context);
         Ok(Node {
-            parts: Arc::new(NodeParts::spawn(context, snapshots, queued_writes)),
+            parts: Arc::new(NodeParts::spawn(context, snapshots)),
         })
     }
 
@@ -372,11 +373,6 @@ impl Node {
     }
 }
 
-fn failed_start(fatal: impl ToString) -> Error {
-    let fault = Some(fatal.to_string());
-    Error::Stopped { fault }
-}
-
 /// Starts a node. Futures of this crate that hold much code are boxed in plain functions like this one.
 /// Otherwise each crate that awaits them would compile them again.
 fn launch(
@@ -388,11 +384,7 @@ fn launch(
 }
 
 impl NodeParts {
-    fn spawn(
-        context: Arc<NodeContext>,
-        snapshots: Arc<Receiver>,
-        writes: mpsc::UnboundedReceiver<Write>,
-    ) -> NodeParts {
+    fn spawn(context: Arc<NodeContext>, snapshots: Arc<Receiver>) -> NodeParts {
         let queue = Queue::new(&context.options);
         let proposer = queue.proposer.clone();
         let stop = CancellationToken::new();
@@ -404,8 +396,6 @@ impl NodeParts {
         };
         let batcher = Batcher::run(context.clone(), queue, stop.clone());
         spawn("batcher", batcher.boxed());
-        let groups = group_commit::run(context.clone(), writes);
-        spawn("group commit", until_stop(groups.boxed()));
         spawn("ticks", until_stop(ticks::lead().boxed()));
         spawn(
             "promoter",

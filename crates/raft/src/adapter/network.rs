@@ -126,7 +126,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             }
         });
         let link = self.link.get_mut();
-        let session = Session::new(&self.peer, self.purpose, link, &self.log.commit, input);
+        let session = Session::new(&self.peer, self.purpose, link, input);
         let session: BoxStream<'s, _> = if is_heartbeat {
             // The answer may wait for the follower's disk. The next heartbeat must come before its timer
             // ends.

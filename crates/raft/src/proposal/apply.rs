@@ -185,7 +185,7 @@ impl Applier {
     fn apply_run(&mut self, run: &mut Run) -> io::Result<()> {
         let Some(last) = run.last else { return Ok(()) };
         assert!(
-            self.log.commit.covers(last.index),
+            self.log.is_committed(last.index),
             "entry {} is applied before it is committed",
             last.index
         );

@@ -1,8 +1,8 @@
 //! Batches proposals into log entries.
 //!
 //! ```text
-//!  propose() ─▶ queue ─▶ batcher ── leads ──────▶ group commit ─▶ openraft: one entry
-//!  propose() ─▶   │         ▲  └── follows ────▶ Peer.Propose ─▶ the leader's group commit
+//!  propose() ─▶ queue ─▶ batcher ── leads ──────▶ openraft: one entry
+//!  propose() ─▶   │         ▲  └── follows ────▶ Peer.Propose ─▶ the leader's openraft
 //!  propose() ─▶   │         └────── refused, or lost with its leader: again ┘
 //! ```
 //!
@@ -206,7 +206,7 @@ impl Batcher {
             let leader = Leader::of(&self.status.borrow_and_update());
             match leader {
                 Some(leader) if leader.id == self.context.options.member_id => {
-                    return in_flight.append(leader);
+                    return in_flight.append(leader).await;
                 }
                 Some(leader) => return drop(tokio::spawn(in_flight.forward(leader))),
                 None => match timeout_at(deadline, self.status.changed()).await {

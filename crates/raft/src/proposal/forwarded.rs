@@ -15,7 +15,6 @@ use tonic::Status;
 use crate::adapter::type_config::Callback;
 use crate::context::NodeContext;
 use crate::proposal::commands::Commands;
-use crate::proposal::group_commit::Write;
 use crate::read::leadership::Witness;
 use crate::read::read_index::confirm_for_peer;
 use crate::transport::codec::Malformed;
@@ -89,13 +88,13 @@ async fn commit(
         }
         send_once(&on_commit, ProposeCommitted);
     });
-    let write = Write {
-        commands,
-        term,
-        callback,
-    };
-    let queued = context.writes.send(write);
-    queued.map_err(|_| peer_unavailable("this member has stopped"))?;
+    let mut writing = context.raft().write(commands).responder(callback);
+    if let Some(term) = term {
+        writing = writing.with_leader(term);
+    }
+    writing
+        .await
+        .map_err(|error| peer_unavailable(error.to_string()))?;
     // If openraft stops while the entry is in flight, it drops the callback without calling it.
     Ok(outcome.await.unwrap_or(ProposeLost))
 }

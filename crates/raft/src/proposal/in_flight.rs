@@ -26,7 +26,6 @@ use crate::adapter::type_config::{Callback, TypeConfig};
 use crate::context::NodeContext;
 use crate::options::ProposeFailure;
 use crate::proposal::commands::Commands;
-use crate::proposal::group_commit::Write;
 use crate::proposal::verdicts::{Ticket, Verdict};
 use crate::status::Status;
 use crate::transport::channel::{innermost, was_not_sent};
@@ -111,7 +110,7 @@ impl InFlight {
     }
 
     /// Appends the batch to the log of this member, which is the `leader`.
-    pub(crate) fn append(self, leader: Leader) {
+    pub(crate) async fn append(self, leader: Leader) {
         if !self.context.log.has_room() {
             return self.end(leader, Outcome::Refused(REFUSED_PAUSE));
         }
@@ -119,13 +118,11 @@ impl InFlight {
         let commands = self.commands();
         let ticket = context.verdicts.track(&commands, leader.term);
         let callback = Callback::on_complete(move |result| self.complete(leader, ticket, result));
-        let term = Some(leader.term);
-        // After a stop this drops the callback, which reports the batch as failed.
-        drop(context.writes.send(Write {
-            commands,
-            term,
-            callback,
-        }));
+        let write = context.raft().write(commands).with_leader(leader.term);
+        if let Err(error) = write.responder(callback).await {
+            // openraft dropped the callback, which reported the batch as failed.
+            tracing::debug!(%error, "cannot propose a batch");
+        }
     }
 
     /// Handles openraft's answer to a proposal on this member.

@@ -4,6 +4,5 @@ pub(crate) mod apply;
 pub(crate) mod batcher;
 pub(crate) mod commands;
 pub(crate) mod forwarded;
-pub(crate) mod group_commit;
 pub(crate) mod in_flight;
 pub(crate) mod verdicts;

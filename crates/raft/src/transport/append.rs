@@ -38,7 +38,6 @@ use super::codec;
 use super::notices::Notices;
 use crate::adapter::type_config::{LogId, TypeConfig};
 use crate::limits::Purpose;
-use crate::log_store::commit::CommitIndex;
 
 /// Maximum number of requests in flight on a link.
 const REQUESTS_MAX: usize = 128;
@@ -111,7 +110,6 @@ pub(crate) struct Session<'s, S> {
     peer: &'s Arc<Peer>,
     purpose: Purpose,
     link: &'s mut Option<Link>,
-    commit: &'s CommitIndex,
     /// `None` once openraft has no more requests, or the session is over.
     input: Option<S>,
     pending: VecDeque<Pending>,
@@ -133,7 +131,6 @@ where
         peer: &'s Arc<Peer>,
         purpose: Purpose,
         link: &'s mut Option<Link>,
-        commit: &'s CommitIndex,
         input: S,
     ) -> Session<'s, S> {
         let pending = VecDeque::new();
@@ -141,7 +138,6 @@ where
             peer,
             purpose,
             link,
-            commit,
             input: Some(input),
             pending,
             pending_bytes: 0,
@@ -318,8 +314,7 @@ where
         let this = self.get_mut();
         loop {
             this.poll_input(cx);
-            let is_append_due = this.commit.is_append_due();
-            if let Some(notice) = this.notices.take_due(&this.peer.hurry, is_append_due, cx) {
+            if let Some(notice) = this.notices.take_due(&this.peer.hurry, cx) {
                 this.send(notice);
             }
             if this.pending.is_empty() {

@@ -8,7 +8,7 @@
 //!   in a row       entry 7 ── reply ── entry 8, 7 committed ── reply ── entry 9, 8 committed ── … ── notice
 //! ```
 //! While entries come in a row, a notice is held for a moment, and the next entry replaces it. It is sent at
-//! once if a write or a read of the follower waits for it, unless the next entries are ready.
+//! once if a write or a read of the follower waits for it.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -70,16 +70,10 @@ impl<T> Notices<T> {
     }
 
     /// Returns the notice if it must be sent. Otherwise wakes the task when it must.
-    pub(super) fn take_due(
-        &mut self,
-        hurry: &NoticeWanted,
-        is_append_due: bool,
-        cx: &mut Context<'_>,
-    ) -> Option<T> {
+    pub(super) fn take_due(&mut self, hurry: &NoticeWanted, cx: &mut Context<'_>) -> Option<T> {
         let since = self.since.filter(|_| self.held.is_some())?;
         hurry.session.register(cx.waker());
-        let is_wanted = hurry.is_set.swap(false, Ordering::AcqRel);
-        let may_wait = is_append_due || (self.is_in_a_row && !is_wanted);
+        let may_wait = !hurry.is_set.swap(false, Ordering::AcqRel) && self.is_in_a_row;
         while may_wait && since.elapsed() < HOLD {
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(HOLD)));
             if timer.as_mut().poll(cx).is_pending() {
@@ -104,7 +98,7 @@ mod tests {
         notices.add(());
         poll_fn(|cx| {
             notices
-                .take_due(hurry, false, cx)
+                .take_due(hurry, cx)
                 .map_or(Poll::Pending, Poll::Ready)
         })
         .await;
