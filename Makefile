@@ -67,7 +67,7 @@ doc:
 fix:
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
-	KVD_BLESS=1 $(CARGO) test -q -p kvd --test golden
+	KVD_BLESS=1 $(CARGO) test -q -p kvd-setup --test golden
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.

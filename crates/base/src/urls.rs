@@ -232,6 +232,11 @@ pub fn join_members(members: &Members) -> String {
     pairs.join(",")
 }
 
+/// Returns the URLs as texts.
+pub fn texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(ToString::to_string).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

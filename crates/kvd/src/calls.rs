@@ -8,14 +8,13 @@ use futures_util::stream;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
+use kvd_net::opening::Opening;
+use kvd_net::serve::{ShortCall, ShortCalls};
 use kvd_server::admission::budget::Use;
 use kvd_server::admission::loans::Resource;
 use kvd_server::admission::refusal::Overload;
 use kvd_server::serve::ClientPort;
 use tonic::Status;
-
-use crate::opening::Opening;
-use crate::serve::{ShortCall, ShortCalls};
 
 /// Lets connections pass the messages of short calls to `port`.
 pub fn short(port: &ClientPort) -> ShortCalls {

@@ -3,13 +3,17 @@
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 
-use kvd::command::{Command, Failure, prepare};
-use kvd::error::{EXIT_FAILURE, EXIT_USAGE, Error};
-use kvd::flags::env::Environment;
-use kvd::flags::{help, secrets};
-use kvd::notes::Note;
-use kvd::settings::{LogSettings, Settings};
-use kvd::{logging, memory, repair, run, version};
+use kvd::logging;
+use kvd::run;
+use kvd::version;
+use kvd_setup::command::{Command, Failure, prepare};
+use kvd_setup::error::{EXIT_FAILURE, EXIT_USAGE, Error};
+use kvd_setup::flags::env::Environment;
+use kvd_setup::flags::{help, secrets};
+use kvd_setup::memory;
+use kvd_setup::notes::Note;
+use kvd_setup::repair;
+use kvd_setup::settings::{LogSettings, Settings};
 use tracing::{error, info, warn};
 
 #[global_allocator]

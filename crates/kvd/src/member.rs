@@ -14,6 +14,7 @@ use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
 use kvd_gateway::{Check, HttpCall, Member, Probe, ProcessStats, V2, V2Watching, Versions};
 use kvd_mvcc::RangeOptions;
+use kvd_net::opening::Opening;
 use kvd_server::admission::ClientId;
 use kvd_server::cluster::members;
 use kvd_server::features::Features;
@@ -21,14 +22,12 @@ use kvd_server::features::autopilot::Autopilot;
 use kvd_server::features::v2::{V2Keys, Watch, Wish};
 use kvd_server::replica::context::MemberContext;
 use kvd_server::replica::folders;
+use kvd_setup::auto;
+use kvd_setup::flags::secrets;
 use kvd_state::apply::{self, STORAGE_VERSION};
 use kvd_state::auth::{Credentials, ROOT_USER};
 use kvd_state::rate_limits::{Cost, Sender};
 use kvd_telemetry::audit::{About, Pending};
-
-use crate::auto;
-use crate::flags::secrets;
-use crate::opening::Opening;
 
 /// The key that etcd's probes read. It need not exist.
 const PROBED_KEY: &[u8] = b"a";

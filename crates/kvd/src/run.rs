@@ -1,41 +1,37 @@
 //! Runs a member: binds its ports, starts it, serves it, and stops in the reverse order.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::FutureExt;
+use kvd_base::urls::texts;
 use kvd_gateway::V2;
+use kvd_net::opening::Opening;
+use kvd_net::serve::announcement::ClientListener;
+use kvd_net::serve::{
+    self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
+};
 use kvd_server::features::autopilot;
 use kvd_server::peers::peer_routes;
 use kvd_server::serve::ClientPort;
-use kvd_server::{Config, Ending, Server, limits as server_limits};
-use kvd_state::config::Join;
-use kvd_state::datadir::{damage, forced, identity, log_location};
+use kvd_server::{Ending, Server, limits as server_limits};
+use kvd_setup::auto::early::Ports;
+use kvd_setup::auto::peer::MemberPeer;
+use kvd_setup::memory;
+use kvd_setup::ports::{Listeners, Security};
+use kvd_setup::settings::{LogFormat, Settings};
+use kvd_setup::start;
+use kvd_state::datadir::forced;
 use kvd_telemetry::metrics::{Level, Metrics};
 use kvd_telemetry::traces::Tracer;
 use tracing::{info, warn};
 
-use crate::auto;
-use crate::auto::early::Ports;
-use crate::auto::peer::MemberPeer;
 use crate::calls::{self, ThroughGateway};
-use crate::discovery::{registry, srv, srv::SystemRecords};
-use crate::join;
 use crate::logging;
 use crate::member::ServedMember;
-use crate::memory;
 use crate::notify;
-use crate::opening::Opening;
-use crate::ports::{Listeners, Security};
-use crate::serve::announcement::ClientListener;
-use crate::serve::{
-    self, Listener, Options, Protocols, Secure, Services, Serving, Workers, limits,
-};
-use crate::settings::{ClusterState, Discovery, LogFormat, Settings, SystemResolver};
 use crate::signals::Signals;
-use crate::urls::{Members, Url};
 
 /// Number of CPU cores for each thread of consensus. It also applies entries and serves peers, so a
 /// message hardly ever wakes another thread. It serves clients, too, while it has time. Long work
@@ -57,7 +53,7 @@ const AFTER_HANDOVER: Duration = Duration::from_millis(300);
 pub enum Exit {
     /// The process ends.
     Stop,
-    /// The member has found damage, and the process must [start again](crate::repair::restart).
+    /// The member has found damage, and the process must [start again](kvd_setup::repair::restart).
     Restart,
 }
 
@@ -66,7 +62,7 @@ pub enum Exit {
 /// Errors: the member cannot start, or cannot continue.
 pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     if settings.restore_dry_run {
-        return crate::recovery::rehearse(settings.recovery.as_ref()).map(|()| Exit::Stop);
+        return kvd_setup::recovery::rehearse(settings.recovery.as_ref()).map(|()| Exit::Stop);
     }
     if settings.memory_mlock {
         memory::lock()?;
@@ -119,12 +115,6 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     outcome
 }
 
-/// The results of a first start's questions to other members.
-struct First {
-    join: Option<Join>,
-    cluster: Members,
-}
-
 struct Run<'a> {
     settings: &'a Settings,
     workers: Workers,
@@ -148,17 +138,13 @@ impl Run<'_> {
         listeners: Listeners,
         signals: &mut Signals,
     ) -> anyhow::Result<Exit> {
-        let mut config = config(self.settings, &self.security);
+        let mut config = start::config(self.settings, &self.security);
         let mut features = self.settings.features.clone();
+        let ports = self.ports(&listeners);
         features.autopilot = tokio::select! {
-            completed = self.complete(&mut config, &listeners) => completed?,
+            prepared = start::prepare(self.settings, &mut config, &self.metrics, ports) => prepared?,
             signal = signals.next() => return stopped_early(signal),
         };
-        let ports = self.ports(&listeners);
-        tokio::select! {
-            repaired = crate::repair::run(&mut config, &self.metrics, &ports) => repaired?,
-            signal = signals.next() => return stopped_early(signal),
-        }
         let metrics = Arc::clone(&self.metrics);
         let server = tokio::select! {
             server = Server::start(config, features, metrics) => match server {
@@ -178,7 +164,7 @@ impl Run<'_> {
         let early = tokio::select! {
             () = self.opening.prepare(&server) => None,
             ending = server.ended() => Some(ending),
-            ending = self.removed_early(&server) => Some(ending),
+            ending = start::removed_early(&server, &self.security) => Some(ending),
             never = self.opening.open_without_leader(server.member()) => match never {},
             signal = signals.next() => {
                 info!(signal, "received signal; stopping before the member was ready");
@@ -214,36 +200,6 @@ impl Run<'_> {
         }
     }
 
-    /// Completes `config` with the facts in the data directory and the answers of other members. Returns the
-    /// settings of autopilot.
-    async fn complete(
-        &self,
-        config: &mut Config,
-        listeners: &Listeners,
-    ) -> anyhow::Result<autopilot::Settings> {
-        damage::restore_files(config)?;
-        forced::resolve(config)?;
-        let ports = self.ports(listeners);
-        if let Some(auto) = &self.settings.autopilot {
-            return auto::start::resolve_identity(self.settings, auto, &ports, config).await;
-        }
-        let is_new = !config.member_dir().join("identity").exists();
-        if is_new || self.was_cut_short(config) {
-            let First { join, cluster } = self.first_start().await?;
-            config.join = join;
-            config.initial_cluster = members(&cluster);
-        }
-        if let Some(recovery) = self
-            .settings
-            .recovery
-            .as_ref()
-            .filter(|_| is_new && config.join.is_none())
-        {
-            crate::recovery::restore_alone(recovery, &ports, config).await?;
-        }
-        Ok(auto::start::watching(self.settings))
-    }
-
     /// Tells a person at a terminal where to go on.
     fn print_addresses(&self) {
         let settings = self.settings;
@@ -258,87 +214,6 @@ impl Run<'_> {
         if let Some(url) = url.filter(|url| settings.monitoring.ui && url.starts_with("http")) {
             info!("the web UI is at {url}/ui/");
         }
-    }
-
-    /// Returns if the cluster removed this member before any leader contacted it.
-    async fn removed_early(&self, server: &Server) -> Ending {
-        let config = &server.member().config;
-        let others = config
-            .initial_cluster
-            .iter()
-            .filter(|(name, _)| **name != config.name);
-        let mut urls: BTreeSet<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
-        // The discovery of the first start may no longer work, so the known peers are used.
-        match identity::load(&config.data_dir) {
-            Ok(identity) => urls.extend(identity.into_iter().flat_map(|identity| identity.peers)),
-            Err(error) => warn!(%error, "the others of the cluster that was joined are not known"),
-        }
-        urls.retain(|url| !config.peer_urls.contains(url));
-        let cluster_id = server.member().cluster_id;
-        let member_id = server.member().member_id;
-        // A first member of a new cluster knows the others from its own log.
-        let is_blank = || {
-            let status = server.member().status();
-            status.voters.is_empty() && status.learners.is_empty()
-        };
-        let dialer = self.security.dialer();
-        let is_receiving = || server.node().received_percent().is_some();
-        join::removal::learned(
-            dialer.as_ref(),
-            &urls,
-            cluster_id,
-            member_id,
-            is_blank,
-            is_receiving,
-        )
-        .await;
-        server.node().learn_removal();
-        server.ended().await
-    }
-
-    /// Checks a member without data: it must fit into the running cluster, or the new cluster must
-    /// be valid.
-    async fn first_start(&self) -> anyhow::Result<First> {
-        let mut settings = self.settings.clone();
-        let shared = self.security.dialer();
-        let dialer = shared.as_ref();
-        if let Discovery::Srv(domain) = &self.settings.discovery {
-            let members = srv::members(&settings, domain, &SystemRecords, &SystemResolver);
-            settings.initial_cluster = members.await?;
-        }
-        let join = match settings.initial_cluster_state {
-            // `auto::start` handles this mode.
-            ClusterState::Auto => None,
-            ClusterState::New => {
-                settings.verify_bootstrap(&SystemResolver).await?;
-                join::has_been_bootstrapped(&settings, dialer).await?;
-                if let Discovery::Registry(registry) = &self.settings.discovery {
-                    settings.initial_cluster = registry::join(&settings, registry).await?;
-                }
-                None
-            }
-            ClusterState::Existing => {
-                settings.verify_join()?;
-                Some(join::verify(&settings, dialer, &SystemResolver).await?)
-            }
-        };
-        let cluster = settings.initial_cluster;
-        Ok(First { join, cluster })
-    }
-
-    /// Reports whether a first start ended after the identity was written and before the log began.
-    /// Such a member needs the first members again. One that joined gets its log from the others.
-    fn was_cut_short(&self, config: &Config) -> bool {
-        let identity = identity::load(&config.data_dir);
-        // An error is reported when the member starts.
-        let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
-        // If the directory is a mount point, it may hold other files.
-        let is_log = |file: std::fs::DirEntry| file.path().extension() == Some("wal".as_ref());
-        let log = config.wal_path().read_dir();
-        self.settings.discovery != Discovery::Off
-            && !has_joined
-            && !log_location::has_begun(config)
-            && log.map_or(true, |files| !files.flatten().any(is_log))
     }
 
     fn options(&self, server: &Server, protocols: Protocols, tls: Secure) -> Options {
@@ -369,7 +244,7 @@ impl Run<'_> {
             keepalive_timeout: PEER_KEEPALIVE.1,
             ..self.options(server, Protocols::Both, self.security.of_peers())
         };
-        serve::start(
+        serve::start_routers(
             listeners,
             &services,
             options.for_peers(),
@@ -412,7 +287,7 @@ impl Run<'_> {
             opening: takes_grpc.then(|| Arc::clone(&self.opening)),
             ..self.options(server, protocols, self.security.of_clients())
         };
-        serve::start(
+        serve::start_clients(
             listeners,
             &services,
             options,
@@ -468,7 +343,7 @@ impl Run<'_> {
         let http = kvd_gateway::metrics_router(rpcs, member, self.settings.monitoring.ui);
         let services = Services::alike(http);
         let options = self.options(server, Protocols::HttpOnly, self.security.of_metrics());
-        serve::start(
+        serve::start_routers(
             listeners,
             &services,
             options.for_metrics(),
@@ -543,41 +418,4 @@ fn stopped_early(signal: &str) -> anyhow::Result<Exit> {
         "received signal; stopping before the member was started"
     );
     Ok(Exit::Stop)
-}
-
-fn texts(urls: &[Url]) -> Vec<String> {
-    urls.iter().map(ToString::to_string).collect()
-}
-
-fn members(cluster: &Members) -> BTreeMap<String, Vec<String>> {
-    cluster
-        .iter()
-        .map(|(name, urls)| (name.clone(), texts(urls)))
-        .collect()
-}
-
-/// Adds the values that are known only at the start to the member's configuration.
-fn config(settings: &Settings, security: &Security) -> Config {
-    let memory_limit = match settings.member.memory_limit {
-        0 => memory::usual_limit(),
-        limit => limit,
-    };
-    let mut config = Config {
-        peer_urls: texts(&settings.advertise_peer_urls),
-        client_urls: texts(&settings.advertise_client_urls),
-        initial_cluster: members(&settings.initial_cluster),
-        dialer: security.dialer(),
-        memory_limit,
-        memory_available: memory::available(),
-        store: kvd_mvcc::Options {
-            unflushed_bytes_max: memory::write_back_bytes(memory_limit),
-            watch_bytes: memory::watch_bytes(memory_limit),
-            ..settings.member.store.clone()
-        },
-        ..settings.member.clone()
-    };
-    if settings.quota_is_auto {
-        crate::quota::choose(&mut config);
-    }
-    config
 }

@@ -8,7 +8,7 @@
 //! accepts and webpki cannot read. [`explain()`] puts the errors of rustls into words.
 //!
 //! Files, their renewal while running, and etcd's rules for admitting clients are in the member
-//! (`kvd/tls`). The client's options are in `kvd-client`.
+//! (`net/tls`). The client's options are in `kvd-client`.
 
 mod certificate;
 mod chain;

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime};
 
 use kvd_base::log_limit::LogLimit;
+use kvd_setup::settings::{LogFormat, LogLevel, LogSettings};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
@@ -11,7 +12,6 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use super::line::{Fields, Head};
 use super::writer::{Guard, Queue, StartError, start};
-use crate::settings::{LogFormat, LogLevel, LogSettings};
 
 /// The target of the line that ends the process. It has the level `fatal` and is written with any
 /// `--log-level`.
@@ -100,8 +100,9 @@ impl Lines {
             Level::ERROR | Level::INFO => TEXT_BYTES_MAX,
             _ => WARNING_BYTES_MAX,
         });
-        // This crate warns of each flag at the start, and limits its lines about connections itself.
-        if level > Level::WARN || metadata.target().starts_with("kvd::") {
+        // These crates warn of each flag at the start, and limit their lines about connections themselves.
+        let origin = metadata.target().split_once("::");
+        if level > Level::WARN || matches!(origin, Some(("kvd" | "kvd_setup" | "kvd_net", _))) {
             return true;
         }
         let admitted = self.repeats.admit(fields.message(), Instant::now());

@@ -10,10 +10,9 @@ use std::time::SystemTime;
 
 use chrono::{DateTime, Local};
 use kvd_base::escape;
+use kvd_setup::settings::LogFormat;
 use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
-
-use crate::settings::LogFormat;
 
 /// The field with the number of lines that were left out.
 const LEFT_OUT: &str = "repeats_left_out";
@@ -255,7 +254,7 @@ mod tests {
             "kvd/run.rs:7"
         );
         assert_eq!(
-            caller(Some("crates/kvd/src/settings/types.rs"), None),
+            caller(Some("crates/setup/src/settings/types.rs"), None),
             "settings/types.rs"
         );
         assert_eq!(caller(None, None), "");

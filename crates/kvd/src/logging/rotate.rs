@@ -14,8 +14,7 @@ use std::time::SystemTime;
 use chrono::{DateTime, Local, NaiveDateTime, Utc};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-
-use crate::settings::Rotation;
+use kvd_setup::settings::Rotation;
 
 const MEGABYTE: u64 = 1024 * 1024;
 /// A day in seconds.

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use kvd_setup::settings::{LogOutput, LogSettings};
 use thiserror::Error;
 
 use super::rotate::{Rotating, append};
-use crate::settings::{LogOutput, LogSettings};
 
 /// Most lines that wait for the outputs.
 const QUEUE_LINES_MAX: usize = 8192;

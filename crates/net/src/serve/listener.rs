@@ -1,0 +1,230 @@
+//! A socket that listens on a URL.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+
+use kvd_base::urls::Url;
+use rustix::io::Errno;
+use socket2::{Domain, Protocol, Socket, Type};
+use thiserror::Error;
+
+/// Maximum number of connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
+const BACKLOG: i32 = 4096;
+
+/// A listen URL cannot be bound.
+#[derive(Debug, Error)]
+#[error("cannot listen on {url} (--{flag}): {source}{}", advice(source))]
+pub struct BindError {
+    url: Url,
+    flag: &'static str,
+    source: io::Error,
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            "; another process listens there (kvd or etcd already running?): stop it or choose \
+             another port"
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "; no interface of this host has that address: use one that it has, or 0.0.0.0"
+        }
+        io::ErrorKind::PermissionDenied => {
+            "; ports below 1024 and foreign directories need privileges: choose another"
+        }
+        io::ErrorKind::NotFound => "; the socket's directory does not exist: create it",
+        _ => "",
+    }
+}
+
+/// The socket itself.
+#[derive(Debug)]
+pub(super) enum Bound {
+    Tcp(std::net::TcpListener),
+    Unix(UnixListener, SocketFile),
+}
+
+/// The file of a unix socket, removed when the listener closes.
+#[derive(Debug)]
+pub(super) struct SocketFile(PathBuf);
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        // It may be gone. If it stays, the next start replaces it.
+        let _gone = std::fs::remove_file(&self.0);
+    }
+}
+
+/// A listening socket. Clients can connect at once, and are served after [`super::start`].
+#[derive(Debug)]
+pub struct Listener {
+    url: Url,
+    /// True if a URL without TLS uses this socket. `tls` says the same of URLs with TLS.
+    plain: bool,
+    tls: bool,
+    pub(super) bound: Bound,
+}
+
+impl Listener {
+    /// Listens on `url`, which `flag` gave.
+    ///
+    /// `reuse_port` sets `SO_REUSEPORT`. `SO_REUSEADDR` is always set, so that a restart need not
+    /// wait for old connections to time out. A socket file without a listener is replaced.
+    ///
+    /// Errors: [`BindError`] names the URL and what to do.
+    pub fn bind(url: &Url, flag: &'static str, reuse_port: bool) -> Result<Listener, BindError> {
+        Listener::bind_among(url, &[], flag, reuse_port)
+    }
+
+    /// As [`Listener::bind`]. A wildcard address takes IPv4 and IPv6, unless one of `others` has its port
+    /// and an address of the other family.
+    pub fn bind_among(
+        url: &Url,
+        others: &[&Url],
+        flag: &'static str,
+        reuse_port: bool,
+    ) -> Result<Listener, BindError> {
+        let bound = if url.scheme().is_unix() {
+            bind_unix(Path::new(&url.socket_path()))
+        } else {
+            bind_tcp(url, others, reuse_port)
+        };
+        match bound {
+            Ok(bound) => Ok(Listener {
+                url: url.clone(),
+                plain: !url.scheme().is_tls(),
+                tls: url.scheme().is_tls(),
+                bound,
+            }),
+            Err(source) => Err(BindError {
+                url: url.clone(),
+                flag,
+                source,
+            }),
+        }
+    }
+
+    /// Returns another handle to the same socket, to serve it until this one is served. Returns `None` for a
+    /// unix socket, because its file is removed with its only handle.
+    ///
+    /// Errors: the process has no free file descriptors.
+    pub fn try_clone(&self) -> io::Result<Option<Listener>> {
+        let Bound::Tcp(socket) = &self.bound else {
+            return Ok(None);
+        };
+        Ok(Some(Listener {
+            url: self.url.clone(),
+            plain: self.plain,
+            tls: self.tls,
+            bound: Bound::Tcp(socket.try_clone()?),
+        }))
+    }
+
+    /// Adds `url` to this socket if it has the same address. Returns true if it does. The first byte of a
+    /// connection shows if it uses TLS.
+    pub fn also(&mut self, url: &Url) -> bool {
+        let is_same_place = url.is_same_place(&self.url);
+        if is_same_place {
+            self.plain |= !url.scheme().is_tls();
+            self.tls |= url.scheme().is_tls();
+        }
+        is_same_place
+    }
+
+    /// Reports whether the listener accepts connections without TLS.
+    pub fn is_plain(&self) -> bool {
+        self.plain
+    }
+
+    /// Reports whether the listener accepts connections with TLS.
+    pub fn is_tls(&self) -> bool {
+        self.tls
+    }
+
+    /// The URL.
+    pub fn url(&self) -> &Url {
+        &self.url
+    }
+
+    /// The address, with the port that the kernel chose for port 0. `None` for a unix socket.
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        match &self.bound {
+            Bound::Tcp(socket) => socket.local_addr().ok(),
+            Bound::Unix(..) => None,
+        }
+    }
+}
+
+fn bind_tcp(url: &Url, others: &[&Url], reuse_port: bool) -> io::Result<Bound> {
+    let address = address_of(url)?;
+    let port = address.port();
+    let mut others = others.iter().filter_map(|other| address_of(other).ok());
+    let is_port_shared =
+        port != 0 && others.any(|it| it.port() == port && it.is_ipv4() != address.is_ipv4());
+    if !address.ip().is_unspecified() || is_port_shared {
+        return listen(address, is_port_shared, reuse_port);
+    }
+    // As in Go, `0.0.0.0` and `[::]` both mean all addresses.
+    match listen((Ipv6Addr::UNSPECIFIED, port).into(), false, reuse_port) {
+        Err(error) if lacks_ipv6(&error) => {
+            listen((Ipv4Addr::UNSPECIFIED, port).into(), false, reuse_port)
+        }
+        bound => bound,
+    }
+}
+
+fn lacks_ipv6(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::AFNOSUPPORT | Errno::PROTONOSUPPORT | Errno::ADDRNOTAVAIL)
+    )
+}
+
+fn listen(address: SocketAddr, only_v6: bool, reuse_port: bool) -> io::Result<Bound> {
+    let domain = Domain::for_address(address);
+    let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    if reuse_port {
+        socket.set_reuse_port(true)?;
+    }
+    if address.is_ipv6() {
+        socket.set_only_v6(only_v6)?;
+    }
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    socket.set_nonblocking(true)?;
+    Ok(Bound::Tcp(socket.into()))
+}
+
+/// Returns the address of a URL. Like Go, it prefers IPv4, because `localhost` may have two addresses.
+fn address_of(url: &Url) -> io::Result<SocketAddr> {
+    let (host, port) = url
+        .host_and_port()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no host and port"))?;
+    let port: u16 = if port.is_empty() { Ok(0) } else { port.parse() }
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "ports end at 65535"))?;
+    let host = if host.is_empty() { "::" } else { host };
+    let addresses: Vec<SocketAddr> = (host, port).to_socket_addrs()?.collect();
+    let best = addresses
+        .iter()
+        .find(|address| address.is_ipv4())
+        .or(addresses.first());
+    best.copied()
+        .ok_or_else(|| io::Error::new(io::ErrorKind::AddrNotAvailable, "name has no address"))
+}
+
+fn bind_unix(path: &Path) -> io::Result<Bound> {
+    let stale = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if stale {
+        if UnixStream::connect(path).is_ok() {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        std::fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    listener.set_nonblocking(true)?;
+    Ok(Bound::Unix(listener, SocketFile(path.to_owned())))
+}

@@ -1,0 +1,302 @@
+//! Accepts connections and passes them to threads.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use kvd_raft::Connection;
+use kvd_server::serve::ClientPort;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{debug, error, warn};
+
+use super::client_socket::ClientSocket;
+use super::connection::{ListenerContext, Options, run};
+use super::limits::Connections;
+use super::listener::{Bound, Listener, SocketFile};
+use super::pending::Pending;
+use super::services::{Serve, Services};
+use super::stop::Stop;
+use super::workers::{Runtimes, Workers};
+
+/// Pause after a failed accept, so that a lack of descriptors does not keep a thread busy.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// Go's default keep-alive for accepted connections.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+/// Time limit for connections to end after they were cut.
+const CUT: Duration = Duration::from_millis(500);
+
+/// Listeners that are being served. They run until the runtimes end, also if this is dropped.
+pub struct Serving {
+    accepting: CancellationToken,
+    acceptors: Vec<JoinHandle<()>>,
+    stop: Stop,
+    connections: TaskTracker,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Serving {
+    /// The TCP addresses in the order of the listeners.
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Returns the number of open connections.
+    pub fn open_connections(&self) -> usize {
+        self.connections.len()
+    }
+
+    /// Closes the listeners. Open connections stay.
+    pub async fn stop_accepting(&mut self) {
+        self.accepting.cancel();
+        for acceptor in self.acceptors.drain(..) {
+            if let Err(error) = acceptor.await {
+                error!(%error, "failed to accept connections");
+            }
+        }
+    }
+
+    /// Closes the listeners, and closes connections when their requests are finished, at the latest after
+    /// `grace`. Returns the number of connections that were not finished.
+    pub async fn stop(mut self, grace: Duration) -> usize {
+        self.stop_accepting().await;
+        self.stop.drain.cancel();
+        self.connections.close();
+        if timeout(grace, self.connections.wait()).await.is_ok() {
+            return 0;
+        }
+        let cut = self.connections.len();
+        self.stop.cut.cancel();
+        if timeout(CUT, self.connections.wait()).await.is_err() {
+            warn!(
+                connections = self.connections.len(),
+                "connections did not end in time"
+            );
+        }
+        cut
+    }
+}
+
+/// Serves `listeners` with `services`, on the threads of `workers`.
+///
+/// `limit` has a permit for each connection that may be open on all listeners that share it. Without a
+/// permit, clients wait in the kernel's queue.
+///
+/// Errors: a listener cannot be registered with the runtime.
+pub fn start<G: Serve, H: Serve>(
+    listeners: Vec<Listener>,
+    services: &Services<G, H>,
+    options: Options,
+    workers: &Workers,
+    limit: &Connections,
+) -> io::Result<Serving> {
+    let accepting = CancellationToken::new();
+    let stop = Stop::default();
+    let connections = TaskTracker::new();
+    let options = Arc::new(options);
+    let pending = Pending::new(options.pending_max);
+    let runtimes = workers.runtimes();
+    let _entered = runtimes.acceptor().enter();
+    let mut acceptors = Vec::new();
+    let mut addresses = Vec::new();
+    for listener in listeners {
+        addresses.extend(listener.local_address());
+        let context = ListenerContext {
+            options: Arc::clone(&options),
+            plain: listener.is_plain(),
+            tls: listener.is_tls(),
+            pending: Arc::clone(&pending),
+        };
+        let acceptor = Acceptor {
+            socket: Socket::register(listener.bound)?,
+            accepting: accepting.clone(),
+            limit: limit.clone(),
+            reserved: options.reserved.as_ref().unwrap_or(limit).clone(),
+            dispatcher: Dispatcher {
+                services: services.clone(),
+                context: Arc::new(context),
+                stop: stop.clone(),
+                connections: connections.clone(),
+                runtimes: Arc::clone(&runtimes),
+            },
+        };
+        acceptors.push(tokio::spawn(acceptor.run()));
+    }
+    Ok(Serving {
+        accepting,
+        acceptors,
+        stop,
+        connections,
+        addresses,
+    })
+}
+
+/// Calls [`start`] for the client port. The code of connections is thus compiled once, in this crate.
+#[inline(never)]
+pub fn start_clients(
+    listeners: Vec<Listener>,
+    services: &Services<ClientPort, Router>,
+    options: Options,
+    workers: &Workers,
+    limit: &Connections,
+) -> io::Result<Serving> {
+    start(listeners, services, options, workers, limit)
+}
+
+/// The same for all other ports.
+#[inline(never)]
+pub fn start_routers(
+    listeners: Vec<Listener>,
+    services: &Services<Router, Router>,
+    options: Options,
+    workers: &Workers,
+    limit: &Connections,
+) -> io::Result<Serving> {
+    start(listeners, services, options, workers, limit)
+}
+
+/// A listener that the runtime watches.
+enum Socket {
+    Tcp(TcpListener),
+    Unix(
+        UnixListener,
+        #[expect(dead_code, reason = "removes the file when dropped")] SocketFile,
+    ),
+}
+
+/// A connection on its way to another runtime.
+enum Accepted {
+    Tcp(std::net::TcpStream, SocketAddr),
+    Unix(std::os::unix::net::UnixStream),
+}
+
+impl Socket {
+    fn register(bound: Bound) -> io::Result<Socket> {
+        Ok(match bound {
+            Bound::Tcp(socket) => Socket::Tcp(TcpListener::from_std(socket)?),
+            Bound::Unix(socket, file) => Socket::Unix(UnixListener::from_std(socket)?, file),
+        })
+    }
+
+    async fn accept(&self) -> io::Result<Accepted> {
+        match self {
+            Socket::Tcp(socket) => {
+                let (stream, address) = socket.accept().await?;
+                // A socket of both families reports IPv4 clients as `::ffff:a.b.c.d`.
+                let address = SocketAddr::new(address.ip().to_canonical(), address.port());
+                Ok(Accepted::Tcp(stream.into_std()?, address))
+            }
+            Socket::Unix(socket, _) => {
+                let (stream, _) = socket.accept().await?;
+                Ok(Accepted::Unix(stream.into_std()?))
+            }
+        }
+    }
+}
+
+/// Passes the connections of a listener to threads.
+struct Dispatcher<G, H> {
+    services: Services<G, H>,
+    context: Arc<ListenerContext>,
+    stop: Stop,
+    connections: TaskTracker,
+    runtimes: Arc<Runtimes>,
+}
+
+struct Acceptor<G, H> {
+    socket: Socket,
+    accepting: CancellationToken,
+    limit: Connections,
+    /// The permits that are taken first. The same as `limit` if the port has none of its own.
+    reserved: Connections,
+    dispatcher: Dispatcher<G, H>,
+}
+
+impl<G: Serve, H: Serve> Acceptor<G, H> {
+    async fn run(self) {
+        let accepting = self.accepting.clone();
+        let mut was_full = false;
+        loop {
+            let is_full =
+                self.reserved.available_permits() == 0 && self.limit.available_permits() == 0;
+            if is_full && !was_full {
+                warn!(
+                    "the file descriptor limit allows no more connections; raise it (ulimit -n, \
+                     LimitNOFILE)"
+                );
+            }
+            was_full = is_full;
+            let permit = tokio::select! {
+                biased;
+                () = accepting.cancelled() => return,
+                permit = self.reserved.clone().acquire_owned() => permit,
+                permit = self.limit.clone().acquire_owned() => permit,
+            };
+            let Ok(permit) = permit else {
+                return;
+            };
+            let accepted = tokio::select! {
+                accepted = self.socket.accept() => accepted,
+                () = accepting.cancelled() => return,
+            };
+            match accepted {
+                Ok(stream) => self.dispatcher.dispatch(stream, permit),
+                Err(error) => {
+                    warn!(%error, "accepting a connection failed; trying again");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+}
+
+impl<G: Serve, H: Serve> Dispatcher<G, H> {
+    /// Serves a connection on one of the threads.
+    fn dispatch(&self, accepted: Accepted, permit: OwnedSemaphorePermit) {
+        let stop = self.stop.child();
+        let services = self.services.clone();
+        let context = Arc::clone(&self.context);
+        let serve = async move {
+            // A stream is registered with the runtime that serves it.
+            let log_loss = |error: io::Error| {
+                debug!(%error, "connection lost before it was served");
+            };
+            match accepted {
+                Accepted::Tcp(stream, address) => {
+                    let stream = prepare(stream).and_then(tokio::net::TcpStream::from_std);
+                    match stream.map(ClientSocket::new) {
+                        Ok(stream) => run(stream, Some(address), services, &context, &stop).await,
+                        Err(error) => log_loss(error),
+                    }
+                }
+                Accepted::Unix(stream) => match tokio::net::UnixStream::from_std(stream) {
+                    // Boxed, so that the code for connections is not compiled for their type, too.
+                    Ok(stream) => {
+                        let stream: Box<dyn Connection> = Box::new(ClientSocket::new(stream));
+                        run(stream, None, services, &context, &stop).await
+                    }
+                    Err(error) => log_loss(error),
+                },
+            }
+            drop(permit);
+        };
+        self.runtimes.serve(self.connections.track_future(serve));
+    }
+}
+
+/// Sets the options of an accepted connection.
+fn prepare(stream: std::net::TcpStream) -> io::Result<std::net::TcpStream> {
+    stream.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new()
+        .with_time(TCP_KEEPALIVE)
+        .with_interval(TCP_KEEPALIVE);
+    SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+    Ok(stream)
+}

@@ -1,0 +1,184 @@
+//! Finds members by asking every address of `--discovery-dns` for its identity.
+//!
+//! With `--autopilot-find-peers` members reach each other this way, in networks where a member has
+//! no name of its own, such as a task of a swarm's service. The host of a peer URL is then only a
+//! label.
+//!
+//! An answer counts for [`FRESH`], so a member that moves is found at its new address. If another
+//! process took over the old address in the meantime, the transport notices the wrong member. The
+//! last known address is asked as well, because DNS no longer lists a member that is stopping.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use kvd_autopilot::bootstrap::PeerIdentity;
+use kvd_autopilot::discovery::Source;
+use kvd_net::tls::{Find, PeerAddress, PeerDialer};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::exchange;
+use super::lookup;
+use crate::request::Request;
+use crate::settings::Settings;
+
+/// Time for which an answer counts.
+const FRESH: Duration = Duration::from_secs(1);
+/// Time after which a missing member is searched for again.
+const MISSED: Duration = Duration::from_millis(500);
+/// Most time for an answer. An election timeout applies if it is longer.
+const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+
+/// Returns the port and the scheme of this member's own peer URLs. The other members use the same.
+pub fn own_port_and_scheme(settings: &Settings) -> (u16, &'static str) {
+    let first = settings.advertise_peer_urls.first();
+    let port = first.and_then(|url| url.host_and_port()?.1.parse().ok());
+    let is_tls = first.is_some_and(|url| url.scheme().is_tls());
+    // `settings` refuses peer URLs without a port.
+    (
+        port.unwrap_or_default(),
+        if is_tls { "https" } else { "http" },
+    )
+}
+
+/// Makes a place from an address and the name that led to it.
+pub fn place(address: SocketAddr, host: &str, scheme: &str) -> PeerAddress {
+    let port = address.port();
+    // The dot at the end of an absolute name is for the resolver alone.
+    let host = host.strip_suffix('.').unwrap_or(host);
+    let url = if host.contains(':') {
+        format!("{scheme}://[{host}]:{port}")
+    } else {
+        format!("{scheme}://{host}:{port}")
+    };
+    PeerAddress { address, url }
+}
+
+/// Asks the process at a place for its identity.
+///
+/// Errors: there is no answer that can be used.
+pub async fn who(
+    dialer: &PeerDialer,
+    place: &PeerAddress,
+    limit: Duration,
+) -> Result<PeerIdentity, String> {
+    let request = Request::get(&place.url, "/autopilot/identity");
+    exchange::json(dialer.dial_at(place), request, limit).await
+}
+
+/// Finds members by asking.
+pub struct Finder {
+    dialer: PeerDialer,
+    sources: Vec<Source>,
+    port: u16,
+    scheme: &'static str,
+    token: String,
+    answer_limit: Duration,
+    /// The results of searches by peer URL. `None` means that the member was missing.
+    recent: Mutex<HashMap<String, (Instant, Option<PeerAddress>)>>,
+    /// The last place of each peer URL. DNS no longer lists a member that was told to stop, but it
+    /// has a vote until it has left.
+    last: Mutex<HashMap<String, PeerAddress>>,
+    /// Only one search runs at a time. Others wait and use its results.
+    asking: tokio::sync::Mutex<()>,
+}
+
+impl fmt::Debug for Finder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Finder").finish_non_exhaustive()
+    }
+}
+
+impl Finder {
+    /// Makes a finder for the cluster of `settings`, or `None` if the flag is off. `dialer`:
+    /// connects to addresses.
+    pub fn of(settings: &Settings, dialer: PeerDialer) -> Option<Arc<dyn Find>> {
+        let auto = settings.autopilot.as_ref().filter(|auto| auto.find_peers)?;
+        let (port, scheme) = own_port_and_scheme(settings);
+        Some(Arc::new(Finder {
+            dialer,
+            sources: auto.discovery.clone(),
+            port,
+            scheme,
+            token: settings.member.initial_cluster_token.clone(),
+            answer_limit: ANSWER_LIMIT.max(settings.member.election_timeout),
+            recent: Mutex::default(),
+            last: Mutex::default(),
+            asking: tokio::sync::Mutex::new(()),
+        }))
+    }
+
+    /// Returns the result for `url` if it still counts.
+    fn fresh(&self, url: &str) -> Option<Option<PeerAddress>> {
+        let recent = self.recent.lock();
+        let (at, place) = recent.get(url)?;
+        let counts_for = if place.is_some() { FRESH } else { MISSED };
+        (at.elapsed() < counts_for).then(|| place.clone())
+    }
+
+    /// Asks all places until one has the peer URL `url`. Stores all answers.
+    async fn ask(&self, url: &str) -> Option<PeerAddress> {
+        let addresses = lookup::lookup(&self.sources, self.port).await;
+        let mut places: Vec<PeerAddress> = addresses
+            .places
+            .iter()
+            .map(|(address, host)| place(*address, host, self.scheme))
+            .collect();
+        let last = self.last.lock().get(url).cloned();
+        let unlisted = last.filter(|last| places.iter().all(|it| it.address != last.address));
+        places.extend(unlisted);
+        let mut asking: FuturesUnordered<_> = places
+            .into_iter()
+            .map(|place| async move { (who(&self.dialer, &place, self.answer_limit).await, place) })
+            .collect();
+        while let Some((answer, place)) = asking.next().await {
+            let Ok(answer) = answer else { continue };
+            if answer.token != self.token {
+                continue;
+            }
+            let is_it = answer.peer_urls.iter().any(|its| its == url);
+            let mut recent = self.recent.lock();
+            let mut last = self.last.lock();
+            for its in answer.peer_urls {
+                last.insert(its.clone(), place.clone());
+                recent.insert(its, (Instant::now(), Some(place.clone())));
+            }
+            if is_it {
+                return Some(place);
+            }
+        }
+        let mut recent = self.recent.lock();
+        recent.retain(|_, (at, _)| at.elapsed() < FRESH);
+        recent.insert(url.to_owned(), (Instant::now(), None));
+        None
+    }
+}
+
+impl Find for Finder {
+    fn find(&self, url: String) -> BoxFuture<'_, io::Result<PeerAddress>> {
+        Box::pin(async move {
+            let place = match self.fresh(&url) {
+                Some(place) => place,
+                None => {
+                    let _asking = self.asking.lock().await;
+                    match self.fresh(&url) {
+                        Some(place) => place,
+                        None => self.ask(&url).await,
+                    }
+                }
+            };
+            place.ok_or_else(|| {
+                let sources: Vec<String> = self.sources.iter().map(Source::to_string).collect();
+                let why = format!("no member at {} has this peer URL", sources.join(", "));
+                io::Error::new(io::ErrorKind::NotFound, why)
+            })
+        })
+    }
+}

@@ -1,0 +1,309 @@
+//! `--discovery-endpoints` and `--discovery-token`: the members register in another cluster, under
+//! etcd's keys, and each waits for the others.
+//!
+//! ```text
+//! /_etcd/registry/TOKEN/_config/size     "3", written when the cluster is planned
+//! /_etcd/registry/TOKEN/members/ID       "name=http://host:2380", written by the member ID
+//! ```
+//!
+//! If more members register than the size allows, the first ones by revision are accepted and the
+//! others are refused. A member that starts again under its ID finds its own key.
+//!
+//! Source: etcd `server/etcdserver/api/v3discovery/discovery.go`.
+
+use std::time::Duration;
+
+use anyhow::{anyhow, bail};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_base::urls::{self, Members, Url};
+use kvd_client::{Client, GetOptions, PutOptions, TlsOptions, WatchOptions};
+use tracing::{info, warn};
+
+use crate::settings::{Registry, Settings};
+
+/// First and longest pause between two attempts. etcd: up to four minutes.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// Registers this member and waits for the others, without a time limit, also if the registry
+/// cannot be reached.
+///
+/// Errors: another attempt would not help. Texts are etcd's where etcd has one.
+pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
+    let refused = |why: String| anyhow!("failed to join discovery cluster ({why})");
+    let urls: Vec<String> = settings
+        .advertise_peer_urls
+        .iter()
+        .map(Url::to_string)
+        .collect();
+    let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
+    let folder = format!("/_etcd/registry/{}", registry.token.expose());
+    let registration = Registration {
+        client: client(registry).map_err(refused)?,
+        size_key: format!("{folder}/_config/size"),
+        members_key: format!("{folder}/members"),
+        own_key: format!("{folder}/members/{id:x}"),
+        own_urls: urls::join_members(&settings.initial_cluster),
+    };
+    let cluster = registration.run().await.map_err(refused)?;
+    info!(cluster, "discovery joined cluster successfully");
+    let members = urls::parse_members(&cluster)
+        .map_err(|_| refused("discovery: invalid peer URL".to_owned()))?;
+    let mut seen = std::collections::BTreeSet::new();
+    if !members.values().flatten().all(|url| seen.insert(url)) {
+        bail!("discovery cluster {cluster} has duplicate url");
+    }
+    Ok(members)
+}
+
+fn client(registry: &Registry) -> Result<Client, String> {
+    let mut builder = Client::builder(registry.endpoints.iter().cloned())
+        .dial_timeout(registry.dial_timeout)
+        .request_timeout(registry.request_timeout + registry.dial_timeout)
+        .keep_alive(registry.keepalive_time, registry.keepalive_timeout);
+    let mut tls = TlsOptions::new();
+    match (&registry.cert, &registry.key) {
+        (Some(cert), Some(key)) => tls = tls.identity(cert, key),
+        (None, None) => {}
+        _ => {
+            let what = "--discovery-cert and --discovery-key must be given together";
+            return Err(what.to_owned());
+        }
+    }
+    if let Some(file) = &registry.cacert {
+        tls = tls.ca(file);
+    }
+    let has_files = registry.cert.is_some() || registry.cacert.is_some();
+    if has_files || !registry.insecure_transport {
+        if registry.insecure_skip_verify {
+            tls = tls.skip_verification();
+        }
+        builder = builder.tls(tls);
+    }
+    if let Some(user) = &registry.user {
+        let user = user.expose();
+        let (name, password) = match &registry.password {
+            Some(password) => (user, password.expose()),
+            None => user.split_once(':').unwrap_or((user, "")),
+        };
+        builder = builder.user(name, password);
+    }
+    builder.build().map_err(|error| error.to_string())
+}
+
+/// A member and its keys in the registry.
+struct Registration {
+    client: Client,
+    size_key: String,
+    members_key: String,
+    own_key: String,
+    /// `name=URL` pairs.
+    own_urls: String,
+}
+
+/// The registered members at a revision, in the order of registration.
+struct Listing {
+    size: usize,
+    members: Vec<Registered>,
+    revision: i64,
+}
+
+struct Registered {
+    key: String,
+    urls: String,
+    create_revision: i64,
+}
+
+/// The reason why an attempt failed.
+enum AttemptError {
+    /// Another attempt would not change it.
+    Final(&'static str),
+    Passing(kvd_client::Error),
+}
+
+impl From<kvd_client::Error> for AttemptError {
+    fn from(error: kvd_client::Error) -> AttemptError {
+        AttemptError::Passing(error)
+    }
+}
+
+impl Registration {
+    async fn run(&self) -> Result<String, String> {
+        let mut pause = PAUSE.0;
+        loop {
+            match self.attempt().await {
+                Ok(cluster) => return Ok(cluster),
+                Err(AttemptError::Final(why)) => return Err(why.to_owned()),
+                Err(AttemptError::Passing(error)) => {
+                    warn!(
+                        %error,
+                        backoff = ?pause,
+                        endpoints = ?self.client.endpoints().collect::<Vec<_>>(),
+                        "retry connecting to discovery service"
+                    );
+                }
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSE.1);
+        }
+    }
+
+    async fn attempt(&self) -> Result<String, AttemptError> {
+        self.list_members().await?;
+        let key = self.own_key.clone();
+        let value = self.own_urls.clone();
+        self.client.put(key, value, PutOptions::new()).await?;
+        info!(
+            memberKey = self.own_key,
+            memberInfo = self.own_urls,
+            "register member itself successfully"
+        );
+        let mut listing = self.list_members().await?;
+        if listing.members.len() < listing.size {
+            self.wait(&mut listing).await?;
+        }
+        listing.members.truncate(listing.size);
+        let urls: Vec<&str> = listing
+            .members
+            .iter()
+            .map(|member| member.urls.as_str())
+            .collect();
+        Ok(urls.join(","))
+    }
+
+    /// Reads the size and the registered members.
+    async fn list_members(&self) -> Result<Listing, AttemptError> {
+        let response = self
+            .client
+            .get(self.size_key.clone(), GetOptions::new())
+            .await?;
+        let Some(size) = response.kvs.first() else {
+            return Err(AttemptError::Final("discovery: size key not found"));
+        };
+        let size = std::str::from_utf8(&size.value)
+            .ok()
+            .and_then(|text| text.parse().ok());
+        let Some(size) = size.filter(|size| *size > 0) else {
+            return Err(AttemptError::Final("discovery: size key is bad"));
+        };
+        let options = GetOptions::new().prefix();
+        let response = self.client.get(self.members_key.clone(), options).await?;
+        let mut listing = Listing {
+            size,
+            members: Vec::new(),
+            revision: response.header.unwrap_or_default().revision,
+        };
+        for pair in &response.kvs {
+            listing.add(pair);
+        }
+        if listing.has_room_for(&self.own_key) {
+            Ok(listing)
+        } else {
+            Err(AttemptError::Final(
+                "discovery: cluster is full: --discovery-token was already used; do not reuse it, \
+                 generate a new one to bootstrap a cluster",
+            ))
+        }
+    }
+
+    /// Waits until enough members have registered.
+    async fn wait(&self, listing: &mut Listing) -> Result<(), AttemptError> {
+        info!(
+            clusterSize = listing.size,
+            found = listing.members.len(),
+            "waiting for peers from discovery service"
+        );
+        let options = WatchOptions::new().prefix().revision(listing.revision + 1);
+        let mut watch = self.client.watch(self.members_key.clone(), options).await?;
+        while listing.members.len() < listing.size {
+            for event in watch.next().await?.events {
+                if let Some(pair) = &event.kv {
+                    listing.add(pair);
+                }
+            }
+        }
+        info!(
+            clusterSize = listing.size,
+            "found all needed peers from discovery service"
+        );
+        Ok(())
+    }
+}
+
+impl Listing {
+    /// Adds a registration, unless it is known or invalid.
+    fn add(&mut self, pair: &KeyValue) {
+        let key = decode_trimmed(&pair.key);
+        let urls = decode_trimmed(&pair.value);
+        let is_known = self.members.iter().any(|member| member.key == key);
+        if is_known || !urls.contains('=') {
+            warn!(
+                memberKey = key,
+                memberInfo = urls,
+                is_known,
+                "ignoring a registration"
+            );
+            return;
+        }
+        info!(
+            memberKey = key,
+            memberInfo = urls,
+            "found peer from discovery service"
+        );
+        self.members.push(Registered {
+            key,
+            urls,
+            create_revision: pair.create_revision,
+        });
+        self.members.sort_by_key(|member| member.create_revision);
+    }
+
+    /// Reports whether the member with this key is accepted: it is among the first, or there is
+    /// still room.
+    fn has_room_for(&self, own_key: &str) -> bool {
+        let first = self.members.iter().take(self.size);
+        self.members.len() < self.size || first.into_iter().any(|member| member.key == own_key)
+    }
+}
+
+fn decode_trimmed(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pair(key: &str, value: &str, create_revision: i64) -> KeyValue {
+        KeyValue {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            create_revision,
+            ..KeyValue::default()
+        }
+    }
+
+    #[test]
+    fn the_first_to_register_are_in() {
+        let mut listing = Listing {
+            size: 2,
+            members: Vec::new(),
+            revision: 9,
+        };
+        assert!(listing.has_room_for("c"));
+        listing.add(&pair("a", "a=http://a:1", 7));
+        listing.add(&pair("b", "b=http://b:1", 5));
+        listing.add(&pair("b", "b=http://b:1", 5));
+        listing.add(&pair("z", "nonsense", 1));
+        assert!(!listing.has_room_for("c"));
+        assert!(listing.has_room_for("a"));
+        listing.add(&pair("c", "c=http://c:1", 6));
+        let order: Vec<&str> = listing
+            .members
+            .iter()
+            .map(|member| member.key.as_str())
+            .collect();
+        assert_eq!(order, ["b", "c", "a"]);
+        assert!(listing.has_room_for("c"));
+        assert!(!listing.has_room_for("a"), "it came too late");
+    }
+}

@@ -1,0 +1,368 @@
+//! `--discovery-srv`: finds the first members in the SRV records `_etcd-server-ssl._tcp` (https)
+//! and `_etcd-server._tcp` (http) of a domain.
+//!
+//! A record is this member's own if it leads to an address and port of
+//! `--initial-advertise-peer-urls`. It gets `--name`. The other members get numbers, because their
+//! names are unknown and IDs depend on URLs alone.
+//!
+//! Source: etcd `client/pkg/srv/srv.go` (`GetCluster`), `server/embed/config.go`
+//! (`GetDNSClusterNames`).
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::net::IpAddr;
+
+use anyhow::{anyhow, bail};
+use kvd_base::urls::{self, Members, Url};
+use tracing::{info, warn};
+
+use crate::settings::{Resolve, Settings, SrvDomain};
+
+/// The target of a record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    /// Without the final dot.
+    pub host: String,
+    /// From the record.
+    pub port: u16,
+}
+
+/// Looks up SRV records.
+pub trait Records: Sync {
+    /// Returns the records `name` in their order, or the reason why there are none.
+    fn srv(&self, name: &str) -> impl Future<Output = Result<Vec<Target>, String>> + Send;
+}
+
+/// Asks the servers of `resolv.conf`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemRecords;
+
+impl Records for SystemRecords {
+    async fn srv(&self, name: &str) -> Result<Vec<Target>, String> {
+        let records = kvd_client::srv_records(name).await?;
+        let mut targets: Vec<Target> = records
+            .into_iter()
+            .map(|(host, port)| Target { host, port })
+            .collect();
+        // Weights are for clients that choose one record. Here all are used.
+        targets.sort();
+        Ok(targets)
+    }
+}
+
+/// Returns the members in the records of `domain`, including this one.
+///
+/// Errors: DNS has no usable records, they form no cluster, or none leads to this member. Texts are etcd's
+/// where etcd has one.
+pub async fn members(
+    settings: &Settings,
+    domain: &SrvDomain,
+    records: &impl Records,
+    resolver: &impl Resolve,
+) -> anyhow::Result<Members> {
+    let failed = |why: String| anyhow!("error setting up initial cluster: {why}");
+    let own_places = own_places(&settings.advertise_peer_urls, resolver)
+        .await
+        .map_err(failed)?;
+    let suffix = match domain.name.as_str() {
+        "" => String::new(),
+        name => format!("-{name}"),
+    };
+    let mut entries = Vec::new();
+    let mut failures = Vec::new();
+    for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
+        let service = format!("{service}{suffix}");
+        let name = format!("_{service}._tcp.{}", domain.domain);
+        let search = Search {
+            scheme,
+            own_name: &settings.member.name,
+            own_places: &own_places,
+        };
+        match search.entries(&name, records, resolver).await {
+            Ok(members) => {
+                info!(service, found = ?members, "got bootstrap from DNS for etcd-server");
+                entries.extend(members);
+            }
+            Err(error) => {
+                let error = format!("error querying DNS SRV records for _{service} {error}");
+                warn!(service, error, "found no records of the first members");
+                failures.push(error);
+            }
+        }
+    }
+    if entries.is_empty() {
+        return Err(failed(failures.join("\n")));
+    }
+    let cluster = entries.join(",");
+    let members = urls::parse_members(&cluster).map_err(|error| failed(error.to_string()))?;
+    if !members.contains_key(&settings.member.name) {
+        bail!(
+            "error setting up initial cluster: cannot find local etcd member {:?} in SRV records: no \
+             record leads to a host and port of --initial-advertise-peer-urls={} with its scheme; the \
+             records are {cluster}",
+            settings.member.name,
+            urls::join(&settings.advertise_peer_urls),
+        );
+    }
+    Ok(members)
+}
+
+/// Adds the dot that makes a name absolute for the resolver.
+fn absolute(host: &str) -> String {
+    match host.parse::<IpAddr>() {
+        Ok(_) => host.to_owned(),
+        Err(_) => format!("{host}."),
+    }
+}
+
+/// A URL of this member, with its addresses.
+struct OwnUrl<'a> {
+    url: &'a Url,
+    addresses: BTreeSet<IpAddr>,
+    port: &'a str,
+}
+
+async fn own_places<'a>(
+    urls: &'a [Url],
+    resolver: &impl Resolve,
+) -> Result<Vec<OwnUrl<'a>>, String> {
+    let mut places = Vec::new();
+    for url in urls {
+        let Some((host, port)) = url.host_and_port() else {
+            continue;
+        };
+        let addresses = resolver
+            .resolve(host)
+            .await
+            .map_err(|error| format!("lookup {host}: {error}"))?;
+        places.push(OwnUrl {
+            url,
+            addresses,
+            port,
+        });
+    }
+    Ok(places)
+}
+
+/// The search for one of the two services.
+struct Search<'a> {
+    scheme: &'static str,
+    own_name: &'a str,
+    own_places: &'a [OwnUrl<'a>],
+}
+
+impl Search<'_> {
+    /// Returns `name=scheme://host:port` for each record, or the reason why there is none.
+    async fn entries(
+        &self,
+        name: &str,
+        records: &impl Records,
+        resolver: &impl Resolve,
+    ) -> Result<Vec<String>, String> {
+        let mut entries = Vec::new();
+        let mut others = 0;
+        let mut last = format!("lookup {name}: no records");
+        for Target { host, port } in records.srv(name).await? {
+            // A record has the full name of its host, so search domains must not apply.
+            let addresses = match resolver.resolve(&absolute(&host)).await {
+                Ok(addresses) => addresses,
+                Err(error) => {
+                    last = format!("lookup {host}: {error}");
+                    warn!(record = name, host, %error, "the host of a record cannot be resolved");
+                    continue;
+                }
+            };
+            let port = port.to_string();
+            let own_place = self
+                .own_places
+                .iter()
+                .find(|place| place.port == port && !place.addresses.is_disjoint(&addresses));
+            let url = if host.contains(':') {
+                format!("{}://[{host}]:{port}", self.scheme)
+            } else {
+                format!("{}://{host}:{port}", self.scheme)
+            };
+            // As in etcd, a record that is left out also uses up a number.
+            let entry = match own_place {
+                Some(_) => self.own_name.to_owned(),
+                None => {
+                    others += 1;
+                    (others - 1).to_string()
+                }
+            };
+            match own_place {
+                Some(place) if place.url.scheme().is_tls() != (self.scheme == "https") => {
+                    last = format!(
+                        "bootstrap at {url} from DNS for {name} has scheme mismatch with expected \
+                         peer {}",
+                        place.url
+                    );
+                    warn!(record = name, error = last, "ignoring a record");
+                }
+                _ => entries.push(format!("{entry}={url}")),
+            }
+        }
+        if entries.is_empty() {
+            Err(last)
+        } else {
+            Ok(entries)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::io;
+
+    use super::*;
+
+    /// A name server for tests: SRV records by name, addresses by host.
+    #[derive(Default)]
+    struct Zone {
+        srv: BTreeMap<&'static str, Vec<(&'static str, u16)>>,
+        hosts: BTreeMap<&'static str, &'static str>,
+    }
+
+    impl Records for Zone {
+        async fn srv(&self, name: &str) -> Result<Vec<Target>, String> {
+            let records = self
+                .srv
+                .get(name)
+                .ok_or_else(|| format!("lookup {name}: no such host"))?;
+            let target = |(host, port): &(&str, u16)| Target {
+                host: (*host).to_owned(),
+                port: *port,
+            };
+            Ok(records.iter().map(target).collect())
+        }
+    }
+
+    impl Resolve for Zone {
+        async fn resolve(&self, host: &str) -> io::Result<BTreeSet<IpAddr>> {
+            // Names from records must be absolute. Names from URLs stay as they are.
+            let is_known = |name: &&str| host.ends_with('.') == name.contains('.');
+            let name = host.strip_suffix('.').unwrap_or(host);
+            let text = self
+                .hosts
+                .get(name)
+                .copied()
+                .filter(|_| is_known(&name))
+                .unwrap_or(host);
+            let address = text.parse().map_err(io::Error::other)?;
+            Ok(BTreeSet::from([address]))
+        }
+    }
+
+    fn settings(name: &str, advertised: &str) -> Settings {
+        let arguments = [
+            "--name",
+            name,
+            "--initial-advertise-peer-urls",
+            advertised,
+            "--discovery-srv",
+            "example.com",
+        ]
+        .map(str::to_owned);
+        let crate::flags::parse::Parsed::Run(mut given) =
+            crate::flags::parse::command_line(&arguments).expect("flags")
+        else {
+            panic!("no help was asked for")
+        };
+        crate::settings::resolve(&mut given, false).expect("settings")
+    }
+
+    async fn find(zone: &Zone, name: &str, of: &Settings) -> Result<String, String> {
+        let domain = SrvDomain {
+            domain: "example.com".into(),
+            name: name.into(),
+        };
+        members(of, &domain, zone, zone)
+            .await
+            .map(|members| urls::join_members(&members))
+            .map_err(|error| error.to_string())
+    }
+
+    fn zone() -> Zone {
+        Zone {
+            srv: BTreeMap::from([(
+                "_etcd-server._tcp.example.com",
+                vec![
+                    ("a.example.com", 2380),
+                    ("b.example.com", 2380),
+                    ("c.example.com", 2380),
+                ],
+            )]),
+            hosts: BTreeMap::from([
+                ("a.example.com", "10.0.0.1"),
+                ("b.example.com", "10.0.0.2"),
+                ("c.example.com", "10.0.0.3"),
+                ("b", "10.0.0.2"),
+            ]),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_record_that_leads_here_gets_the_own_name() {
+        // Another name of the same host.
+        let cluster = find(&zone(), "", &settings("bee", "http://b:2380")).await;
+        assert_eq!(
+            cluster.expect("a cluster"),
+            "0=http://a.example.com:2380,1=http://c.example.com:2380,bee=http://b.example.com:2380"
+        );
+    }
+
+    #[tokio::test]
+    async fn both_services_and_the_suffix_are_asked_for() {
+        let mut zone = zone();
+        let plain = zone
+            .srv
+            .remove("_etcd-server._tcp.example.com")
+            .expect("there");
+        zone.srv
+            .insert("_etcd-server-ssl-x._tcp.example.com", plain);
+        let of = settings("bee", "http://b:2380");
+        let missing = find(&zone, "", &of).await.expect_err("no records");
+        assert_eq!(
+            missing,
+            "error setting up initial cluster: error querying DNS SRV records for \
+             _etcd-server-ssl lookup _etcd-server-ssl._tcp.example.com: no such host\nerror \
+             querying DNS SRV records for _etcd-server lookup _etcd-server._tcp.example.com: no \
+             such host"
+        );
+        // The records are for https, the member uses http.
+        let mismatch = find(&zone, "x", &of).await.expect_err("not in the records");
+        assert!(
+            mismatch.contains("cannot find local etcd member \"bee\" in SRV"),
+            "{mismatch}"
+        );
+        zone.hosts.insert("z.example.com", "10.0.0.9");
+        zone.srv.insert(
+            "_etcd-server-x._tcp.example.com",
+            vec![("z.example.com", 1)],
+        );
+        let of = settings("bee", "https://b:2380");
+        assert_eq!(
+            find(&zone, "x", &of).await.expect("a cluster"),
+            "0=http://z.example.com:1,0=https://a.example.com:2380,1=https://c.example.com:2380,\
+             bee=https://b.example.com:2380"
+        );
+    }
+
+    #[tokio::test]
+    async fn another_port_or_an_unknown_host_is_not_this_member() {
+        let other_port = find(&zone(), "", &settings("bee", "http://b:2381")).await;
+        assert!(
+            other_port
+                .expect_err("refused")
+                .contains("0=http://a.example.com:2380")
+        );
+        let mut zone = zone();
+        zone.hosts.remove("a.example.com");
+        let cluster = find(&zone, "", &settings("bee", "http://b:2380")).await;
+        assert_eq!(
+            cluster.expect("a cluster"),
+            "0=http://c.example.com:2380,bee=http://b.example.com:2380"
+        );
+    }
+}

@@ -1,0 +1,83 @@
+//! Writes `docs/flags.md` from the table.
+
+use super::table::{Flag, Group, Kind, Status, all};
+
+/// Returns the whole page.
+pub fn markdown() -> String {
+    let mut text = String::from(
+        "# Flags\n\n\
+         Write a flag as `--name=value` or `--name value`, with one dash or two, and a boolean \
+         also as `--name`. Each\nflag can also be set by an environment variable: `KVD_DATA_DIR` \
+         or `ETCD_DATA_DIR` for `--data-dir`. `KVD_`\nwins. A flag that is also set by a variable \
+         is an error. A config file (`--config-file`, with etcd's keys)\nreplaces flags and \
+         variables. A size is a number of bytes, or has a unit: `500MB`, `8GiB`.\n\n\
+         A flag that is *not built* is refused with the reason, unless it has its default value. \
+         A flag with *no effect*\nis accepted with a warning.\n\n\
+         This page is generated from `crates/setup/src/flags`: \
+         `KVD_BLESS=1 cargo test -p kvd-setup --test golden`.\n",
+    );
+    for group in Group::SHOWN.into_iter().chain([Group::Legacy]) {
+        text.push_str(&format!(
+            "\n## {}\n\n| Flag | Value | Default | What it does |\n|---|---|---|---|\n",
+            group.title()
+        ));
+        text.push_str(&rows(all().filter(|flag| flag.group == group)));
+    }
+    text
+}
+
+/// Writes the rows. Neighbours with the same text share one.
+fn rows(flags: impl Iterator<Item = &'static Flag>) -> String {
+    let mut rows: Vec<(String, String)> = Vec::new();
+    for flag in flags {
+        let name = format!("`{}`", flag.name);
+        let rest = rest_of(flag);
+        match rows.last_mut() {
+            Some((names, shared)) if *shared == rest => names.push_str(&format!(", {name}")),
+            _ => rows.push((name, rest)),
+        }
+    }
+    let lines = rows
+        .iter()
+        .map(|(names, rest)| format!("| {names} | {rest} |\n"));
+    lines.collect()
+}
+
+/// Returns the columns after the name.
+fn rest_of(flag: &Flag) -> String {
+    if let Status::Alias(name) = flag.status
+        && flag.name.strip_prefix("experimental-") == Some(name)
+    {
+        return "| | Old names, today without `experimental-`.".into();
+    }
+    let status = match flag.status {
+        Status::Works => String::new(),
+        Status::NotYet(_) => " *Not built.*".into(),
+        Status::Ignored(reason) => format!(" *No effect:* {reason}."),
+        Status::Alias(name) => format!(" Means `{name}`."),
+        Status::Gate(name) => format!(" Means `feature-gates` with `{name}`."),
+    };
+    let default = match flag.default {
+        "" => "none".to_owned(),
+        text => format!("`{text}`"),
+    };
+    let help = flag.help.replace('|', "\\|");
+    format!("{} | {default} | {help}{status}", value(flag.kind))
+}
+
+fn value(kind: Kind) -> String {
+    match kind {
+        Kind::Bool | Kind::Bare => "boolean".into(),
+        Kind::Text | Kind::Secret | Kind::Login | Kind::SecretUrl => "text".into(),
+        Kind::Int => "number".into(),
+        Kind::SizeOrAuto => "size or `auto`".into(),
+        Kind::Size => "size".into(),
+        Kind::Uint | Kind::Uint32 => "number ≥ 0".into(),
+        Kind::Duration => "duration".into(),
+        Kind::Urls => "URLs".into(),
+        Kind::List => "texts".into(),
+        Kind::Origins => "`*` or URLs".into(),
+        Kind::Choice(words) => words.join(", "),
+        Kind::Gates => "`Name=true,…`".into(),
+    }
+}

@@ -1,0 +1,190 @@
+//! Reads values in Go's syntax, with etcd's complaints.
+
+use std::time::Duration;
+
+use kvd_base::amounts::{SIZE_ADVICE, parse_size};
+use kvd_base::go;
+use kvd_base::urls;
+
+use super::table::Kind;
+use crate::gates::FeatureGates;
+
+/// The word of [`Kind::SizeOrAuto`].
+pub const AUTO: &str = "auto";
+
+/// The end of etcd's message about a bad value.
+pub type Complaint = String;
+
+/// Checks `text` as a value of type `kind`.
+pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
+    match kind {
+        Kind::Bool => bool(text).map(drop).ok_or_else(parse_error),
+        Kind::Bare | Kind::Text | Kind::List => Ok(()),
+        Kind::Secret | Kind::Login | Kind::SecretUrl => Ok(()),
+        Kind::SizeOrAuto if text == AUTO => Ok(()),
+        Kind::Int => int(text).map(drop),
+        Kind::SizeOrAuto => int(text).map(drop).map_err(with_size_advice),
+        Kind::Size => uint(text).map(drop).map_err(with_size_advice),
+        Kind::Uint => uint(text).map(drop),
+        Kind::Uint32 => uint32(text).map(drop),
+        Kind::Duration => duration(text).map(drop).ok_or_else(parse_error),
+        Kind::Origins if text == "*" => Ok(()),
+        Kind::Urls | Kind::Origins => urls::parse_list(text).map(drop).map_err(|e| e.to_string()),
+        Kind::Choice(words) => {
+            if words.contains(&text) {
+                Ok(())
+            } else {
+                Err("invalid value".into())
+            }
+        }
+        Kind::Gates => FeatureGates::default().set(text),
+    }
+}
+
+/// Reports whether two texts mean the same value, so that a flag with its default value counts as
+/// not set.
+pub fn same(kind: Kind, left: &str, right: &str) -> bool {
+    match kind {
+        Kind::Bool => bool(left) == bool(right),
+        Kind::Int | Kind::SizeOrAuto => int(left).ok() == int(right).ok(),
+        Kind::Uint | Kind::Uint32 | Kind::Size => uint(left).ok() == uint(right).ok(),
+        Kind::Duration => duration(left) == duration(right),
+        _ => left == right,
+    }
+}
+
+/// Returns a size with a unit as its number of bytes, and any other value as it is.
+pub fn without_unit(kind: Kind, text: &str) -> String {
+    let has_unit =
+        matches!(kind, Kind::Size | Kind::SizeOrAuto) && text.ends_with(char::is_alphabetic);
+    match parse_size(text) {
+        Some(bytes) if has_unit => bytes.to_string(),
+        _ => text.to_owned(),
+    }
+}
+
+fn with_size_advice(complaint: Complaint) -> Complaint {
+    format!("{complaint}: {SIZE_ADVICE}")
+}
+
+fn parse_error() -> Complaint {
+    "parse error".into()
+}
+
+/// Reads a boolean as Go's `strconv.ParseBool`.
+pub fn bool(text: &str) -> Option<bool> {
+    go::parse_bool(text.as_bytes())
+}
+
+/// Reads the words that YAML 1.1 has for booleans besides `true` and `false`.
+pub fn yes_or_no(word: &str) -> Option<bool> {
+    match word {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false),
+        _ => None,
+    }
+}
+
+/// Reads a number as Go's `strconv.ParseInt(text, 0, 64)`.
+pub fn int(text: &str) -> Result<i64, Complaint> {
+    let (negative, digits) = match text.as_bytes().first() {
+        Some(b'-') => (true, &text[1..]),
+        Some(b'+') => (false, &text[1..]),
+        _ => (false, text),
+    };
+    let magnitude = i128::from(uint(digits)?);
+    let value = if negative { -magnitude } else { magnitude };
+    i64::try_from(value).map_err(|_| "value out of range".into())
+}
+
+/// Reads a number as Go's `strconv.ParseUint(text, 0, 64)`: decimal, `0x`, `0o` or a leading `0`,
+/// `0b`, and underscores.
+pub fn uint(text: &str) -> Result<u64, Complaint> {
+    let lower = text.to_ascii_lowercase();
+    let (radix, digits) = if let Some(rest) = lower.strip_prefix("0x") {
+        (16, rest)
+    } else if let Some(rest) = lower.strip_prefix("0o") {
+        (8, rest)
+    } else if let Some(rest) = lower.strip_prefix("0b") {
+        (2, rest)
+    } else if lower.len() > 1 && lower.starts_with('0') {
+        (8, &lower[1..])
+    } else {
+        (10, lower.as_str())
+    };
+    let misplaced = lower.starts_with('_') || lower.ends_with('_') || lower.contains("__");
+    let digits: String = digits.chars().filter(|c| *c != '_').collect();
+    if misplaced || digits.is_empty() || !digits.chars().all(|c| c.is_digit(radix)) {
+        return Err(parse_error());
+    }
+    u64::from_str_radix(&digits, radix).map_err(|_| "value out of range".into())
+}
+
+fn uint32(text: &str) -> Result<u32, Complaint> {
+    let complain =
+        |what: &str| -> Complaint { format!("strconv.ParseUint: parsing {text:?}: {what}") };
+    let wide = uint(text).map_err(|e| match e.as_str() {
+        "parse error" => complain("invalid syntax"),
+        _ => complain("value out of range"),
+    })?;
+    u32::try_from(wide).map_err(|_| complain("value out of range"))
+}
+
+/// Reads a duration in nanoseconds, as Go's `time.ParseDuration`.
+pub fn duration(text: &str) -> Option<i64> {
+    go::parse_duration(text).ok()
+}
+
+/// Converts nanoseconds. A negative number counts as 0.
+pub fn to_duration(nanos: i64) -> Duration {
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+}
+
+/// Splits a list at its commas and drops empty and repeated parts.
+pub fn list(text: &str) -> Vec<String> {
+    let mut parts = Vec::new();
+    for part in text
+        .split(',')
+        .map(str::trim)
+        .filter(|part| !part.is_empty())
+    {
+        if !parts.iter().any(|other| other == part) {
+            parts.push(part.to_owned());
+        }
+    }
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_follow_go() {
+        assert_eq!(uint("0x10"), Ok(16));
+        assert_eq!(uint("010"), Ok(8));
+        assert_eq!(uint("1_000"), Ok(1000));
+        assert_eq!(uint("0"), Ok(0));
+        assert_eq!(uint(""), Err("parse error".into()));
+        assert_eq!(uint("-1"), Err("parse error".into()));
+        assert_eq!(
+            uint("99999999999999999999999"),
+            Err("value out of range".into())
+        );
+        assert_eq!(int("-5"), Ok(-5));
+        assert_eq!(int("-9223372036854775808"), Ok(i64::MIN));
+        assert_eq!(int("9223372036854775808"), Err("value out of range".into()));
+        assert!(check(Kind::Uint32, "4294967295").is_ok());
+        assert_eq!(
+            check(Kind::Uint32, "99999999999"),
+            Err("strconv.ParseUint: parsing \"99999999999\": value out of range".into())
+        );
+    }
+
+    #[test]
+    fn booleans_follow_go() {
+        assert_eq!(bool("T"), Some(true));
+        assert_eq!(bool("False"), Some(false));
+        assert_eq!(bool("yes"), None);
+    }
+}

@@ -1,0 +1,367 @@
+//! Compares `--initial-cluster` with the members of the running cluster.
+
+use std::fmt::Write;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use kvd_api::health::replace_command;
+use kvd_base::tasks;
+use kvd_base::urls::{self, Members, Url};
+use kvd_raft::Dialer;
+use kvd_state::config::Join;
+use kvd_state::datadir::identity;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::remote::{self, Cluster, Member};
+use super::version::{self, VersionMatch};
+use crate::settings::{Discovery, Resolve, Settings, same_places};
+
+/// Most time for an answer when a member joins. etcd: 10 s.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// Most time for an answer when a member starts a new cluster. An election timeout applies if it is
+/// longer. etcd: 1 s.
+const BOOTSTRAPPED_LIMIT: Duration = Duration::from_secs(1);
+/// Time for which silent members are asked again. In Kubernetes, DNS learns names late.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Time between two rounds.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Finds this member in the running cluster that `--initial-cluster` names.
+///
+/// Errors: each entry that differs. The flags must be corrected, or `member add` is missing.
+pub async fn verify(
+    settings: &Settings,
+    dialer: &dyn Dialer,
+    resolver: &impl Resolve,
+) -> Result<Join> {
+    let cluster = ask(dialer, &others(settings)).await?;
+    ensure!(
+        cluster.is_kvd,
+        "the member at {} runs etcd: kvd and etcd cannot form a cluster; restore a snapshot of the \
+         etcd cluster into a kvd cluster instead",
+        cluster.url
+    );
+    let pairs = matched(settings, &cluster, resolver).await?;
+    let this_member = pairs
+        .iter()
+        .find(|(name, _)| *name == settings.member.name)
+        .map(|(_, member)| *member);
+    let Some(this_member) = this_member else {
+        // `Settings::verify_join` found the name in the list, and every entry has a match, so this
+        // does not happen.
+        bail!(
+            "the cluster at {} has no member {:?}",
+            cluster.url,
+            settings.member.name
+        );
+    };
+    ensure!(
+        this_member.client_urls.is_empty(),
+        "member {id:x} ({name:?}) has been started before, with data that is not in this \
+         --data-dir: give the data directory that it was started with; if that is lost, run \
+         {}, and start the member with the flags that it prints",
+        replace_command(&this_member.name, this_member.id),
+        id = this_member.id,
+        name = this_member.name,
+    );
+    check_version(dialer, &cluster, this_member.id).await?;
+    let others = cluster
+        .members
+        .iter()
+        .filter(|member| member.id != this_member.id);
+    Ok(Join {
+        cluster_id: cluster.id,
+        member_id: this_member.id,
+        peers: others.flat_map(|other| other.peer_urls.clone()).collect(),
+    })
+}
+
+/// Refuses to join a cluster of an unsupported version.
+///
+/// Errors: also if no member knows the version in time.
+async fn check_version(dialer: &dyn Dialer, cluster: &Cluster, own_id: u64) -> Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match version::compare(dialer, cluster, own_id, ANSWER_LIMIT).await {
+            VersionMatch::Compatible => return Ok(()),
+            VersionMatch::Unknown if Instant::now() < deadline => tokio::time::sleep(PAUSE).await,
+            VersionMatch::Unknown | VersionMatch::Incompatible => bail!(
+                "incompatible with current running cluster: this member does not support its version"
+            ),
+        }
+    }
+}
+
+/// Refuses to start a new cluster if another member runs already and knows this one as started, or
+/// belongs to another cluster. In the second case the new members could be a majority of their own
+/// list, and two clusters would serve the same clients.
+///
+/// A member that does not answer is logged and does not stop the start, because in a new cluster it
+/// may not run yet.
+///
+/// Errors: name the member that answered, and the remedy.
+pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> Result<()> {
+    let Some(own_urls) = settings.initial_cluster.get(&settings.member.name) else {
+        return Ok(());
+    };
+    let texts = |urls: &[Url]| -> Vec<String> { urls.iter().map(Url::to_string).collect() };
+    let token = &settings.member.initial_cluster_token;
+    let id = identity::member_id(&texts(own_urls), token);
+    // A registry does not know all members before this one has registered.
+    let own_cluster = match settings.discovery {
+        Discovery::Registry(_) => None,
+        Discovery::Off | Discovery::Srv(_) => {
+            let all = settings
+                .initial_cluster
+                .iter()
+                .map(|(name, urls)| (name.clone(), texts(urls)));
+            identity::first_cluster_id(&all.collect(), token)
+        }
+    };
+    let urls = others(settings);
+    let limit = BOOTSTRAPPED_LIMIT.max(settings.member.election_timeout);
+    let asking = urls.iter().map(|url| remote::cluster(dialer, url, limit));
+    let mut failures = Vec::new();
+    for (url, answer) in urls.iter().zip(tasks::join_all(asking).await) {
+        let cluster = match answer {
+            Ok(cluster) => cluster,
+            Err(why) => {
+                failures.push(format!("{url}: {why}"));
+                continue;
+            }
+        };
+        // Members publish their URLs once the cluster has a leader.
+        let mut started = cluster.members.clone();
+        started.retain(|member| !member.client_urls.is_empty());
+        let url = &cluster.url;
+        ensure!(
+            started.iter().all(|member| member.id != id),
+            "member {id:x} has already been bootstrapped: the cluster at {url} knows it, but this \
+             --data-dir is empty; give the data directory that it was started with, or run \
+             {}, and start the member with the flags that it prints. That needs a quorum: without \
+             one, run `kvctl doctor`",
+            replace_command("", id)
+        );
+        if let Some(own_id) =
+            own_cluster.filter(|own_id| !started.is_empty() && *own_id != cluster.id)
+        {
+            bail!(
+                "the member at {url} belongs to a running cluster with the cluster id {:x}, not to the new \
+                 one of --initial-cluster, {own_id:x}: to join it, run `member add` and start with \
+                 --initial-cluster-state=existing; to begin a new cluster, stop that member and move its data away",
+                cluster.id
+            );
+        }
+    }
+    if !failures.is_empty() {
+        info!(
+            failures = failures.join("; "),
+            "some members did not say whether this member was started before; this is normal while \
+             a new cluster starts"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the peer URLs of all other members, sorted.
+fn others(settings: &Settings) -> Vec<String> {
+    let others = settings
+        .initial_cluster
+        .iter()
+        .filter(|(name, _)| **name != settings.member.name);
+    let mut urls: Vec<String> = others
+        .flat_map(|(_, urls)| urls)
+        .map(Url::to_string)
+        .collect();
+    urls.sort();
+    urls
+}
+
+/// Returns the first answer of any member.
+async fn ask(dialer: &dyn Dialer, urls: &[String]) -> Result<Cluster> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let asking = remote::first_answer(urls, |url| remote::cluster(dialer, url, ANSWER_LIMIT));
+        let failures = match asking.await {
+            Ok(cluster) => return Ok(cluster),
+            Err(_) if urls.is_empty() => "--initial-cluster names no other member".to_owned(),
+            Err(failures) => failures,
+        };
+        if urls.is_empty() || Instant::now() >= deadline {
+            bail!(
+                "cannot fetch cluster info from peer urls: could not retrieve cluster information from \
+                 the given URLs: {failures}"
+            );
+        }
+        warn!(failures, "failed to get cluster response; asking again");
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Matches each entry of `--initial-cluster` with the member that has its URLs.
+async fn matched<'a>(
+    settings: &'a Settings,
+    cluster: &'a Cluster,
+    resolver: &impl Resolve,
+) -> Result<Vec<(&'a str, &'a Member)>> {
+    let mut entries: Vec<(&str, &[Url])> = settings
+        .initial_cluster
+        .iter()
+        .map(|(name, urls)| (name.as_str(), urls.as_slice()))
+        .collect();
+    let mut members: Vec<&Member> = cluster.members.iter().collect();
+    let mut pairs = Vec::new();
+    // Most entries match by their texts, which needs no DNS.
+    entries.retain(|(name, urls)| {
+        let Some(place) = members
+            .iter()
+            .position(|member| is_same_text(urls, &member.peer_urls))
+        else {
+            return true;
+        };
+        pairs.push((*name, members.swap_remove(place)));
+        false
+    });
+    let listed = settings.initial_cluster.len();
+    let running = cluster.members.len();
+    ensure!(
+        listed == running,
+        "error validating peerURLs: member count is unequal: --initial-cluster names {listed} members, \
+         the cluster at {} has {running}; {}",
+        cluster.url,
+        differences(&entries, &members)
+    );
+    let mut unmatched = Vec::new();
+    for (name, urls) in entries {
+        match place_of(urls, &members, resolver).await {
+            Some(place) => pairs.push((name, members.swap_remove(place))),
+            None => unmatched.push((name, urls)),
+        }
+    }
+    ensure!(
+        unmatched.is_empty(),
+        "error validating peerURLs: the cluster at {} does not match; {}",
+        cluster.url,
+        differences(&unmatched, &members)
+    );
+    Ok(pairs)
+}
+
+fn is_same_text(urls: &[Url], texts: &[String]) -> bool {
+    let mut ours: Vec<&str> = urls.iter().map(Url::as_str).collect();
+    let mut theirs: Vec<&str> = texts.iter().map(String::as_str).collect();
+    ours.sort_unstable();
+    theirs.sort_unstable();
+    ours == theirs
+}
+
+/// Returns the place of the member whose URLs lead to the same addresses.
+async fn place_of(urls: &[Url], members: &[&Member], resolver: &impl Resolve) -> Option<usize> {
+    for (place, member) in members.iter().enumerate() {
+        let theirs: std::result::Result<Vec<Url>, _> =
+            member.peer_urls.iter().map(|u| Url::parse(u)).collect();
+        let Ok(theirs) = theirs else { continue };
+        if same_places(urls, &theirs, resolver).await.is_ok() {
+            return Some(place);
+        }
+    }
+    None
+}
+
+/// Lists the entries that only one side has.
+fn differences(entries: &[(&str, &[Url])], members: &[&Member]) -> String {
+    let mut text = String::new();
+    for (name, urls) in entries {
+        let pair = Members::from([((*name).to_owned(), urls.to_vec())]);
+        let entry = urls::join_members(&pair);
+        // Writing to a string cannot fail.
+        let _ = write!(
+            text,
+            "the cluster has no member {entry} of --initial-cluster (run `member add` first); "
+        );
+    }
+    for member in members {
+        let id = member.id;
+        let urls = member.peer_urls.join(",");
+        let name = match member.name.as_str() {
+            "" => "not started".to_owned(),
+            name => format!("{name:?}"),
+        };
+        let _ = write!(
+            text,
+            "member {id:x} ({name}) with {urls} is missing from --initial-cluster; "
+        );
+    }
+    text.truncate(text.trim_end_matches("; ").len());
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_raft::PlainDialer;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::command::{Command, prepare};
+
+    /// Answers one request with a list that holds the member `id`, and closes the connection.
+    async fn answer_once(listener: TcpListener, id: u64) {
+        let (mut stream, _) = listener.accept().await.expect("a connection");
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            let byte = stream.read_u8().await.expect("a request");
+            request.push(byte);
+        }
+        let body = format!(
+            r#"[{{"id":{id},"name":"a","peerURLs":["http://127.0.0.1:1"],"clientURLs":["http://a"]}}]"#
+        );
+        let answer = format!(
+            "HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 1\r\nConnection: close\r\nContent-Length: {}\r\n\
+             \r\n{body}",
+            body.len()
+        );
+        stream.write_all(answer.as_bytes()).await.expect("sent");
+    }
+
+    /// With a third founder the two would be a majority, beside the cluster of the one that answers.
+    #[tokio::test]
+    async fn no_new_cluster_begins_with_a_member_of_a_running_one() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let other = listener.local_addr().expect("bound");
+        let cluster = format!("a=http://127.0.0.1:1,b=http://{other},c=http://127.0.0.1:2");
+        let line = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
+        let Ok(Command::Run(settings, _)) = prepare(&line, &Default::default()) else {
+            panic!("the command line is refused");
+        };
+        let (outcome, ()) = tokio::join!(
+            has_been_bootstrapped(&settings, &PlainDialer),
+            answer_once(listener, 7)
+        );
+        let refusal = outcome.expect_err("another cluster").to_string();
+        assert!(refusal.contains("with the cluster id 1,"), "{refusal}");
+    }
+
+    #[tokio::test]
+    async fn an_answer_counts_if_the_peer_closes_the_connection_after_it() {
+        for _ in 0..20 {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let other = listener.local_addr().expect("bound");
+            let cluster = format!("a=http://127.0.0.1:1,b=http://{other}");
+            let line = ["--name", "a", "--initial-cluster", &cluster].map(str::to_owned);
+            let Ok(Command::Run(settings, _)) = prepare(&line, &Default::default()) else {
+                panic!("the command line is refused");
+            };
+            let urls = ["http://127.0.0.1:1".to_owned()];
+            let member_id = identity::member_id(&urls, &settings.member.initial_cluster_token);
+            let (outcome, ()) = tokio::join!(
+                has_been_bootstrapped(&settings, &PlainDialer),
+                answer_once(listener, member_id)
+            );
+            let refusal = outcome.expect_err("it was started before").to_string();
+            let reason = format!("member {member_id:x} has already been bootstrapped");
+            assert!(refusal.contains(&reason), "{refusal}");
+        }
+    }
+}

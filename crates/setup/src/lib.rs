@@ -1,0 +1,38 @@
+//! The steps before a member runs: its settings, and the way into its cluster.
+//!
+//! ```text
+//!   arguments ─┐
+//!   environment├▶ flags ─▶ settings ─▶ ports ─▶ discovery, join, auto, recovery, repair
+//!   config file┘  (texts)   (types)
+//! ```
+//!
+//! 1. [`command`] reads the command line by the table of [`flags`], then the [`config_file`] or
+//!    else the environment.
+//! 2. [`settings`] turns the texts into types and checks flags that depend on each other.
+//! 3. [`ports`] binds the listeners.
+//! 4. A member without data finds the others ([`discovery`]) and asks them about the cluster
+//!    ([`join`]). In auto mode, [`auto`] does both.
+//! 5. A member whose store is damaged fetches another one ([`repair`]).
+//!
+//! No request passes through this crate, so it is built without optimisation. It returns its large futures
+//! boxed, because the caller's crate would compile them otherwise.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod auto;
+pub mod command;
+pub mod config_file;
+pub mod discovery;
+pub mod error;
+pub mod flags;
+pub mod gates;
+pub mod join;
+pub mod memory;
+pub mod notes;
+pub mod ports;
+mod quota;
+pub mod recovery;
+pub mod repair;
+pub mod request;
+pub mod settings;
+pub mod start;

@@ -1,0 +1,202 @@
+//! The sockets of a member, and their TLS.
+
+use std::io;
+use std::sync::Arc;
+
+use anyhow::Context;
+use kvd_base::urls::Url;
+use kvd_net::serve::{Listener, Secure};
+use kvd_net::tls::{self, Find, Live, PeerDialer, Port, Watch};
+use kvd_raft::Dialer;
+use kvd_telemetry::metrics::Metrics;
+use tracing::info;
+
+use crate::auto::find::Finder;
+use crate::settings::Settings;
+
+/// The sockets by the flag that lists their URLs.
+pub struct Listeners {
+    /// `--listen-peer-urls`.
+    pub peer: Vec<Listener>,
+    /// `--listen-client-urls`.
+    pub client: Vec<Listener>,
+    /// `--listen-client-http-urls`.
+    pub client_http: Vec<Listener>,
+    /// `--listen-metrics-urls`.
+    pub metrics: Vec<Listener>,
+}
+
+impl Listeners {
+    /// Binds all sockets. A port in use thus stops the start before any data is touched. Two URLs
+    /// of one flag that differ only in TLS share a socket.
+    ///
+    /// Errors: name the URL, its flag and what to do.
+    pub fn bind(settings: &Settings) -> anyhow::Result<Listeners> {
+        let all_urls: Vec<&Url> = (settings.listen_peer_urls.iter())
+            .chain(&settings.listen_client_urls)
+            .chain(&settings.listen_client_http_urls)
+            .chain(&settings.listen_metrics_urls)
+            .collect();
+        let bind = |urls: &[Url], flag| bind(urls, &all_urls, flag, settings.socket_reuse_port);
+        Ok(Listeners {
+            peer: bind(&settings.listen_peer_urls, "listen-peer-urls")?,
+            client: bind(&settings.listen_client_urls, "listen-client-urls")?,
+            client_http: bind(&settings.listen_client_http_urls, "listen-client-http-urls")?,
+            metrics: bind(&settings.listen_metrics_urls, "listen-metrics-urls")?,
+        })
+    }
+
+    /// Duplicates the TCP sockets, so that something else can be served on them until the member
+    /// starts.
+    ///
+    /// Errors: the process has no free file descriptors.
+    pub fn try_clone(&self) -> io::Result<Listeners> {
+        Ok(Listeners {
+            peer: try_clone(&self.peer)?,
+            client: try_clone(&self.client)?,
+            client_http: try_clone(&self.client_http)?,
+            metrics: try_clone(&self.metrics)?,
+        })
+    }
+}
+
+fn bind(
+    urls: &[Url],
+    all_urls: &[&Url],
+    flag: &'static str,
+    reuse_port: bool,
+) -> anyhow::Result<Vec<Listener>> {
+    let mut listeners: Vec<Listener> = Vec::new();
+    for url in urls {
+        if !listeners.iter_mut().any(|listener| listener.also(url)) {
+            let listener = Listener::bind_among(url, all_urls, flag, reuse_port);
+            listeners.push(listener.context("bind failed")?);
+        }
+    }
+    Ok(listeners)
+}
+
+fn try_clone(listeners: &[Listener]) -> io::Result<Vec<Listener>> {
+    let clones = listeners.iter().map(Listener::try_clone);
+    clones.filter_map(Result::transpose).collect()
+}
+
+/// TLS of both ports. Certificates are reloaded for as long as this exists.
+pub struct Security {
+    client: Arc<Live>,
+    peer: Arc<Live>,
+    finder: Option<Arc<dyn Find>>,
+    _watch: Option<Watch>,
+}
+
+impl Security {
+    /// Reads or generates the certificates, and watches the files.
+    ///
+    /// Errors: name the flag or file that cannot be used.
+    pub fn open(settings: &Settings, metrics: &Arc<Metrics>) -> anyhow::Result<Security> {
+        let client_urls = [
+            &settings.listen_client_urls,
+            &settings.listen_client_http_urls,
+            &settings.advertise_client_urls,
+        ];
+        let peer_urls = [&settings.listen_peer_urls, &settings.advertise_peer_urls];
+        let client_options = options(settings, Port::Client, &client_urls)?;
+        let client = Live::open(Port::Client, client_options, Arc::clone(metrics))?;
+        let peer_options = options(settings, Port::Peer, &peer_urls)?;
+        let peer = Live::open(Port::Peer, peer_options, Arc::clone(metrics))?;
+        let watched: Vec<Arc<Live>> = [&client, &peer]
+            .into_iter()
+            .filter(|live| live.has_files())
+            .cloned()
+            .collect();
+        let watch = if watched.is_empty() {
+            None
+        } else {
+            Some(Watch::start(watched, settings.tls_recheck_interval)?)
+        };
+        let finder = Finder::of(settings, PeerDialer::new(Arc::clone(&peer)));
+        Ok(Security {
+            client,
+            peer,
+            finder,
+            _watch: watch,
+        })
+    }
+
+    /// Returns the dialer for other members.
+    pub fn dialer(&self) -> Arc<dyn Dialer> {
+        Arc::new(self.peer_dialer())
+    }
+
+    /// Returns the dialer for other members, which can also connect to an address.
+    pub fn peer_dialer(&self) -> PeerDialer {
+        PeerDialer::new(Arc::clone(&self.peer)).finding(self.finder.clone())
+    }
+
+    /// TLS for `--listen-client-urls` and `--listen-client-http-urls`.
+    pub fn of_clients(&self) -> Secure {
+        Secure {
+            live: Arc::clone(&self.client),
+            check_client_san: false,
+        }
+    }
+
+    /// TLS for `--listen-metrics-urls`. As in etcd, a client's certificate must fit its address
+    /// there.
+    pub fn of_metrics(&self) -> Secure {
+        Secure {
+            check_client_san: !self.client.options().skip_client_san_verification,
+            ..self.of_clients()
+        }
+    }
+
+    /// TLS for `--listen-peer-urls`.
+    pub fn of_peers(&self) -> Secure {
+        Secure {
+            live: Arc::clone(&self.peer),
+            check_client_san: !self.peer.options().skip_client_san_verification,
+        }
+    }
+}
+
+/// Returns the TLS options of a port. Generates a certificate for the hosts in `urls` if the flags ask
+/// for one.
+fn options(settings: &Settings, port: Port, urls: &[&Vec<Url>]) -> anyhow::Result<tls::Options> {
+    let flags = match port {
+        Port::Client => &settings.client_tls,
+        Port::Peer => &settings.peer_tls,
+    };
+    let mut options = flags.clone();
+    if flags.auto && flags.is_empty() {
+        let dir = settings.member.data_dir.join("fixtures").join(port.name());
+        options = tls::self_signed(&dir, &hosts(urls), settings.self_signed_years)
+            .with_context(|| format!("failed to get {} self-signed certs", port.name()))?;
+        options.protocol = flags.protocol.clone();
+    }
+    if !options.is_empty() {
+        info!(
+            "tls-info" = options.to_string(),
+            "starting with {} TLS",
+            port.name()
+        );
+    }
+    if port == Port::Client && !settings.serves_clients_with_tls() {
+        // As in etcd, files that no URL needs are not read.
+        options = tls::Options::default();
+    }
+    Ok(options)
+}
+
+/// Returns the hosts of the URLs, each once, for a generated certificate.
+fn hosts(urls: &[&Vec<Url>]) -> Vec<String> {
+    let mut hosts: Vec<String> = urls
+        .iter()
+        .flat_map(|urls| urls.iter())
+        .filter_map(|url| url.host_and_port())
+        .filter(|(host, _)| !host.is_empty())
+        .map(|(host, _)| host.to_owned())
+        .collect();
+    hosts.sort();
+    hosts.dedup();
+    hosts
+}

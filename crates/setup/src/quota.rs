@@ -1,0 +1,62 @@
+//! `--quota-backend-bytes=auto`: takes the quota from the sizes of the disk and the memory.
+//!
+//! Free space does not count, because it changes while the member runs. The reserve guards it.
+
+use std::io;
+use std::path::Path;
+
+use kvd_mvcc::DiskSpace;
+use kvd_server::Config;
+
+use crate::memory::STORE_TO_INDEX;
+
+/// Room on the disk, in stores. A member that receives a snapshot or repairs itself has the old store and the
+/// new one. The third is a margin, because the log grows during a transfer.
+const COPIES: u64 = 3;
+/// Room for the log, and its largest part of a small disk.
+const LOG_BYTES: u64 = 256 << 20;
+const LOG_PART: u64 = 4;
+const MIB: u64 = 1 << 20;
+
+/// Sets the quota of `config`. It stays the default if the disk cannot be measured.
+pub fn choose(config: &mut Config) {
+    let disk_bytes = match disk_bytes(&config.data_dir) {
+        Ok(bytes) => bytes,
+        Err(error) => {
+            let dir = config.data_dir.display();
+            tracing::warn!(%error, %dir, "cannot measure the disk: the quota is the default");
+            return;
+        }
+    };
+    let quota = quota(disk_bytes, config.index_bytes_max());
+    let memory_limit = config.memory_limit;
+    tracing::info!(quota, disk_bytes, memory_limit, "chose the quota");
+    config.quota_backend_bytes = i64::try_from(quota).unwrap_or(i64::MAX);
+}
+
+fn quota(disk_bytes: u64, index_bytes_max: u64) -> u64 {
+    let by_disk = (disk_bytes - LOG_BYTES.min(disk_bytes / LOG_PART)) / COPIES;
+    let by_memory = index_bytes_max.saturating_mul(STORE_TO_INDEX);
+    // Never 0, which means the default.
+    (by_disk.min(by_memory) / MIB).max(1) * MIB
+}
+
+/// Returns the size of the file system of `data_dir`, which need not exist.
+fn disk_bytes(data_dir: &Path) -> io::Result<u64> {
+    let existing = data_dir.ancestors().find(|dir| dir.exists());
+    let size = DiskSpace::of(existing.unwrap_or(Path::new(".")))?.size;
+    size.ok_or_else(|| io::Error::other("the file system reports no size"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smaller_of_disk_and_memory_counts() {
+        assert_eq!(quota(1024 * MIB, u64::MAX), 256 * MIB);
+        assert_eq!(quota(400 * MIB, u64::MAX), 100 * MIB);
+        assert_eq!(quota(1 << 40, 100 * MIB), 800 * MIB);
+        assert_eq!(quota(0, 0), MIB);
+    }
+}

@@ -1,0 +1,97 @@
+//! Runs `--restore-from` before the first member of a new cluster starts.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use axum::extract::State;
+use http::{HeaderMap, Response};
+use kvd_net::serve::{self, Options, Protocols, Services, limits};
+use kvd_server::Config;
+use kvd_server::features::backup::Recovery;
+use kvd_state::datadir::identity;
+use tokio::sync::mpsc;
+
+use crate::auto::early::Ports;
+
+/// Time for a peer to connect, beyond the two election timeouts in which it calls.
+const CONNECT: Duration = Duration::from_secs(1);
+
+/// Restores a member without autopilot, unless a running cluster counts it as a member.
+///
+/// Errors: the cluster has several members, or the restore has failed.
+pub async fn restore_alone(
+    recovery: &Recovery,
+    ports: &Ports<'_>,
+    config: &mut Config,
+) -> anyhow::Result<()> {
+    ensure!(
+        config.initial_cluster.len() == 1,
+        "--restore-from needs a single member or autopilot, because only one member may restore: start one \
+         member and add the others, or run kvutl restore for each"
+    );
+    ensure!(
+        !is_called(ports, 2 * config.election_timeout + CONNECT).await?,
+        "--restore-from: a running cluster calls this member, so only this member's data is lost. Run {}, \
+         and start it without --restore-from and with the flags that the command prints. To restore all the \
+         same, stop the other members first",
+        kvd_api::health::replace_command(&config.name, 0)
+    );
+    // With the same IDs as after an earlier restore, members of that cluster could take this one for theirs.
+    let nonce = u128::from_be_bytes(identity::random()?);
+    config.initial_cluster_token = format!("{}#{nonce:032x}", config.initial_cluster_token);
+    restore(recovery, config).await
+}
+
+/// Runs `--restore-dry-run`. Blocks.
+///
+/// Errors: those that the restore would have.
+pub fn rehearse(recovery: Option<&Recovery>) -> anyhow::Result<()> {
+    let recovery = recovery.context("--restore-dry-run needs --restore-from")?;
+    recovery.rehearse().context("--restore-from")
+}
+
+/// Serves the peer port for `time`. Returns true as soon as a member of a cluster calls.
+async fn is_called(ports: &Ports<'_>, time: Duration) -> anyhow::Result<bool> {
+    let (sender, mut calls) = mpsc::channel(1);
+    let options = Options {
+        protocols: Protocols::Both,
+        tls: Some(ports.security.of_peers()),
+        ..Options::default()
+    };
+    let serving = serve::start_routers(
+        ports.listeners.try_clone()?.peer,
+        &Services::alike(axum::Router::new().fallback(refuse).with_state(sender)),
+        options.for_peers(),
+        ports.workers,
+        &limits::peer_connections(),
+    );
+    let serving = serving.context("listening for peers")?;
+    let call = tokio::time::timeout(time, calls.recv()).await;
+    serving.stop(Duration::ZERO).await;
+    Ok(matches!(call, Ok(Some(()))))
+}
+
+/// Refuses all requests, and reports those of peers.
+async fn refuse(calls: State<mpsc::Sender<()>>, headers: HeaderMap) -> Response<tonic::body::Body> {
+    if headers.contains_key(kvd_raft::SENDER_HEADER) {
+        // A full queue has the news already.
+        let _ = calls.try_send(());
+    }
+    let mut response = kvd_api::error::peer_unavailable("this member has no data").into_http();
+    *response.status_mut() = http::StatusCode::SERVICE_UNAVAILABLE;
+    response
+}
+
+/// Restores the data of the only member in `config.initial_cluster`.
+///
+/// Errors: the restore has failed.
+pub async fn restore(recovery: &Recovery, config: &Config) -> anyhow::Result<()> {
+    let recovery = recovery.clone();
+    let config = config.clone();
+    let (sender, restored) = tokio::sync::oneshot::channel();
+    // A thread of its own, so that a signal does not wait for it.
+    let thread = std::thread::Builder::new().name("restore".to_owned());
+    thread.spawn(move || sender.send(recovery.run(&config)).is_ok())?;
+    let restored = restored.await.context("--restore-from has panicked")?;
+    restored.map_err(|error| anyhow::anyhow!("--restore-from: {error}"))
+}

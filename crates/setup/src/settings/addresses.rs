@@ -1,0 +1,92 @@
+//! The URLs on which the member listens, and those that it advertises.
+
+use kvd_base::urls::{self, Url};
+
+use super::reader::Reader;
+use crate::error::{Error, Result, unusable};
+
+/// The URLs by flag. They were checked against each other.
+pub(super) struct Addresses {
+    pub(super) listen_peer: Vec<Url>,
+    pub(super) listen_client: Vec<Url>,
+    pub(super) listen_http: Vec<Url>,
+    pub(super) listen_metrics: Vec<Url>,
+    pub(super) advertise_peer: Vec<Url>,
+    pub(super) advertise_client: Vec<Url>,
+}
+
+impl Addresses {
+    /// Reads the flags. `from_file`: they come from a config file, which may leave out
+    /// `advertise-client-urls`.
+    ///
+    /// Errors: a URL that cannot be bound or advertised, in etcd's words.
+    pub(super) fn read(read: &Reader<'_>, from_file: bool) -> Result<Addresses> {
+        let listen = |flag| -> Result<Vec<Url>> {
+            let urls = read.urls(flag)?;
+            check_bind(&urls)?;
+            Ok(urls)
+        };
+        let addresses = Addresses {
+            listen_peer: listen("listen-peer-urls")?,
+            listen_client: listen("listen-client-urls")?,
+            listen_http: listen("listen-client-http-urls")?,
+            listen_metrics: listen("listen-metrics-urls")?,
+            advertise_peer: read.urls("initial-advertise-peer-urls")?,
+            advertise_client: read.urls("advertise-client-urls")?,
+        };
+        addresses.check(read, from_file)?;
+        Ok(addresses)
+    }
+
+    fn check(&self, read: &Reader<'_>, from_file: bool) -> Result<()> {
+        if let Some(url) = without_host(&self.advertise_peer) {
+            let urls = urls::join(&self.advertise_peer);
+            return Err(unusable(format!(
+                "--initial-advertise-peer-urls {urls:?} must be \"host:port\" (unexpected empty host \
+                 ({url}))"
+            )));
+        }
+        if let Some(url) = without_host(&self.advertise_client) {
+            let urls = urls::join(&self.advertise_client);
+            return Err(unusable(format!(
+                "--advertise-client-urls {urls:?} must be in the format \"host:port\", \
+                 \"unix:/path/to/socket\" or \"unixs:/path/to/socket\" (unexpected empty host ({url}))"
+            )));
+        }
+        if !from_file
+            && read.given.is_set("listen-client-urls")
+            && !read.given.is_set("advertise-client-urls")
+        {
+            return Err(Error::AdvertiseClientMissing);
+        }
+        match self.listen_http.iter().find(|url| {
+            self.listen_client
+                .iter()
+                .any(|other| other.is_same_place(url))
+        }) {
+            Some(url) => Err(unusable(format!(
+                "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {url}"
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Checks that each URL has an address of this host: an IP, `localhost` or a unix socket.
+fn check_bind(urls: &[Url]) -> Result<()> {
+    for url in urls {
+        let Some((host, _)) = url.host_and_port() else {
+            continue;
+        };
+        if host != "localhost" && host.parse::<std::net::IpAddr>().is_err() {
+            return Err(unusable(format!("expected IP in URL for binding ({url})")));
+        }
+    }
+    Ok(())
+}
+
+fn without_host(urls: &[Url]) -> Option<String> {
+    urls.iter()
+        .find(|url| url.host_and_port().is_some_and(|(host, _)| host.is_empty()))
+        .map(Url::to_string)
+}

@@ -1,0 +1,234 @@
+//! The flags of auto mode.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvd_autopilot::discovery::{self, Source};
+use kvd_autopilot::name::ordinal;
+use kvd_autopilot::plan::Cleanup;
+use kvd_base::secret::{Secret, hide_credentials};
+use kvd_base::urls::Url;
+
+use super::reader::Reader;
+use crate::error::{Result, unusable};
+
+/// Most members that may start a cluster. Each write waits for a majority of them.
+const EXPECT_MAX: u64 = 31;
+
+/// The settings of a member in auto mode.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Autopilot {
+    /// `--discovery-dns`.
+    pub discovery: Vec<Source>,
+    /// `--autopilot-find-peers`.
+    pub find_peers: bool,
+    /// `--autopilot-bootstrap-expect`.
+    pub expect: u32,
+    /// `--autopilot-first-ordinal`.
+    pub first_ordinal: u32,
+    /// `--autopilot-stabilization-time`.
+    pub stabilization: Duration,
+    /// `--autopilot-cleanup-dead-members`, with its threshold and minimum.
+    pub cleanup: Option<Cleanup>,
+    /// The source of the wanted number of members.
+    pub desired: Option<DesiredFrom>,
+}
+
+/// A source of the wanted number of members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DesiredFrom {
+    /// A StatefulSet in the Kubernetes cluster of this process.
+    StatefulSet {
+        /// `None` means the namespace of the pod.
+        namespace: Option<String>,
+        /// As in its metadata.
+        name: String,
+    },
+    /// A file with the number.
+    File(PathBuf),
+    /// An HTTP server that returns the number.
+    Url {
+        /// `HOST:PORT`.
+        authority: String,
+        /// Begins with `/`. Its query may hold a token.
+        path: Secret,
+    },
+}
+
+/// Reads the flags if the mode is auto.
+///
+/// Errors: flags that do not fit together.
+pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<Autopilot>> {
+    if read.text("initial-cluster-state") != "auto" {
+        return Ok(None);
+    }
+    let port = advertise_peer.iter().find_map(|url| {
+        let (_, port) = url.host_and_port()?;
+        port.parse::<u16>().ok()
+    });
+    let Some(port) = port else {
+        let why = "--initial-cluster-state auto needs a peer URL with a host and a port in \
+                   --initial-advertise-peer-urls";
+        return Err(unusable(why));
+    };
+    let text = read.text("discovery-dns");
+    let discovery = discovery::parse(&text, port).map_err(|entry| {
+        unusable(format!(
+            "--discovery-dns: {entry:?} is neither HOST, HOST:PORT nor file:PATH"
+        ))
+    })?;
+    if discovery.is_empty() {
+        let why = "--initial-cluster-state auto needs --discovery-dns: the names or addresses of \
+                   the members";
+        return Err(unusable(why));
+    }
+    let expect = read.uint("autopilot-bootstrap-expect");
+    if !(1..=EXPECT_MAX).contains(&expect) {
+        let why = format!("--autopilot-bootstrap-expect must be from 1 to {EXPECT_MAX}");
+        return Err(unusable(why));
+    }
+    let small = |flag: &str| {
+        u32::try_from(read.uint(flag)).map_err(|_| unusable(format!("--{flag} is too large")))
+    };
+    let cleanup = if read.bool("autopilot-cleanup-dead-members") {
+        Some(Cleanup {
+            threshold: read.duration("autopilot-dead-member-threshold")?,
+            min_quorum: small("autopilot-min-quorum")?,
+        })
+    } else {
+        None
+    };
+    let expect = small("autopilot-bootstrap-expect")?;
+    let first_ordinal = if read.given.is_set("autopilot-first-ordinal") {
+        small("autopilot-first-ordinal")?
+    } else {
+        first_listed(&read.text("name"), &discovery, expect)
+    };
+    Ok(Some(Autopilot {
+        discovery,
+        find_peers: read.bool("autopilot-find-peers"),
+        expect,
+        first_ordinal,
+        stabilization: read.duration("autopilot-stabilization-time")?,
+        cleanup,
+        desired: desired(read)?,
+    }))
+}
+
+/// Returns the lowest number of the members that `--discovery-dns` names, such as 1 for `host-1,host-2`.
+/// Returns 0 if it names fewer than begin the cluster, because the others have unknown names.
+fn first_listed(name: &str, discovery: &[Source], expect: u32) -> u32 {
+    let Some((set, own_number)) = ordinal(name) else {
+        return 0;
+    };
+    let listed = discovery.iter().filter_map(|source| match source {
+        Source::Host { host, .. } => ordinal(host.split('.').next()?),
+        Source::File(_) => None,
+    });
+    let mut numbers: BTreeSet<u32> = listed
+        .filter(|(listed_set, _)| *listed_set == set)
+        .map(|(_, number)| number)
+        .collect();
+    // One name for all members, as in a StatefulSet, lists none of them.
+    if numbers.is_empty() {
+        return 0;
+    }
+    numbers.insert(own_number);
+    match numbers.first() {
+        Some(first) if numbers.len() >= expect as usize => *first,
+        _ => 0,
+    }
+}
+
+fn desired(read: &Reader<'_>) -> Result<Option<DesiredFrom>> {
+    let set = read.non_empty("autopilot-statefulset");
+    let file = read.non_empty("autopilot-desired-replicas-file");
+    let url = read.given.secret("autopilot-desired-replicas-url");
+    let set = match (set, file, url) {
+        (None, None, None) => return Ok(None),
+        (None, Some(path), None) => return Ok(Some(DesiredFrom::File(path.into()))),
+        (None, None, Some(url)) => return at(url.expose()).map(Some),
+        (Some(set), None, None) => set,
+        _ => {
+            let why = "--autopilot-statefulset, --autopilot-desired-replicas-file and \
+                       --autopilot-desired-replicas-url exclude each other: use one of them";
+            return Err(unusable(why));
+        }
+    };
+    let (namespace, name) = match set.split_once('/') {
+        Some((namespace, name)) => (Some(namespace), name),
+        None => (None, set.as_str()),
+    };
+    if !is_kubernetes_name(name)
+        || namespace.is_some_and(|namespace| !is_kubernetes_name(namespace))
+    {
+        let why = format!("--autopilot-statefulset: {set:?} is neither NAME nor NAMESPACE/NAME");
+        return Err(unusable(why));
+    }
+    Ok(Some(DesiredFrom::StatefulSet {
+        namespace: namespace.map(str::to_owned),
+        name: name.to_owned(),
+    }))
+}
+
+fn is_kubernetes_name(text: &str) -> bool {
+    !text.is_empty()
+        && text
+            .chars()
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c))
+}
+
+/// Reads `http://HOST:PORT/PATH`.
+fn at(url: &str) -> Result<DesiredFrom> {
+    let parts = url.strip_prefix("http://").map(|rest| {
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let has_port = authority.rsplit_once(':').is_some_and(|(host, port)| {
+            !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
+        });
+        (authority, path, has_port && !authority.contains(['@', '?']))
+    });
+    let is_plain = |c: char| c.is_ascii_graphic() && c != '#';
+    match parts {
+        Some((authority, path, true)) if url.chars().all(is_plain) => Ok(DesiredFrom::Url {
+            authority: authority.to_owned(),
+            path: Secret::new(if path.is_empty() { "/" } else { path }),
+        }),
+        _ => {
+            let url = hide_credentials(url);
+            let why = format!(
+                "--autopilot-desired-replicas-url: {url:?} is not of the form http://HOST:PORT/PATH"
+            );
+            Err(unusable(why))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_members_that_are_listed_begin_the_cluster() {
+        for (name, listed, first) in [
+            ("host-1", "host-1,host-2,host-3", 1),
+            ("host-3", "host-1.example.org,host-2.example.org:2380", 1),
+            ("etcd-2", "etcd", 0),
+            ("host-4", "host-3,host-4", 0),
+            ("a", "a,b,c", 0),
+        ] {
+            let discovery = discovery::parse(listed, 2380).expect("a list");
+            assert_eq!(
+                first_listed(name, &discovery, 3),
+                first,
+                "{name} of {listed}"
+            );
+        }
+        let all = discovery::parse("etcd", 2380).expect("a list");
+        assert_eq!(
+            first_listed("etcd-1", &all, 1),
+            0,
+            "etcd-1 does not begin alone"
+        );
+    }
+}

@@ -1,0 +1,196 @@
+//! Checks the flags about the cluster for a member without data.
+//!
+//! Names may resolve late. In a StatefulSet a pod starts before DNS knows it. And the command line
+//! in etcd's documentation advertises `http://etcd-0:2380`, where `--initial-cluster` has
+//! `http://etcd-0.etcd:2380`: both are the same member, because they resolve to the same address,
+//! possibly only after some seconds. So a name that does not resolve is tried again each second for
+//! 30 s.
+//!
+//! Source: etcd `server/config/config.go` (`VerifyBootstrap`, `VerifyJoinExisting`) and
+//! `pkg/netutil/netutil.go`.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use kvd_base::urls::{self, Members, Url};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::types::Settings;
+use crate::error::{Result, unusable};
+
+const DEADLINE: Duration = Duration::from_secs(30);
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Finds the addresses of a host name.
+pub trait Resolve: Sync {
+    /// Returns all addresses of `host`.
+    fn resolve(&self, host: &str) -> impl Future<Output = io::Result<BTreeSet<IpAddr>>> + Send;
+}
+
+/// Asks the system's resolver.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemResolver;
+
+impl Resolve for SystemResolver {
+    async fn resolve(&self, host: &str) -> io::Result<BTreeSet<IpAddr>> {
+        let addresses = kvd_raft::lookup::addresses(host, 0).await?;
+        Ok(addresses.iter().map(SocketAddr::ip).collect())
+    }
+}
+
+impl Settings {
+    /// Checks a first start with `--initial-cluster-state new`: `--initial-cluster` must have this
+    /// member with the URLs that it advertises, and no URL twice.
+    ///
+    /// May take 30 s if names do not resolve. Must not be called on a restart, because the data
+    /// directory has the members then, and names may have changed.
+    pub async fn verify_bootstrap(&self, resolver: &impl Resolve) -> Result<()> {
+        let urls = self.own_initial_urls()?;
+        self.advertised_is(urls, resolver).await?;
+        no_duplicates(&self.initial_cluster)
+    }
+
+    /// Checks a first start with `--initial-cluster-state existing`. The running cluster knows this
+    /// member's URLs, so they are not compared here.
+    pub fn verify_join(&self) -> Result<()> {
+        self.own_initial_urls()?;
+        no_duplicates(&self.initial_cluster)
+    }
+
+    fn own_initial_urls(&self) -> Result<&[Url]> {
+        match self.initial_cluster.get(&self.member.name) {
+            Some(urls) => Ok(urls),
+            None => Err(unusable(format!(
+                "couldn't find local name {:?} in the initial cluster configuration",
+                self.member.name
+            ))),
+        }
+    }
+
+    async fn advertised_is(&self, listed_urls: &[Url], resolver: &impl Resolve) -> Result<()> {
+        let cause = match same_places(&self.advertise_peer_urls, listed_urls, resolver).await {
+            Ok(()) => return Ok(()),
+            Err(cause) => cause,
+        };
+        let advertised = &self.advertise_peer_urls;
+        let missing: Vec<String> = listed_urls
+            .iter()
+            .filter(|url| !advertised.contains(url))
+            .map(|url| format!("{}={url}", self.member.name))
+            .collect();
+        if !missing.is_empty() {
+            let missing = missing.join(",");
+            let advertised = urls::join(advertised);
+            return Err(unusable(format!(
+                "--initial-cluster has {missing} but missing from \
+                 --initial-advertise-peer-urls={advertised} ({cause})"
+            )));
+        }
+        let missing: Vec<&str> = advertised
+            .iter()
+            .filter(|url| !listed_urls.contains(url))
+            .map(Url::as_str)
+            .collect();
+        let cluster = urls::join_members(&Members::from([(
+            self.member.name.clone(),
+            listed_urls.to_vec(),
+        )]));
+        Err(unusable(format!(
+            "--initial-advertise-peer-urls has {} but missing from --initial-cluster={cluster}",
+            missing.join(",")
+        )))
+    }
+}
+
+fn no_duplicates(members: &Members) -> Result<()> {
+    let mut seen = BTreeSet::new();
+    if members.values().flatten().all(|url| seen.insert(url)) {
+        return Ok(());
+    }
+    let cluster = urls::join_members(members);
+    Err(unusable(format!(
+        "initial cluster {cluster} has duplicate url"
+    )))
+}
+
+/// Checks that both lists lead to the same addresses and ports. The error names the difference.
+///
+/// Differs from etcd: if a name has several addresses, one common address is enough. etcd compares
+/// the first of each.
+pub(crate) async fn same_places(
+    left: &[Url],
+    right: &[Url],
+    resolver: &impl Resolve,
+) -> std::result::Result<(), String> {
+    let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>();
+    if left.len() != right.len() {
+        return Err(format!("len({:?}) != len({:?})", texts(left), texts(right)));
+    }
+    let sorted = |urls: &[Url]| urls.iter().cloned().collect::<BTreeSet<_>>();
+    if sorted(left) == sorted(right) {
+        return Ok(());
+    }
+    let deadline = Instant::now() + DEADLINE;
+    let mut open = Vec::new();
+    for url in right {
+        open.push((url, addresses(url, deadline, resolver).await?));
+    }
+    for url in left {
+        let mine = addresses(url, deadline, resolver).await?;
+        let port = url.host_and_port().map(|(_, port)| port);
+        let twin = open.iter().position(|(other, theirs)| {
+            let same_port = other.host_and_port().map(|(_, port)| port) == port;
+            let meet = !mine.is_disjoint(theirs) || *other == url;
+            other.scheme() == url.scheme() && same_port && meet
+        });
+        match twin {
+            Some(at) => drop(open.swap_remove(at)),
+            None => {
+                let others: Vec<String> = open.iter().map(|(url, _)| url.to_string()).collect();
+                return Err(format!("resolved urls: {:?} != {others:?}", url.as_str()));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn addresses(
+    url: &Url,
+    deadline: Instant,
+    resolver: &impl Resolve,
+) -> std::result::Result<BTreeSet<IpAddr>, String> {
+    let Some((host, _)) = url.host_and_port() else {
+        return Ok(BTreeSet::new());
+    };
+    loop {
+        let error = match resolver.resolve(host).await {
+            Ok(addresses) if !addresses.is_empty() => {
+                info!(url = %url, host, "resolved-addr" = ?addresses, "resolved URL Host");
+                return Ok(addresses);
+            }
+            Ok(_) => "no addresses".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let over = Instant::now() + INTERVAL > deadline;
+        warn!(
+            url = %url,
+            host,
+            "retry-interval" = ?INTERVAL,
+            error,
+            "failed to resolve URL Host{}",
+            if over { "; returning" } else { "" }
+        );
+        if over {
+            return Err(format!("failed to resolve {:?} ({error})", url.as_str()));
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+#[path = "bootstrap_tests.rs"]
+mod tests;

@@ -1,0 +1,106 @@
+//! Typed access to the texts of flags.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvd_base::urls::{self, Url};
+
+use crate::error::{Error, Result, unusable};
+use crate::flags::parse::Assignments;
+use crate::flags::{table, value};
+
+/// Reads flags as types. Their texts were checked when they were given.
+pub(super) struct Reader<'a> {
+    pub(super) given: &'a Assignments,
+}
+
+impl Reader<'_> {
+    pub(super) fn text(&self, name: &str) -> String {
+        self.given.get(name).to_owned()
+    }
+
+    /// Returns `None` if the text is empty.
+    pub(super) fn non_empty(&self, name: &str) -> Option<String> {
+        Some(self.text(name)).filter(|text| !text.is_empty())
+    }
+
+    /// Returns `None` if the text is empty.
+    pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
+        self.non_empty(name).map(PathBuf::from)
+    }
+
+    pub(super) fn bool(&self, name: &str) -> bool {
+        value::bool(self.given.get(name)).unwrap_or(false)
+    }
+
+    pub(super) fn uint(&self, name: &str) -> u64 {
+        value::uint(self.given.get(name)).unwrap_or(0)
+    }
+
+    /// Reads a number of which 0 means the flag's default, as in etcd.
+    pub(super) fn uint_or_default(&self, name: &str) -> u64 {
+        match self.uint(name) {
+            0 => value::uint(table::default_of(name)).unwrap_or(0),
+            number => number,
+        }
+    }
+
+    pub(super) fn int(&self, name: &str) -> i64 {
+        value::int(self.given.get(name)).unwrap_or(0)
+    }
+
+    pub(super) fn size(&self, name: &str) -> usize {
+        usize::try_from(self.uint(name)).unwrap_or(usize::MAX)
+    }
+
+    /// Reads a size of which 0 means `None`.
+    pub(super) fn positive_size(&self, name: &str) -> Option<usize> {
+        Some(self.size(name)).filter(|size| *size > 0)
+    }
+
+    pub(super) fn set(&self, name: &str) -> BTreeSet<String> {
+        value::list(self.given.get(name)).into_iter().collect()
+    }
+
+    /// Errors: the time is negative.
+    pub(super) fn duration(&self, name: &'static str) -> Result<Duration> {
+        let nanos = value::duration(self.given.get(name)).unwrap_or(0);
+        if nanos < 0 {
+            let value = self.given.get(name);
+            return Err(unusable(format!(
+                "--{name} must not be negative (set to {value})"
+            )));
+        }
+        Ok(value::to_duration(nanos))
+    }
+
+    /// Reads a time of which 0 means `None`.
+    pub(super) fn positive_duration(&self, name: &'static str) -> Result<Option<Duration>> {
+        Ok(Some(self.duration(name)?).filter(|duration| !duration.is_zero()))
+    }
+
+    /// Errors: the time is 0 or negative.
+    pub(super) fn duration_above_zero(&self, name: &'static str) -> Result<Duration> {
+        let duration = self.positive_duration(name)?;
+        duration.ok_or_else(|| not_positive(name, self.given.get(name)))
+    }
+
+    /// Reads URLs. Empty text means the default, as with etcd's `UniqueURLs`.
+    pub(super) fn urls(&self, name: &str) -> Result<Vec<Url>> {
+        let text = match self.given.get(name) {
+            "" => table::default_of(name),
+            text => text,
+        };
+        urls::parse_list(text).map_err(|error| initial_cluster(&error))
+    }
+}
+
+pub(super) fn not_positive(flag: &str, value: &str) -> Error {
+    unusable(format!("--{flag} must be >0 (set to {value})"))
+}
+
+/// etcd says this about every list of URLs.
+pub(super) fn initial_cluster(error: &urls::Error) -> Error {
+    unusable(format!("error setting up initial cluster: {error}"))
+}

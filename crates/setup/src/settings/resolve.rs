@@ -1,0 +1,272 @@
+//! Turns checked texts into settings, by etcd's rules on how flags depend on one another.
+//!
+//! Source: etcd `server/etcdmain/config.go`, `server/embed/config.go` (`Validate`,
+//! `UpdateDefaultClusterFromName`).
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvd_base::urls::{self, Members, Url};
+use kvd_telemetry::audit;
+use kvd_telemetry::traces;
+use tracing::{info, warn};
+
+use super::addresses::Addresses;
+use super::default_host::default_host;
+use super::discovery::Discovery;
+use super::reader::{Reader, initial_cluster};
+use super::security::Security;
+use super::types::{ClusterState, Monitoring, Settings};
+use super::{autopilot, logs, member};
+use crate::error::{Result, unusable};
+use crate::flags::parse::Assignments;
+use crate::flags::table;
+use crate::gates::FeatureGates;
+
+/// Resolves the flags in `given`. `from_file`: they come from a config file, where etcd does not ask
+/// for `--advertise-client-urls`.
+///
+/// Errors: the first flag that cannot be used.
+pub fn resolve(given: &mut Assignments, from_file: bool) -> Result<Settings> {
+    given.check_built()?;
+    let log = logs::read(given)?;
+    let read = Reader { given };
+    let addresses = Addresses::read(&read, from_file)?;
+    let feature_gates = feature_gates(&read)?;
+    let member = member::config(&read, &feature_gates)?;
+    let (security, tls_notes) = Security::read(&read, &addresses, from_file)?;
+    let (keepalive_interval, keepalive_timeout) = keepalive(&read)?;
+    let mut settings = Settings {
+        recovery: super::backup::recovery(&read, &member)?,
+        restore_dry_run: read.bool("restore-dry-run"),
+        member,
+        quota_is_auto: read.text("quota-backend-bytes") == crate::flags::value::AUTO,
+        root_password: None,
+        features: member::features(&read)?,
+        memory_mlock: read.bool("memory-mlock"),
+        listen_peer_urls: addresses.listen_peer,
+        listen_client_urls: addresses.listen_client,
+        listen_client_http_urls: addresses.listen_http,
+        listen_metrics_urls: addresses.listen_metrics,
+        advertise_peer_urls: addresses.advertise_peer,
+        advertise_client_urls: addresses.advertise_client,
+        initial_cluster: Members::new(),
+        discovery: Discovery::read(&read)?,
+        initial_cluster_state: cluster_state(&read),
+        autopilot: None,
+        max_concurrent_streams: streams(read.uint("max-concurrent-streams")),
+        keepalive_interval,
+        keepalive_timeout,
+        socket_reuse_port: read.bool("socket-reuse-port"),
+        grpc_gateway: read.bool("enable-grpc-gateway"),
+        monitoring: monitoring(&read)?,
+        v2: read.bool("enable-v2"),
+        cors: read.set("cors"),
+        host_whitelist: read.set("host-whitelist"),
+        client_tls: security.client,
+        peer_tls: security.peer,
+        self_signed_years: security.self_signed_years,
+        tls_recheck_interval: security.recheck_interval,
+        worker_threads: read.positive_size("worker-threads"),
+        feature_gates,
+        log,
+    };
+    given.add_notes(tls_notes);
+    finish(&mut settings, given).map(|()| settings)
+}
+
+/// Reads the interval and the timeout of pings. If either is 0, no pings are sent.
+fn keepalive(read: &Reader<'_>) -> Result<(Option<Duration>, Duration)> {
+    let interval = read.positive_duration("grpc-keepalive-interval")?;
+    let timeout = read.duration("grpc-keepalive-timeout")?;
+    Ok((interval.filter(|_| !timeout.is_zero()), timeout))
+}
+
+fn monitoring(read: &Reader<'_>) -> Result<Monitoring> {
+    Ok(Monitoring {
+        ui: read.bool("enable-ui"),
+        pprof: read.bool("enable-pprof"),
+        is_extensive: read.given.get("metrics") == "extensive",
+        slow_request: read.duration("warning-unary-request-duration")?,
+        slow_apply: read.duration("warning-apply-duration")?,
+        traces: traces(read)?,
+    })
+}
+
+/// Source: etcd `embed/config_tracing.go`.
+fn traces(read: &Reader<'_>) -> Result<Option<traces::Settings>> {
+    if !read.bool("enable-distributed-tracing") {
+        return Ok(None);
+    }
+    let rate = read.int("distributed-tracing-sampling-rate");
+    let per_million = u64::try_from(rate).ok().filter(|rate| *rate <= 1_000_000).ok_or_else(|| {
+        unusable(format!(
+            "--distributed-tracing-sampling-rate is {rate}: use 0 to 1000000 samples per million spans"
+        ))
+    })?;
+    Ok(Some(traces::Settings {
+        address: read.text("distributed-tracing-address"),
+        service_name: read.text("distributed-tracing-service-name"),
+        instance_id: read.text("distributed-tracing-instance-id"),
+        per_million,
+        headers: http::HeaderMap::new(),
+        attributes: Vec::new(),
+    }))
+}
+
+fn cluster_state(read: &Reader<'_>) -> ClusterState {
+    match read.given.get("initial-cluster-state") {
+        "existing" => ClusterState::Existing,
+        "auto" => ClusterState::Auto,
+        _ => ClusterState::New,
+    }
+}
+
+fn feature_gates(read: &Reader<'_>) -> Result<FeatureGates> {
+    let mut gates = FeatureGates::default();
+    gates.set(&read.given.old_gates()).map_err(unusable)?;
+    gates
+        .set(read.given.get("feature-gates"))
+        .map_err(unusable)?;
+    if gates.is_enabled("LeaseCheckpointPersist") && !gates.is_enabled("LeaseCheckpoint") {
+        return Err(unusable(
+            "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
+        ));
+    }
+    Ok(gates)
+}
+
+/// Returns the limit of streams. As in grpc-go, 0 means no limit.
+fn streams(value: u64) -> u32 {
+    u32::try_from(value)
+        .ok()
+        .filter(|count| *count > 0)
+        .unwrap_or(u32::MAX)
+}
+
+/// Applies the rules that depend on several flags at once.
+fn finish(settings: &mut Settings, given: &mut Assignments) -> Result<()> {
+    let name = settings.member.name.clone();
+    if name.is_empty() || name.contains([',', '=']) {
+        return Err(unusable(format!(
+            "--name {name:?} cannot be used: it is empty or holds '/', ',' or '='"
+        )));
+    }
+    if name == "default" && given.get("initial-cluster").contains(',') {
+        given.note(|| {
+            warn!(
+                name = "default",
+                "it isn't recommended to use default name, please set a value for --name. Note that kvd \
+                 might run into issue when multiple members have the same default name"
+            );
+        });
+    }
+    if settings.member.data_dir.as_os_str().is_empty() {
+        let path = PathBuf::from(format!("{name}.etcd"));
+        settings.member.data_dir.clone_from(&path);
+        given.note(move || {
+            info!("data-dir" = %path.display(), "'data-dir' was empty; using default");
+        });
+    }
+    if settings.monitoring.pprof {
+        given.note(|| {
+            warn!(
+                "pprof is enabled: /debug/pprof shows the memory in use to everyone who reaches the client \
+                 port, and without auth the command line; there are no Go profiles"
+            );
+        });
+    }
+    if (Reader { given }).bool("unsafe-no-fsync") {
+        given.note(|| {
+            warn!("--unsafe-no-fsync: a power cut may lose acknowledged writes, or this member");
+        });
+    }
+    let limit = settings.member.request_bytes_max;
+    if (Reader { given }).size("max-request-bytes") > limit {
+        given.note(move || {
+            warn!(
+                limit,
+                "--max-request-bytes is too large and is cut to the limit"
+            )
+        });
+    }
+    let gates = settings.feature_gates.changed();
+    if !gates.is_empty() {
+        given.note(move || warn!(?gates, "these feature gates have no effect in kvd"));
+    }
+    let read = Reader { given };
+    if given.get("audit-log-level") == "metadata" {
+        let path = read
+            .path("audit-log-path")
+            .unwrap_or_else(|| settings.member.data_dir.join("audit.log"));
+        settings.member.audit = audit::Settings::Metadata(path);
+    }
+    advertise_default_host(settings, given);
+    settings.autopilot = autopilot::read(&Reader { given }, &settings.advertise_peer_urls)?;
+    find_members(settings, given)?;
+    let token = &settings.member.initial_cluster_token;
+    settings.member.token_is_explicit = *token != table::default_of("initial-cluster-token");
+    Ok(())
+}
+
+/// Sets the first members. With discovery, it sets a placeholder until they are found.
+///
+/// Errors: `--initial-cluster` cannot be read, or a registry is named for a cluster that exists.
+fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
+    let urls = settings.advertise_peer_urls.clone();
+    let only_this_member = Members::from([(settings.member.name.clone(), urls)]);
+    settings.initial_cluster = match (&settings.discovery, given.given("initial-cluster")) {
+        (Discovery::Srv(_), _) => Members::new(),
+        (Discovery::Registry(registry), _) => {
+            if settings.initial_cluster_state == ClusterState::Existing {
+                return Err(unusable(
+                    "discovery URL should not be set when joining existing initial cluster",
+                ));
+            }
+            settings.member.initial_cluster_token = registry.token.expose().to_owned();
+            only_this_member
+        }
+        (Discovery::Off, Some(text)) => {
+            urls::parse_members(text).map_err(|error| initial_cluster(&error))?
+        }
+        // As in etcd, the name of an SRV service without a domain does not make a cluster of one.
+        (Discovery::Off, None) if !given.get("discovery-srv-name").is_empty() => Members::new(),
+        // Differs from etcd: a member called `default` too gets its only_this_member advertised URLs here.
+        // etcd keeps `default=http://localhost:2380` for it and then fails to start.
+        (Discovery::Off, None) => only_this_member,
+    };
+    Ok(())
+}
+
+/// Replaces `localhost` in default advertised URLs if the member listens on all addresses.
+fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
+    let open = |name| !given.is_set(name);
+    let peer = find_wildcard_port(&settings.listen_peer_urls)
+        .filter(|_| open("initial-advertise-peer-urls") && open("initial-cluster"));
+    let client =
+        find_wildcard_port(&settings.listen_client_urls).filter(|_| open("advertise-client-urls"));
+    if peer.is_none() && client.is_none() {
+        return;
+    }
+    let Some(host) = default_host() else {
+        return;
+    };
+    let url = |port: String| {
+        let address = SocketAddr::new(host, port.parse().ok()?);
+        Url::parse(&format!("http://{address}")).ok()
+    };
+    if let Some(url) = peer.and_then(url) {
+        settings.advertise_peer_urls = vec![url];
+    }
+    if let Some(url) = client.and_then(url) {
+        settings.advertise_client_urls = vec![url];
+    }
+    let host = host.to_string();
+    given.note(move || info!(host, "detected default host for advertise"));
+}
+
+fn find_wildcard_port(urls: &[Url]) -> Option<String> {
+    let (host, port) = urls.first()?.host_and_port()?;
+    (host == "0.0.0.0").then(|| port.to_owned())
+}

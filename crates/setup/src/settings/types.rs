@@ -1,0 +1,227 @@
+//! The types of the settings.
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvd_base::secret::Secret;
+use kvd_base::urls::{Members, Url};
+use kvd_net::tls;
+use serde::Deserialize;
+
+use super::discovery::Discovery;
+use crate::gates::FeatureGates;
+
+use super::autopilot::Autopilot;
+
+/// All settings of the process.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The member's own configuration. URLs, the first members and the dialer are filled in when it
+    /// starts.
+    pub member: kvd_server::Config,
+    /// `--quota-backend-bytes=auto`. The quota is filled in when the member starts.
+    pub quota_is_auto: bool,
+    /// `ETCD_ROOT_PASSWORD`.
+    pub root_password: Option<Secret>,
+    /// The backup that a new cluster restores.
+    pub recovery: Option<kvd_server::features::backup::Recovery>,
+    /// `--restore-dry-run`.
+    pub restore_dry_run: bool,
+    /// The settings of the features. Those of autopilot are filled in when the member starts.
+    pub features: kvd_server::features::Settings,
+    /// `--memory-mlock`.
+    pub memory_mlock: bool,
+    /// `--listen-peer-urls`.
+    pub listen_peer_urls: Vec<Url>,
+    /// `--listen-client-urls`.
+    pub listen_client_urls: Vec<Url>,
+    /// `--listen-client-http-urls`. If there are any, the client URLs serve gRPC alone.
+    pub listen_client_http_urls: Vec<Url>,
+    /// `--listen-metrics-urls`.
+    pub listen_metrics_urls: Vec<Url>,
+    /// `--initial-advertise-peer-urls`.
+    pub advertise_peer_urls: Vec<Url>,
+    /// `--advertise-client-urls`.
+    pub advertise_client_urls: Vec<Url>,
+    /// `--initial-cluster`, or a placeholder until `discovery` is done.
+    pub initial_cluster: Members,
+    /// The source of the first members, if `--initial-cluster` does not list them.
+    pub discovery: Discovery,
+    /// `--initial-cluster-state`.
+    pub initial_cluster_state: ClusterState,
+    /// The settings of `--initial-cluster-state auto`; `None` in other modes.
+    pub autopilot: Option<Autopilot>,
+    /// `--max-concurrent-streams`, at least 1.
+    pub max_concurrent_streams: u32,
+    /// `--grpc-keepalive-interval`; `None` means no pings.
+    pub keepalive_interval: Option<Duration>,
+    /// `--grpc-keepalive-timeout`.
+    pub keepalive_timeout: Duration,
+    /// `--socket-reuse-port`.
+    pub socket_reuse_port: bool,
+    /// `--enable-grpc-gateway`.
+    pub grpc_gateway: bool,
+    /// Metrics, traces and the page.
+    pub monitoring: Monitoring,
+    /// `--enable-v2`.
+    pub v2: bool,
+    /// `--cors`.
+    pub cors: BTreeSet<String>,
+    /// `--host-whitelist`.
+    pub host_whitelist: BTreeSet<String>,
+    /// TLS of the client port and the metrics.
+    pub client_tls: tls::Options,
+    /// TLS of the peer port.
+    pub peer_tls: tls::Options,
+    /// `--self-signed-cert-validity`.
+    pub self_signed_years: u64,
+    /// `--tls-recheck-interval`.
+    pub tls_recheck_interval: Duration,
+    /// `--worker-threads`; `None` means one for each core.
+    pub worker_threads: Option<usize>,
+    /// `--feature-gates`.
+    pub feature_gates: FeatureGates,
+    /// The `--log-*` flags.
+    pub log: LogSettings,
+}
+
+impl Settings {
+    /// Reports whether a URL for clients or metrics uses TLS.
+    pub fn serves_clients_with_tls(&self) -> bool {
+        let clients = self.listen_client_urls.iter();
+        let others = self.listen_client_http_urls.iter();
+        let mut urls = clients.chain(others).chain(&self.listen_metrics_urls);
+        urls.any(|url| url.scheme().is_tls())
+    }
+}
+
+/// `--initial-cluster-state`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterState {
+    /// All initial members start together.
+    New,
+    /// This member joins members that run.
+    Existing,
+    /// This member finds out which of the two applies.
+    Auto,
+}
+
+/// The settings of the logs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogSettings {
+    /// `--log-level`.
+    pub level: LogLevel,
+    /// `--log-format`, if it is given. See [`LogSettings::line_format`].
+    pub format: Option<LogFormat>,
+    /// `--log-outputs`; never empty.
+    pub outputs: Vec<LogOutput>,
+    /// The rotation of the one file in `outputs`, with `--enable-log-rotation`.
+    pub rotation: Option<Rotation>,
+}
+
+/// `--log-rotation-config-json`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Rotation {
+    /// Megabytes after which a new file begins; 0 means 100.
+    #[serde(alias = "MaxSize")]
+    pub maxsize: u64,
+    /// Days after which an old file is removed; 0 or less means never.
+    #[serde(alias = "MaxAge")]
+    pub maxage: i64,
+    /// Number of old files that are kept; 0 or less means all.
+    #[serde(alias = "MaxBackups")]
+    pub maxbackups: i64,
+    /// Use local time instead of UTC in the names of old files.
+    #[serde(alias = "LocalTime")]
+    pub localtime: bool,
+    /// Compress old files.
+    #[serde(alias = "Compress")]
+    pub compress: bool,
+}
+
+impl Default for LogSettings {
+    fn default() -> Self {
+        LogSettings {
+            level: LogLevel::Info,
+            format: None,
+            outputs: vec![LogOutput::Stderr],
+            rotation: None,
+        }
+    }
+}
+
+impl LogSettings {
+    /// Returns the format of the lines: the given one, or else plain on a terminal and JSON elsewhere.
+    pub fn line_format(&self) -> LogFormat {
+        match self.format {
+            Some(format) => format,
+            None if self.outputs.iter().all(is_terminal) => LogFormat::Plain,
+            None => LogFormat::Json,
+        }
+    }
+}
+
+fn is_terminal(output: &LogOutput) -> bool {
+    match output {
+        LogOutput::Stderr => std::io::stderr().is_terminal(),
+        LogOutput::Stdout => std::io::stdout().is_terminal(),
+        LogOutput::File(_) => false,
+    }
+}
+
+/// Metrics, traces and the page.
+#[derive(Clone, Debug)]
+pub struct Monitoring {
+    /// `--enable-ui`.
+    pub ui: bool,
+    /// `--enable-pprof`.
+    pub pprof: bool,
+    /// `--metrics=extensive`.
+    pub is_extensive: bool,
+    /// `--warning-unary-request-duration`.
+    pub slow_request: Duration,
+    /// `--warning-apply-duration`.
+    pub slow_apply: Duration,
+    /// `--distributed-tracing-*`, if enabled.
+    pub traces: Option<kvd_telemetry::traces::Settings>,
+}
+
+/// `--log-level`. With `panic` or `fatal`, only the line that ends the process is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogLevel {
+    /// All lines of kvd, and information of libraries.
+    Debug,
+    /// Changes of state, and all below.
+    Info,
+    /// Unexpected events, and all below.
+    Warn,
+    /// Failures, and all below.
+    Error,
+    /// Only the line that ends the process.
+    Fatal,
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogFormat {
+    /// One JSON object on each line, as etcd's zap writes it.
+    Json,
+    /// Columns, separated by tabs.
+    Console,
+    /// For a person at a terminal. No value of `--log-format`.
+    Plain,
+}
+
+/// One of `--log-outputs`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogOutput {
+    /// Standard error.
+    Stderr,
+    /// Standard output.
+    Stdout,
+    /// A file, which is appended to.
+    File(PathBuf),
+}

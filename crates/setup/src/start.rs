@@ -1,0 +1,185 @@
+//! Completes the configuration of a member from its data directory and its peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::future::LocalBoxFuture;
+use kvd_base::urls::{Members, texts};
+use kvd_server::features::autopilot;
+use kvd_server::{Config, Ending, Server};
+use kvd_state::config::Join;
+use kvd_state::datadir::{damage, forced, identity, log_location};
+use kvd_telemetry::metrics::Metrics;
+use tracing::warn;
+
+use crate::auto::early::Ports;
+use crate::discovery::{registry, srv, srv::SystemRecords};
+use crate::ports::Security;
+use crate::settings::{ClusterState, Discovery, Settings, SystemResolver};
+use crate::{auto, join, memory, quota, recovery, repair};
+
+/// Makes the data directory and `config` ready for a start. Returns the settings of autopilot.
+///
+/// Errors: the member does not fit its cluster, or cannot be restored or repaired.
+pub fn prepare<'a>(
+    settings: &'a Settings,
+    config: &'a mut Config,
+    metrics: &'a Arc<Metrics>,
+    ports: Ports<'a>,
+) -> LocalBoxFuture<'a, anyhow::Result<autopilot::Settings>> {
+    Box::pin(async move {
+        let autopilot = complete(settings, config, &ports).await?;
+        repair::run(config, metrics, &ports).await?;
+        Ok(autopilot)
+    })
+}
+
+/// Completes `config` with the facts in the data directory and the answers of other members. Returns the
+/// settings of autopilot.
+async fn complete(
+    settings: &Settings,
+    config: &mut Config,
+    ports: &Ports<'_>,
+) -> anyhow::Result<autopilot::Settings> {
+    damage::restore_files(config)?;
+    forced::resolve(config)?;
+    if let Some(auto) = &settings.autopilot {
+        return auto::start::resolve_identity(settings, auto, ports, config).await;
+    }
+    let is_new = !config.member_dir().join("identity").exists();
+    if is_new || was_cut_short(settings, config) {
+        let First { join, cluster } = first_start(settings, ports.security).await?;
+        config.join = join;
+        config.initial_cluster = members(&cluster);
+    }
+    if let Some(recovery) = settings
+        .recovery
+        .as_ref()
+        .filter(|_| is_new && config.join.is_none())
+    {
+        recovery::restore_alone(recovery, ports, config).await?;
+    }
+    Ok(auto::start::watching(settings))
+}
+
+/// The results of a first start's questions to other members.
+struct First {
+    join: Option<Join>,
+    cluster: Members,
+}
+
+/// Checks a member without data: it must fit into the running cluster, or the new cluster must
+/// be valid.
+async fn first_start(given: &Settings, security: &Security) -> anyhow::Result<First> {
+    let mut settings = given.clone();
+    let shared = security.dialer();
+    let dialer = shared.as_ref();
+    if let Discovery::Srv(domain) = &given.discovery {
+        let members = srv::members(&settings, domain, &SystemRecords, &SystemResolver);
+        settings.initial_cluster = members.await?;
+    }
+    let join = match settings.initial_cluster_state {
+        // `auto::start` handles this mode.
+        ClusterState::Auto => None,
+        ClusterState::New => {
+            settings.verify_bootstrap(&SystemResolver).await?;
+            join::has_been_bootstrapped(&settings, dialer).await?;
+            if let Discovery::Registry(registry) = &given.discovery {
+                settings.initial_cluster = registry::join(&settings, registry).await?;
+            }
+            None
+        }
+        ClusterState::Existing => {
+            settings.verify_join()?;
+            Some(join::verify(&settings, dialer, &SystemResolver).await?)
+        }
+    };
+    let cluster = settings.initial_cluster;
+    Ok(First { join, cluster })
+}
+
+/// Reports whether a first start ended after the identity was written and before the log began.
+/// Such a member needs the first members again. One that joined gets its log from the others.
+fn was_cut_short(settings: &Settings, config: &Config) -> bool {
+    let identity = identity::load(&config.data_dir);
+    // An error is reported when the member starts.
+    let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
+    // If the directory is a mount point, it may hold other files.
+    let is_log = |file: std::fs::DirEntry| file.path().extension() == Some("wal".as_ref());
+    let log = config.wal_path().read_dir();
+    settings.discovery != Discovery::Off
+        && !has_joined
+        && !log_location::has_begun(config)
+        && log.map_or(true, |files| !files.flatten().any(is_log))
+}
+
+/// Returns if the cluster removed this member before any leader contacted it.
+pub fn removed_early<'a>(server: &'a Server, security: &'a Security) -> LocalBoxFuture<'a, Ending> {
+    Box::pin(async move {
+        let config = &server.member().config;
+        let others = config
+            .initial_cluster
+            .iter()
+            .filter(|(name, _)| **name != config.name);
+        let mut urls: BTreeSet<String> = others.flat_map(|(_, urls)| urls.clone()).collect();
+        // The discovery of the first start may no longer work, so the known peers are used.
+        match identity::load(&config.data_dir) {
+            Ok(identity) => urls.extend(identity.into_iter().flat_map(|identity| identity.peers)),
+            Err(error) => warn!(%error, "the others of the cluster that was joined are not known"),
+        }
+        urls.retain(|url| !config.peer_urls.contains(url));
+        let cluster_id = server.member().cluster_id;
+        let member_id = server.member().member_id;
+        // A first member of a new cluster knows the others from its own log.
+        let is_blank = || {
+            let status = server.member().status();
+            status.voters.is_empty() && status.learners.is_empty()
+        };
+        let dialer = security.dialer();
+        let is_receiving = || server.node().received_percent().is_some();
+        join::removal::learned(
+            dialer.as_ref(),
+            &urls,
+            cluster_id,
+            member_id,
+            is_blank,
+            is_receiving,
+        )
+        .await;
+        server.node().learn_removal();
+        server.ended().await
+    })
+}
+
+/// Adds the values that are known only at the start to the member's configuration.
+pub fn config(settings: &Settings, security: &Security) -> Config {
+    let memory_limit = match settings.member.memory_limit {
+        0 => memory::usual_limit(),
+        limit => limit,
+    };
+    let mut config = Config {
+        peer_urls: texts(&settings.advertise_peer_urls),
+        client_urls: texts(&settings.advertise_client_urls),
+        initial_cluster: members(&settings.initial_cluster),
+        dialer: security.dialer(),
+        memory_limit,
+        memory_available: memory::available(),
+        store: kvd_mvcc::Options {
+            unflushed_bytes_max: memory::write_back_bytes(memory_limit),
+            watch_bytes: memory::watch_bytes(memory_limit),
+            ..settings.member.store.clone()
+        },
+        ..settings.member.clone()
+    };
+    if settings.quota_is_auto {
+        quota::choose(&mut config);
+    }
+    config
+}
+
+fn members(cluster: &Members) -> BTreeMap<String, Vec<String>> {
+    cluster
+        .iter()
+        .map(|(name, urls)| (name.clone(), texts(urls)))
+        .collect()
+}
