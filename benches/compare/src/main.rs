@@ -291,7 +291,12 @@ fn kinds(arguments: &Arguments, with_noop: bool) -> Vec<Kind> {
             arguments.kvd_arguments.clone(),
         ));
     }
-    kinds.extend(arguments.before.clone().map(Kind::Before));
+    kinds.extend(
+        arguments
+            .before
+            .clone()
+            .map(|path| Kind::Before(path, arguments.kvd_arguments.clone())),
+    );
     kinds.extend(arguments.etcd.clone().map(Kind::Etcd));
     if with_noop {
         kinds.push(Kind::Noop);

@@ -39,7 +39,7 @@ pub enum Kind {
     /// The kvd binary with a continuous backup to a folder, and with extra arguments.
     BackedUp(PathBuf, String),
     /// The binary of an earlier kvd.
-    Before(PathBuf),
+    Before(PathBuf, String),
     /// An etcd binary.
     Etcd(PathBuf),
     /// A server that does nothing.
@@ -53,7 +53,7 @@ impl Kind {
             Kind::Kvd(..) => "kvd",
             Kind::Audited(..) => "kvd, audit",
             Kind::BackedUp(..) => "kvd, backup",
-            Kind::Before(_) => "kvd, before",
+            Kind::Before(..) => "kvd, before",
             Kind::Etcd(_) => "etcd",
             Kind::Noop => "no-op",
         }
@@ -132,7 +132,7 @@ impl Cluster {
             Kind::Kvd(path, _)
             | Kind::Audited(path, _)
             | Kind::BackedUp(path, _)
-            | Kind::Before(path)
+            | Kind::Before(path, _)
             | Kind::Etcd(path) => path.clone(),
             Kind::Noop => std::env::current_exe()?,
         };
@@ -450,7 +450,11 @@ fn command(
     .flat_map(|(flag, value)| [flag.to_owned(), value])
     .collect();
     arguments.extend_from_slice(setup.flags());
-    if let Kind::Kvd(_, extra) | Kind::Audited(_, extra) | Kind::BackedUp(_, extra) = kind {
+    if let Kind::Kvd(_, extra)
+    | Kind::Before(_, extra)
+    | Kind::Audited(_, extra)
+    | Kind::BackedUp(_, extra) = kind
+    {
         arguments.extend(extra.split_whitespace().map(str::to_owned));
     }
     if matches!(kind, Kind::Audited(..)) {
