@@ -2,11 +2,6 @@
 //!
 //! Source: etcd `client/pkg/srv/srv.go`.
 
-use std::cmp::Reverse;
-
-use hickory_resolver::TokioResolver;
-use hickory_resolver::proto::rr::RData;
-
 use crate::error::{Error, Result};
 
 /// Asks the system's resolver for the endpoints of a domain. Returns those with TLS first. `name`
@@ -47,30 +42,5 @@ pub async fn discover(domain: &str, name: &str) -> Result<Vec<String>> {
 /// Errors: the reason why there are none.
 #[doc(hidden)]
 pub async fn srv_records(name: &str) -> std::result::Result<Vec<(String, u16)>, String> {
-    let resolver = TokioResolver::builder_tokio()
-        .and_then(|builder| builder.build())
-        .map_err(|err| format!("the system's resolver is not usable: {err}"))?;
-    let answer = resolver.srv_lookup(name).await.map_err(|err| {
-        let name = name.trim_end_matches('.');
-        if err.is_no_records_found() {
-            format!("lookup {name}: no such host")
-        } else {
-            format!("lookup {name}: {err}")
-        }
-    })?;
-    let mut records: Vec<_> = answer
-        .answers()
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::SRV(record) => Some(record),
-            // The answer may also hold aliases on the way to the records.
-            _ => None,
-        })
-        .collect();
-    records.sort_by_key(|record| (record.priority, Reverse(record.weight)));
-    let host = |target: String| target.trim_end_matches('.').to_owned();
-    let records = records.iter();
-    Ok(records
-        .map(|record| (host(record.target.to_utf8()), record.port))
-        .collect())
+    kvd_dns::srv_records(name).await
 }

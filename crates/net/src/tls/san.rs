@@ -12,8 +12,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hickory_resolver::TokioResolver;
-use hickory_resolver::proto::rr::RData;
 use kvd_base::tasks;
 use kvd_raft::lookup::{self, Lookups};
 use kvd_tls::Certificate;
@@ -92,7 +90,7 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error.to_string())),
     }
-    match names_of(address).await {
+    match kvd_dns::names_of(address).await {
         Ok(hosts) if hosts.iter().any(|host| is_among(names, host)) => return Ok(true),
         Ok(_) => {}
         Err(error) => failure = failure.or(Some(error)),
@@ -103,25 +101,6 @@ async fn leads_to(names: &[String], address: IpAddr) -> Result<bool, String> {
 fn is_among(names: &[String], host: &str) -> bool {
     let host = host.trim_end_matches('.');
     names.iter().any(|name| is_name(name, host))
-}
-
-/// Returns all names that name servers have for `address`.
-async fn names_of(address: IpAddr) -> Result<Vec<String>, String> {
-    let resolver = TokioResolver::builder_tokio()
-        .and_then(|builder| builder.build())
-        .map_err(|error| format!("the system's resolver: {error}"))?;
-    let answer = match resolver.reverse_lookup(address).await {
-        Err(error) if error.is_no_records_found() => return Ok(Vec::new()),
-        answer => answer.map_err(|error| error.to_string())?,
-    };
-    Ok(answer
-        .answers()
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::PTR(name) => Some(name.to_utf8()),
-            _ => None,
-        })
-        .collect())
 }
 
 /// Returns true if `host` equals `name`, or matches its `*`.
