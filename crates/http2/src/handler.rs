@@ -43,11 +43,19 @@ pub trait Handler {
         Box::pin(std::future::pending())
     }
 
-    /// Returns true if the process has too much memory, or will with the bytes that are `expected`.
-    fn lacks_memory(&self, _expected: u64) -> bool {
+    /// Returns true if long requests should wait in their clients. It is asked in each turn.
+    fn lacks_memory(&self) -> bool {
         false
     }
 
-    /// Notes that a stream was refused or ended for that reason.
+    /// Returns true if the connection may hold so many bytes. `is_long`: they are for a few long calls.
+    fn may_hold(&mut self, _is_long: bool, _bytes: usize) -> bool {
+        true
+    }
+
+    /// Forgets what the connection has asked for.
+    fn release(&mut self) {}
+
+    /// Notes that a stream was refused or ended for lack of memory.
     fn note_shed(&self) {}
 }

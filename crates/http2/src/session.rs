@@ -165,10 +165,11 @@ impl<H: Handler> Session<H> {
             // A fault in one answer must not end the others. The panic hook reports it.
             let step = catch_unwind(AssertUnwindSafe(advance)).unwrap_or(Step::Failed);
             let is_complete = stream.is_complete();
-            if stream.counted > 0 || stream.has_held_data() {
-                self.recount(place);
-            }
+            let is_counted = stream.counted > 0 || stream.has_held_data();
+            let fits = !is_counted || self.recount(place);
             match step {
+                // A full socket needs no refusal, because it holds all streams back.
+                Step::Waits | Step::Starves if !fits => self.shed_stream(place),
                 Step::Waits => {}
                 Step::Starves => self.streams.starve(place),
                 Step::Continues => self.streams.queue(place),
@@ -302,14 +303,14 @@ impl<H: Handler> Session<H> {
                 }
                 if is_long {
                     self.pass_on(place);
-                } else if !frame.has(flag::END_STREAM) {
-                    self.recount(place);
+                } else if !frame.has(flag::END_STREAM) && !self.recount(place) {
+                    self.shed_stream(place);
                 }
             }
             Request::Arriving(inlet) => {
                 inlet.push(data);
                 let is_past_narrow_window = inlet.unread() > self.options.quick_bytes_max + 1;
-                if is_past_narrow_window && self.has_too_much_unread() {
+                if is_past_narrow_window && !self.may_receive() {
                     self.shed_stream(place);
                 }
             }
@@ -448,13 +449,6 @@ impl<H: Handler> Session<H> {
             Block::Head(_) if self.streams.len() >= self.options.streams_max as usize => {
                 Reason::RefusedStream
             }
-            Block::Head(head) if self.has_too_many_streams() => {
-                self.open(stream, head, ends_stream);
-                if let Some(place) = self.streams.place(stream) {
-                    self.shed_stream(place);
-                }
-                return Ok(());
-            }
             // The client has said how long the body is, and sends none.
             Block::Head(head) if ends_stream && head.length.is_some_and(|length| length > 0) => {
                 Reason::Protocol
@@ -512,7 +506,11 @@ impl<H: Handler> Session<H> {
             reply,
         };
         self.streams.open(place, stream);
-        self.streams.queue(place);
+        if self.may_open() {
+            self.streams.queue(place);
+        } else {
+            self.shed_stream(place);
+        }
     }
 
     /// Ends a stream that the client has reset.

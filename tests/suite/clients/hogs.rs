@@ -41,6 +41,7 @@ const LONG: (&str, usize) = ("long", 1_000_000);
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 
@@ -342,10 +343,10 @@ async fn a_trickling_upload_gives_its_memory_back() -> Result<()> {
     Ok(())
 }
 
-/// Reads frames until the member has begun to answer each stream, or has reset it.
-async fn await_all_streams(socket: &mut TcpStream) -> Result<()> {
+/// Reads frames until the member has begun to answer so many streams, or has reset them.
+async fn await_streams(socket: &mut TcpStream, count: u32) -> Result<()> {
     let mut streams = HashSet::from([0]);
-    while streams.len() <= STREAMS as usize {
+    while streams.len() <= count as usize {
         let length = socket.read_u32().await? >> 8;
         let _flags = socket.read_u8().await?;
         streams.insert(socket.read_u32().await?);
@@ -365,7 +366,7 @@ async fn short_unread_answers_on_many_connections_are_bounded() -> Result<()> {
     let hog = async |_| {
         let mut socket = TcpStream::connect(member.client_address()).await?;
         socket.write_all(&calls).await?;
-        await_all_streams(&mut socket).await?;
+        await_streams(&mut socket, STREAMS).await?;
         anyhow::Ok(socket)
     };
     let _sockets = try_join_all((0..CONNECTIONS).map(hog)).await?;
@@ -375,20 +376,57 @@ async fn short_unread_answers_on_many_connections_are_bounded() -> Result<()> {
     Ok(())
 }
 
-/// The member is above its limit, and each connection's part of the reserve is less than one piece.
+/// Opens 100 connections, and waits until the member has read the `calls` on each.
+async fn crowd(member: &Member, calls: &[u8]) -> Result<Vec<TcpStream>> {
+    let bytes = [calls, &frame(PING, 0, 0, b"all read")].concat();
+    let mut sockets = Vec::new();
+    for _ in 0..100 {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&bytes).await?;
+        let mut frames = Vec::new();
+        while !frames.windows(8).any(|it| it == b"all read") {
+            ensure!(
+                socket.read_buf(&mut frames).await? > 0,
+                "no answer to a ping"
+            );
+        }
+        sockets.push(socket);
+    }
+    Ok(sockets)
+}
+
+/// Unread answers fill the memory step by step, beside idle streams and partial messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_and_unread_streams_are_refused_only_above_the_limit() -> Result<()> {
+    const LIMIT: u64 = 200_000_000;
+    let cluster = Cluster::start(1, &[&format!("--memory-limit={LIMIT}")]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    kv.put(put(SHORT.0, vec![7; SHORT.1])).await?;
+    let _idle = crowd(member, &some_grpc_calls(20, "KV/Put", &put("a", ""), 1)).await?;
+    let partial = some_grpc_calls(1, "KV/Put", &put("a", vec![7; 8_000]), 1);
+    let mut sockets = crowd(member, &partial).await?;
+    let calls = some_grpc_calls(50, "KV/Range", &get(SHORT.0), 0);
+    while !member.log().contains("too many requests") {
+        ensure!(sockets.len() < 400, "no stream was refused");
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&calls).await?;
+        await_streams(&mut socket, 50).await?;
+        sockets.push(socket);
+    }
+    // The kernel's peak is not exact.
+    let peak = private_peak(member)?;
+    ensure!(peak > LIMIT / 10 * 9, "refused at {peak} bytes");
+    Ok(())
+}
+
+/// The member is above its limit, and idle streams have used up the overdraft for short calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn long_calls_pass_beside_many_connections_and_a_refused_stream_gets_a_status() -> Result<()>
 {
     let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
     let member = &cluster.members[0];
-    let idle = some_grpc_calls(17, "KV/Put", &put("a", ""), 1);
-    let mut sockets = Vec::new();
-    for _ in 0..300 {
-        let mut socket = TcpStream::connect(member.client_address()).await?;
-        socket.write_all(&idle).await?;
-        socket.read_u8().await?;
-        sockets.push(socket);
-    }
+    let _sockets = crowd(member, &some_grpc_calls(17, "KV/Put", &put("a", ""), 1)).await?;
     let mut kv = client(member).await?;
     let puts = (0..4).map(async |_| kv.clone().put(put(LONG.0, vec![7; LONG.1])).await);
     try_join_all(puts).await?;

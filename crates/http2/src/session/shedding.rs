@@ -1,12 +1,8 @@
-//! Gives back the memory that streams hold in their connection, while the process is short of it.
+//! Holds the buffers of a connection to the memory budget of the process.
 //!
-//! Unread answers and partial messages are a loan like any other, which the process can
-//! [recall](Handler::recalled). That takes seconds, and a burst fills the memory sooner. So while memory
-//! [is short](Handler::lacks_memory), each connection may hold only an equal part of [`RESERVE_BYTES`].
-//! Beside thousands of connections, no long call would fit into that part. So the long calls of connections
-//! with few streams have a reserve of their own.
+//! The connection [asks](Handler::may_hold) before it holds more, and refuses the stream that does not fit.
+//! Unread answers and partial messages are then a loan, which the process can [recall](Handler::recalled).
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Context;
 
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -15,150 +11,85 @@ use super::Session;
 use crate::error::Reason;
 use crate::handler::{Handler, Recall};
 use crate::head::Dialect;
-use crate::settings::STREAM_WINDOW;
 use crate::stream::{Reply, UNAVAILABLE};
 
-/// Bytes that all connections together may hold while memory is short.
-const RESERVE_BYTES: usize = 16 << 20;
 /// Number of streams that a connection may always have.
 const STREAMS_MIN: usize = 16;
 /// Size of an unread answer or a partial message whose end would free nothing, in bytes.
 const SMALL: usize = 4096;
 
-/// Number of connections that share the reserve.
-static HOLDERS: AtomicUsize = AtomicUsize::new(0);
-/// Number of those that hold bytes, and not only idle streams.
-static BUSY: AtomicUsize = AtomicUsize::new(0);
-/// Bytes that the long calls of connections with few streams have left in their last turns.
-static LONG_CALLS: AtomicUsize = AtomicUsize::new(0);
-
 /// The memory that a connection holds.
+#[derive(Default)]
 pub(super) struct Footprint {
     /// Bytes of unread answers and partial messages.
     pub(super) kept: usize,
     /// Bytes of requests that their readers have left in the last turn.
     backlog: usize,
-    /// True if it has lost one of many streams. Its other calls must not fill the reserve for long calls.
+    /// True if it has lost one of many streams. Its other calls must not count as a few long ones.
     was_crowded: bool,
-    holder: Summand,
-    busy: Summand,
-    long_calls: Summand,
     /// Begins again whenever the client makes progress.
     recall: Option<Recall>,
 }
 
-impl Default for Footprint {
-    fn default() -> Footprint {
-        Footprint {
-            kept: 0,
-            backlog: 0,
-            was_crowded: false,
-            holder: Summand(&HOLDERS, 0),
-            busy: Summand(&BUSY, 0),
-            long_calls: Summand(&LONG_CALLS, 0),
-            recall: None,
-        }
-    }
-}
-
-/// A sum over all connections, and the part of one connection.
-struct Summand(&'static AtomicUsize, usize);
-
-impl Summand {
-    fn set(&mut self, value: usize) {
-        let Summand(sum, part) = self;
-        if value != *part {
-            sum.fetch_add(value.wrapping_sub(*part), Ordering::Relaxed);
-            *part = value;
-        }
-    }
-}
-
-impl Drop for Summand {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
-
 impl<H: Handler> Session<H> {
-    /// Notes what a stream keeps after it has made progress.
-    pub(super) fn recount(&mut self, place: u32) {
+    /// Notes what a stream keeps after it has made progress. Returns false if its growth does not fit.
+    pub(super) fn recount(&mut self, place: u32) -> bool {
         let Some((stream, _)) = self.streams.get(place) else {
-            return;
+            return true;
         };
+        let before = stream.counted;
         let kept = Some(stream.kept_bytes()).filter(|bytes| *bytes > SMALL);
-        self.footprint.kept -= stream.counted;
         stream.counted = kept.unwrap_or(0);
-        self.footprint.kept += stream.counted;
+        self.footprint.kept = self.footprint.kept - before + stream.counted;
         self.footprint.recall = None;
+        let is_long = stream.is_long_call();
+        stream.counted <= before || self.may_hold(is_long, self.footprint.kept)
     }
 
-    /// Returns true if memory is short, and so many bytes are more than this connection's part.
-    fn is_too_much(&self, bytes: usize) -> bool {
-        let holders = HOLDERS.load(Ordering::Relaxed).max(1);
-        // Each busy one may send a window before it can be held back.
-        let expected = BUSY.load(Ordering::Relaxed) as u64 * u64::from(STREAM_WINDOW);
-        bytes > self.options.quick_bytes_max
-            && bytes.saturating_mul(holders) > RESERVE_BYTES
-            && self.handler.lacks_memory(expected)
+    fn may_hold(&mut self, is_long: bool, bytes: usize) -> bool {
+        let is_long = is_long && self.streams.len() <= STREAMS_MIN && !self.footprint.was_crowded;
+        bytes <= self.options.quick_bytes_max || self.handler.may_hold(is_long, bytes)
     }
 
-    fn spares_long_calls(&self) -> bool {
-        self.streams.len() <= STREAMS_MIN
-            && !self.footprint.was_crowded
-            && LONG_CALLS.load(Ordering::Relaxed) <= RESERVE_BYTES
-    }
-
-    /// Returns true if long requests pile up. A few whose readers keep up do not, whatever one read brings.
-    pub(super) fn has_too_much_unread(&self) -> bool {
+    /// Returns true if the unread requests fit. A few whose readers keep up do, whatever one read brings.
+    pub(super) fn may_receive(&mut self) -> bool {
         let keeps_up = self.streams.len() <= STREAMS_MIN
             && self.footprint.backlog <= STREAMS_MIN * self.options.quick_bytes_max;
-        !keeps_up && !self.spares_long_calls() && self.is_too_much(self.unread())
+        keeps_up || self.may_hold(true, self.unread())
     }
 
-    /// Returns true if the connection must not open more streams. Each may bring a short message.
-    pub(super) fn has_too_many_streams(&self) -> bool {
+    /// Returns true if the open streams fit. Each counts as half of a short message.
+    pub(super) fn may_open(&mut self) -> bool {
         let streams = self.streams.len();
-        streams > STREAMS_MIN && self.is_too_much(streams * self.options.quick_bytes_max)
+        if streams == STREAMS_MIN + 1 {
+            // Its first calls may have counted as a few long ones.
+            self.handler.release();
+        }
+        streams <= STREAMS_MIN || self.may_hold(false, streams * self.options.quick_bytes_max / 2)
     }
 
-    /// Ends streams that wait for the client, as far as the process wants their memory back.
+    /// Ends the streams that wait for the client, if the process wants their memory back.
     pub(crate) fn poll_recall(&mut self, context: &mut Context<'_>) {
         let kept = self.footprint.kept;
-        let unread = self.unread();
-        let has_few = self.streams.len() <= STREAMS_MIN;
-        let is_busy = kept + unread > SMALL;
-        let mut long_bytes = 0;
-        if has_few && is_busy && !self.footprint.was_crowded {
-            let calls = self.streams.all().filter(|(_, it)| it.is_long_call());
-            long_bytes = unread + calls.map(|(_, it)| it.counted).sum::<usize>();
+        self.footprint.backlog = self.unread();
+        if kept + self.footprint.backlog == 0 && self.streams.len() <= STREAMS_MIN {
+            self.handler.release();
         }
-        self.footprint.backlog = unread;
-        self.footprint.holder.set((is_busy || !has_few).into());
-        self.footprint.busy.set(is_busy.into());
-        self.footprint.long_calls.set(long_bytes);
-        let recall = &mut self.footprint.recall;
+        let recall = self.footprint.recall.take();
         if kept == 0 {
-            *recall = None;
             return;
         }
-        let recalled = recall.get_or_insert_with(|| self.handler.recalled(kept));
-        let is_recalled = recalled.as_mut().poll(context).is_ready();
-        if !is_recalled && !self.is_too_much(kept) {
+        let mut recall = recall.unwrap_or_else(|| self.handler.recalled(kept));
+        if recall.as_mut().poll(context).is_pending() {
+            self.footprint.recall = Some(recall);
             return;
         }
-        let spares = !is_recalled && self.spares_long_calls();
-        let streams = self.streams.all();
-        let keeping = streams.filter(|(_, it)| it.counted > 0 && !(spares && it.is_long_call()));
-        let mut places: Vec<u32> = keeping.map(|(place, _)| place).collect();
-        while (is_recalled || self.is_too_much(self.footprint.kept))
-            && let Some(place) = places.pop()
-        {
+        let keeping = self.streams.all().filter(|(_, it)| it.counted > 0);
+        for place in Vec::from_iter(keeping.map(|(place, _)| place)) {
             self.shed_stream(place);
         }
-        if self.footprint.kept == 0 {
-            self.footprint.recall = None;
-        }
+        // The next round releases the connection's part of the budget.
+        context.waker().wake_by_ref();
     }
 
     /// Ends a stream. A gRPC call gets the status Unavailable, after which watchers resume.

@@ -1,8 +1,8 @@
 //! Slows a client down, and limits the time that its connection takes.
 //!
 //! A stream may send 1 MiB at once, so a long message needs no extra round trip. When much of that waits for
-//! its readers, the server shrinks the window of all streams to that of a short call. A stream gets the rest
-//! back when its reader asks for more. Short calls and open streams go on as before.
+//! its readers, or memory is short, the server shrinks the window of all streams to that of a short call. A
+//! stream gets the rest back when its reader asks for more. Short calls and open streams go on as before.
 //!
 //! The server enforces only the wide window, because the client learns of the narrow one late. A client that
 //! ignores it may [lose streams](super::shedding).
@@ -51,15 +51,16 @@ impl<H: Handler> Session<H> {
         let Some(unread_max) = self.options.throttle else {
             return;
         };
+        let lacks_memory = self.handler.lacks_memory();
         match self.throttled_at {
-            None if self.unread() > unread_max => {
+            None if lacks_memory || self.unread() > unread_max => {
                 // With one byte more than is collected, a long message reaches its reader.
                 let narrow = u32::try_from(self.options.quick_bytes_max + 1);
                 self.set_windows(narrow.unwrap_or(u32::MAX).min(STREAM_WINDOW));
                 let places: Vec<u32> = self.streams.all().map(|(place, _)| place).collect();
                 places.into_iter().for_each(|it| self.streams.queue(it));
             }
-            Some(at) if at.elapsed() >= NARROW_MIN => {
+            Some(at) if !lacks_memory && at.elapsed() >= NARROW_MIN => {
                 let waits = |stream: &Stream<H>| {
                     matches!(stream.request, Request::Arriving(_)) && !stream.is_widened
                 };

@@ -336,6 +336,7 @@ impl<S: Connection> SniffedConnection<S> {
             protocols: options.protocols,
             peer: self.peer,
             budget: options.budget.clone(),
+            buffers: [None, None],
             ticket: Cell::new(self.ticket),
         };
         let bounds = kvd_http2::Options {

@@ -12,7 +12,7 @@ use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use http_body_util::Either;
 use kvd_api::call::PeerInfo;
-use kvd_server::admission::budget::Budget;
+use kvd_server::admission::budget::{Budget, Buffers};
 use kvd_server::admission::loans::Resource;
 use kvd_server::admission::refusal::Overload;
 use tonic::body::Body as GrpcBody;
@@ -27,6 +27,8 @@ pub(super) struct Handler<G, H> {
     pub(super) protocols: Protocols,
     pub(super) peer: PeerInfo,
     pub(super) budget: Option<Arc<Budget>>,
+    /// The accounts of short and of long calls, while the connection holds something.
+    pub(super) buffers: [Option<Buffers>; 2],
     /// The connection's place among the silent ones. The first request frees it.
     pub(super) ticket: Cell<Option<Ticket>>,
 }
@@ -61,10 +63,21 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for Handler<G, H> {
         Box::pin(lender.recalled(Resource::Memory(bytes as u64)).map(drop))
     }
 
-    fn lacks_memory(&self, expected: u64) -> bool {
-        self.budget
-            .as_ref()
-            .is_some_and(|budget| budget.is_exhausted(expected))
+    fn lacks_memory(&self) -> bool {
+        self.budget.as_ref().is_some_and(|it| it.was_short())
+    }
+
+    fn may_hold(&mut self, is_long: bool, bytes: usize) -> bool {
+        let Some(budget) = &self.budget else {
+            return true;
+        };
+        self.buffers[usize::from(is_long)]
+            .get_or_insert_with(|| Buffers::new(budget, is_long))
+            .may_hold(bytes as u64)
+    }
+
+    fn release(&mut self) {
+        self.buffers = [None, None];
     }
 
     fn note_shed(&self) {

@@ -17,6 +17,7 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,8 +36,6 @@ use crate::limits;
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// Most memory that a client gets through the first shares of its connections, relative to what is free.
 const CLIENT_FACTOR: u64 = 16;
-/// Part of the limit by which the process may pass it before the memory is exhausted.
-const TOLERANCE_PART: u64 = 10;
 /// Largest share of an answer that is a [`Use::Page`], in bytes.
 pub(crate) const PAGE_MAX: u64 = 8 << 20;
 /// Part of the limit that each use may overdraw, and the least number of bytes.
@@ -85,6 +84,9 @@ pub struct Budget {
     resident: fn() -> u64,
     state: Mutex<MemoryUse>,
     freed: Notify,
+    /// Numbers of the [`Buffers`] of short and of long calls.
+    holders: [AtomicU64; 2],
+    was_short: AtomicBool,
 }
 
 /// A sum of shares.
@@ -135,6 +137,8 @@ impl Budget {
             resident,
             state: Mutex::default(),
             freed: Notify::new(),
+            holders: Default::default(),
+            was_short: AtomicBool::new(false),
         })
     }
 
@@ -181,7 +185,7 @@ impl Budget {
             let has_room = state.lists == 0 && needed <= self.available;
             (has_room, self.available.saturating_sub(state.idle))
         } else {
-            let overdraft = OVERDRAFT_MIN.max(self.limit / OVERDRAFT_PART);
+            let overdraft = self.overdraft();
             let has_room = state.balance(Account::Overdrawn(None, kind)) < overdraft
                 && state.balance(Account::Overdrawn(Some(id.whole()), kind)) < overdraft / 2;
             (has_room, OVERDRAWN_SHARE_MAX)
@@ -235,11 +239,13 @@ impl Budget {
         (self.resident)() > self.limit
     }
 
-    /// Returns true if the process is clearly above its limit, or is near it and would get there with the
-    /// bytes that are `expected`.
-    pub fn is_exhausted(&self, expected: u64) -> bool {
-        let tolerance = self.limit / TOLERANCE_PART;
-        (self.resident)() + expected.min(self.limit / 3) > self.limit.saturating_add(tolerance)
+    /// Returns true if memory was short at the last check.
+    pub fn was_short(&self) -> bool {
+        self.was_short.load(Ordering::Relaxed)
+    }
+
+    fn overdraft(&self) -> u64 {
+        OVERDRAFT_MIN.max(self.limit / OVERDRAFT_PART)
     }
 
     /// Takes as much memory back from slow clients as is lacking, and forgets the empty lines.
@@ -249,9 +255,39 @@ impl Budget {
         let wanted: u64 = state.lacking.drain().map(|(_, bytes)| bytes).sum();
         drop(state);
         let lacking = wanted + (self.resident)().saturating_sub(self.limit);
+        self.was_short.store(lacking > 0, Ordering::Relaxed);
         if lacking > 0 {
             self.loans.take_back_memory(lacking);
         }
+    }
+}
+
+/// The account of a connection for bytes that cannot wait for a share, because they have arrived or are
+/// encoded. Long calls count apart, because none would fit beside thousands of connections with short ones.
+pub struct Buffers {
+    budget: Arc<Budget>,
+    kind: usize,
+}
+
+impl Buffers {
+    /// Opens the account for long or for short calls.
+    pub fn new(budget: &Arc<Budget>, is_long: bool) -> Buffers {
+        let budget = Arc::clone(budget);
+        let kind = usize::from(is_long);
+        budget.holders[kind].fetch_add(1, Ordering::Relaxed);
+        Buffers { budget, kind }
+    }
+
+    /// Returns true if so many bytes fit: any below the limit, and an equal part of the overdraft above it.
+    pub fn may_hold(&self, bytes: u64) -> bool {
+        let holders = self.budget.holders[self.kind].load(Ordering::Relaxed);
+        bytes * holders <= self.budget.overdraft() || !self.budget.is_exceeded()
+    }
+}
+
+impl Drop for Buffers {
+    fn drop(&mut self) {
+        self.budget.holders[self.kind].fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! | Gate | Mechanism | Called by |
 //! |---|---|---|
+//! | memory for a stream and its buffers | [`budget`] | `http2/session/shedding.rs` |
 //! | memory for a long request | [`budget`] | `serve/incoming.rs` |
 //! | the client's rate limit | [`rate_limiter`] | `serve/rate_limits.rs` |
 //! | a turn to check a password | [`Turns`] | `passwords` |
@@ -15,8 +16,7 @@
 //! | a turn for each piece of a long read | [`Turns`] | `replica/off_thread.rs` |
 //! | taking back from a slow client | [`loans`] | every stream that waits for its client |
 //!
-//! Rate limits and quotas are replicated, so they live in `state`. A connection gives back the bytes that it
-//! holds itself in `http2/session/shedding.rs`.
+//! Rate limits and quotas are replicated, so they live in `state`.
 //!
 //! A client is a user, else a certificate, else an address. Clients take turns, and so do the connections of
 //! one client. More connections therefore gain nothing over other clients.
