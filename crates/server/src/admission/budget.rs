@@ -89,20 +89,11 @@ pub struct Budget {
     was_short: AtomicBool,
 }
 
-/// A sum of shares.
+/// A sum of shares: of a connection, of a whole client, or of all clients (`None`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Account {
-    /// All of a connection or a whole client.
-    Held(ClientId, Use),
-    /// The overdraft of a whole client, or of all.
+    Held(Option<ClientId>, Use),
     Overdrawn(Option<ClientId>, Use),
-}
-
-/// The accounts that a share is in.
-fn accounts(id: ClientId, kind: Use, is_overdraft: bool) -> impl Iterator<Item = Account> {
-    let overdrawn = [Some(id.whole()), None].map(|whose| Account::Overdrawn(whose, kind));
-    let held = [id, id.whole()].map(|whose| Account::Held(whose, kind));
-    (held.into_iter()).chain(overdrawn.into_iter().filter(move |_| is_overdraft))
 }
 
 #[derive(Default)]
@@ -117,8 +108,6 @@ struct MemoryUse {
     lines: HashMap<(ClientId, Use), Arc<tokio::sync::Mutex<()>>>,
     /// The size of the share that each line found no memory for, since memory was last taken back.
     lacking: HashMap<(ClientId, Use), u64>,
-    /// Number of the shares of lists.
-    lists: usize,
 }
 
 impl MemoryUse {
@@ -172,8 +161,8 @@ impl Budget {
             state.idle = resident;
         }
         // Events have no deadline, so one unread watch must not stall the others of its connection.
-        let is_first = state.balance(Account::Held(id, kind)) == 0 || kind == Use::Events;
-        let held = state.balance(Account::Held(id.whole(), kind));
+        let is_first = state.balance(Account::Held(Some(id), kind)) == 0 || kind == Use::Events;
+        let held = state.balance(Account::Held(Some(id.whole()), kind));
         let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
         let needed = resident
             .max(state.idle + state.shared)
@@ -182,7 +171,8 @@ impl Budget {
             return Some(self.grant(&mut state, id, kind, bytes, false));
         }
         let (has_overdraft, bytes_max) = if kind == Use::List {
-            let has_room = state.lists == 0 && needed <= self.available;
+            let has_room =
+                state.balance(Account::Held(None, kind)) == 0 && needed <= self.available;
             (has_room, self.available.saturating_sub(state.idle))
         } else {
             let overdraft = self.overdraft();
@@ -215,17 +205,19 @@ impl Budget {
         is_overdraft: bool,
     ) -> Share {
         state.shared += bytes;
-        state.lists += usize::from(kind == Use::List);
         state.lacking.remove(&(id, kind));
-        for account in accounts(id, kind, is_overdraft) {
-            *state.accounts.entry(account).or_default() += bytes;
+        let owners = [None, Some(id.whole()), Some(id)];
+        let mut accounts = Vec::from(owners.map(|owner| Account::Held(owner, kind)));
+        if is_overdraft {
+            accounts.extend(owners.map(|owner| Account::Overdrawn(owner, kind)));
+        }
+        for account in &accounts {
+            *state.accounts.entry(*account).or_default() += bytes;
         }
         Share {
             budget: Arc::clone(self),
-            id,
-            kind,
+            accounts,
             bytes,
-            is_overdraft,
         }
     }
 
@@ -256,9 +248,7 @@ impl Budget {
         drop(state);
         let lacking = wanted + (self.resident)().saturating_sub(self.limit);
         self.was_short.store(lacking > 0, Ordering::Relaxed);
-        if lacking > 0 {
-            self.loans.take_back_memory(lacking);
-        }
+        self.loans.take_back_memory(lacking);
     }
 }
 
@@ -294,10 +284,8 @@ impl Drop for Buffers {
 /// Memory for one request or answer, until this is dropped.
 pub struct Share {
     budget: Arc<Budget>,
-    id: ClientId,
-    kind: Use,
+    accounts: Vec<Account>,
     bytes: u64,
-    is_overdraft: bool,
 }
 
 impl Share {
@@ -316,8 +304,7 @@ impl Drop for Share {
     fn drop(&mut self) {
         let mut state = self.budget.state.lock();
         state.shared -= self.bytes;
-        state.lists -= usize::from(self.kind == Use::List);
-        for account in accounts(self.id, self.kind, self.is_overdraft) {
+        for account in self.accounts.drain(..) {
             match state.accounts.get_mut(&account) {
                 Some(balance) if *balance > self.bytes => *balance -= self.bytes,
                 _ => drop(state.accounts.remove(&account)),

@@ -1,5 +1,6 @@
 //! The name under which a request takes its turns.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
 use kvd_api::call::PeerInfo;
@@ -16,17 +17,16 @@ pub struct ClientId {
 impl ClientId {
     /// Names the connection `peer` of a `user`, if the user is known.
     pub fn new(user: Option<&str>, peer: &PeerInfo) -> ClientId {
-        let (address, port) = peer.address.map_or((0, peer.serial), |address| {
-            let number = match address.ip().to_canonical() {
-                IpAddr::V4(ip) => ip.to_bits().into(),
-                IpAddr::V6(ip) => hash(&ip.octets()),
-            };
-            (number, address.port().into())
-        });
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        let address = match peer.address.map(|address| address.ip().to_canonical()) {
+            Some(IpAddr::V4(ip)) => ip.to_bits().into(),
+            other => hasher.hash_one(other),
+        };
+        let port = peer.address.map_or(peer.serial, |it| it.port().into());
         let name = user.or(peer.common_name.as_deref());
         ClientId {
-            client: name.map_or(address, |name| hash(name.as_bytes())),
-            connection: address << 16 | u64::from(port),
+            client: name.map_or(address, |name| hasher.hash_one(name)),
+            connection: (address << 16) ^ u64::from(port),
         }
     }
 
@@ -51,13 +51,6 @@ impl ClientId {
     pub(crate) fn of(client: u64, connection: u64) -> ClientId {
         ClientId { client, connection }
     }
-}
-
-/// FNV-1a.
-fn hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
 }
 
 #[cfg(test)]

@@ -7,14 +7,15 @@
 //! reads make up for that time, so a trickle does not keep memory from others. Nothing renews a loan of
 //! history, because it is needed until the last byte.
 
-use std::collections::HashMap;
+use std::any::Any;
+use std::marker::PhantomData;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use kvd_api::call::PeerInfo;
 use kvd_api::error::passed_on;
 use kvd_api::unread::Items;
@@ -56,36 +57,29 @@ impl Resource {
     }
 }
 
-struct Lent<T> {
+struct Lent {
     /// `None` after it was taken back.
-    value: Option<T>,
+    value: Option<Box<dyn Any + Send>>,
     /// Begin of the wait that the client has not made up for. `None` while it waits for the member.
     idle_since: Option<Instant>,
 }
 
-/// A [`Lent`] of any type.
-trait Revocable: Send {
-    fn overdue_since(&self) -> Option<Instant>;
-    fn revoke(&mut self);
-}
+impl Lent {
+    fn value<T: 'static>(&mut self) -> Option<&mut T> {
+        self.value.as_mut()?.downcast_mut()
+    }
 
-impl<T: Send> Revocable for Lent<T> {
     fn overdue_since(&self) -> Option<Instant> {
         self.idle_since
             .filter(|since| self.value.is_some() && since.elapsed() >= PATIENCE)
     }
-
-    fn revoke(&mut self) {
-        self.value = None;
-    }
 }
 
 /// The member's record of a loan.
-#[derive(Clone)]
 pub(crate) struct Claim {
     pub(crate) resource: Resource,
     pub(crate) address: Option<SocketAddr>,
-    lent: Arc<Mutex<dyn Revocable>>,
+    lent: Mutex<Lent>,
 }
 
 impl Claim {
@@ -95,7 +89,7 @@ impl Claim {
         let Some(since) = lent.overdue_since() else {
             return;
         };
-        lent.revoke();
+        lent.value = None;
         tracing::warn!(
             address = self.address.map(tracing::field::display),
             waited = ?since.elapsed(),
@@ -105,9 +99,9 @@ impl Claim {
     }
 }
 
-/// The loans of a member, by their addresses in memory.
+/// The loans of a member.
 #[derive(Clone, Default)]
-pub struct Loans(Arc<Mutex<HashMap<usize, Claim>>>);
+pub struct Loans(Arc<Mutex<Vec<Weak<Claim>>>>);
 
 impl Loans {
     /// Returns the lender for the client at `peer`.
@@ -118,13 +112,15 @@ impl Loans {
         }
     }
 
-    /// Returns the overdue loans, those of the slowest clients first.
-    fn overdue(&self) -> impl Iterator<Item = Claim> {
+    /// Returns the overdue loans, those of the slowest clients first. Forgets those that have ended.
+    fn overdue(&self) -> impl Iterator<Item = Arc<Claim>> {
+        let mut claims = self.0.lock();
+        claims.retain(|claim| claim.strong_count() > 0);
         let mut overdue = Vec::new();
-        for claim in self.0.lock().values() {
+        for claim in claims.iter().filter_map(Weak::upgrade) {
             // A locked loan is in use.
             let since = claim.lent.try_lock().and_then(|lent| lent.overdue_since());
-            overdue.extend(since.map(|since| (since, claim.clone())));
+            overdue.extend(since.map(|since| (since, claim)));
         }
         overdue.sort_by_key(|(since, _)| *since);
         overdue.into_iter().map(|(_, claim)| claim)
@@ -143,7 +139,7 @@ impl Loans {
     }
 
     /// Returns the overdue loans that a compaction at `revision` waits for.
-    pub(crate) fn blocking(&self, revision: i64) -> Vec<Claim> {
+    pub(crate) fn blocking(&self, revision: i64) -> Vec<Arc<Claim>> {
         let blocking = self.overdue().filter(|claim| match claim.resource {
             Resource::Memory(_) => false,
             Resource::History(held) => held < revision,
@@ -154,23 +150,13 @@ impl Loans {
 }
 
 /// A value that the member may take back.
-pub struct Loan<T> {
-    loans: Loans,
-    resource: Resource,
-    lent: Arc<Mutex<Lent<T>>>,
-}
+pub struct Loan<T>(Arc<Claim>, PhantomData<fn() -> T>);
 
-impl<T: Clone> Loan<T> {
+impl<T: Clone + 'static> Loan<T> {
     /// Returns the value, or the error for the client if it was taken back.
     pub(crate) fn get(&self) -> Result<T, Error> {
-        let value = self.lent.lock().value.clone();
-        value.ok_or_else(|| Error::Peer(Box::new(self.resource.error())))
-    }
-}
-
-impl<T> Drop for Loan<T> {
-    fn drop(&mut self) {
-        self.loans.0.lock().remove(&Arc::as_ptr(&self.lent).addr());
+        let value = self.0.lent.lock().value::<T>().cloned();
+        value.ok_or_else(|| Error::Peer(Box::new(self.0.resource.error())))
     }
 }
 
@@ -184,22 +170,16 @@ pub struct Lender {
 impl Lender {
     /// Lends a `value` that holds `resource`.
     pub(crate) fn lend<T: Send + 'static>(&self, resource: Resource, value: T) -> Loan<T> {
-        let Lender { loans, address } = self.clone();
-        let lent = Arc::new(Mutex::new(Lent {
-            value: Some(value),
-            idle_since: Some(Instant::now()),
-        }));
-        let claim = Claim {
+        let claim = Arc::new(Claim {
             resource,
-            address,
-            lent: lent.clone(),
-        };
-        loans.0.lock().insert(Arc::as_ptr(&lent).addr(), claim);
-        Loan {
-            loans,
-            resource,
-            lent,
-        }
+            address: self.address,
+            lent: Mutex::new(Lent {
+                value: Some(Box::new(value)),
+                idle_since: Some(Instant::now()),
+            }),
+        });
+        self.loans.0.lock().push(Arc::downgrade(&claim));
+        Loan(claim, PhantomData)
     }
 
     /// Lends the history that `holds` keep.
@@ -226,17 +206,15 @@ impl Lender {
     ) -> Items<T> {
         let time_per_byte = MEMORY_WAIT.div_f64(memory.clamp(1, PAGE_MAX) as f64);
         let mut lag = Duration::ZERO;
-        let loan = self.lend(Resource::Memory(memory), items);
+        let Loan(claim, _) = self.lend(Resource::Memory(memory), items);
         let mut has_ended = false;
         Box::pin(stream::poll_fn(move |context| {
-            let lent = &mut *loan.lent.lock();
-            let Some(items) = &mut lent.value else {
+            let mut lent = claim.lent.lock();
+            lag = lent.idle_since.take().map_or(lag, |since| since.elapsed());
+            let Some(items) = lent.value::<Items<T>>() else {
                 let is_first = !std::mem::replace(&mut has_ended, true);
-                return Poll::Ready(is_first.then(|| Err(loan.resource.error())));
+                return Poll::Ready(is_first.then(|| Err(claim.resource.error())));
             };
-            if let Some(since) = lent.idle_since.take() {
-                lag = since.elapsed();
-            }
             let item = ready!(items.poll_next_unpin(context));
             if let Some(Ok(item)) = &item {
                 lag = lag.saturating_sub(time_per_byte.mul_f64(length(item) as f64));
@@ -248,14 +226,18 @@ impl Lender {
 
     /// Does the same for bytes. The connection gets short copies, because a slice would keep a whole piece.
     pub fn bytes(&self, memory: u64, pieces: Items<Bytes>) -> Items<Bytes> {
-        let copies = pieces.map_ok(|piece| {
-            stream::iter((0..piece.len()).step_by(SHORT_ANSWER_BYTES)).map(move |start| {
-                let end = piece.len().min(start + SHORT_ANSWER_BYTES);
-                Ok(Bytes::copy_from_slice(&piece[start..end]))
-            })
-        });
-        self.items(memory, copies.try_flatten().boxed(), Bytes::len)
+        let slices = pieces.map_ok(|piece| slices(piece, SHORT_ANSWER_BYTES).map(Ok));
+        let copies = slices
+            .try_flatten()
+            .map_ok(|slice| Bytes::copy_from_slice(&slice));
+        self.items(memory, copies.boxed(), Bytes::len)
     }
+}
+
+/// Cuts `bytes` into slices of up to `most` bytes.
+pub(crate) fn slices(bytes: Bytes, most: usize) -> impl Stream<Item = Bytes> {
+    let starts = stream::iter((0..bytes.len()).step_by(most));
+    starts.map(move |start| bytes.slice(start..bytes.len().min(start + most)))
 }
 
 #[cfg(test)]
@@ -281,7 +263,7 @@ mod tests {
         assert!(history.get().is_ok());
         assert_eq!([5, 6].map(|at| loans.blocking(at).len()), [0, 1]);
         drop((history, streams));
-        assert!(loans.0.lock().is_empty());
+        assert!(loans.blocking(6).is_empty() && loans.0.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -81,9 +81,6 @@ impl Missed {
     }
 }
 
-/// Weight of a turn. It is not light, so no hash passes the others.
-const WEIGHT: u64 = 2;
-
 /// Hashes and compares passwords.
 pub struct Passwords {
     cost: u32,
@@ -110,7 +107,7 @@ impl Passwords {
         }
         Passwords {
             cost,
-            places: Turns::for_each_cpu(WEIGHT),
+            places: Turns::for_each_cpu(),
             missed: Arc::new(Missed::new()),
         }
     }
@@ -172,7 +169,7 @@ impl Passwords {
         if self.places.waiting(client) >= WAITING_MAX {
             return Err(Overload::Passwords.refuse().into());
         }
-        let turn = self.places.take(client, WEIGHT, 1).await;
+        let turn = self.places.take(client, 1, 1).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
         let done = tokio::task::spawn_blocking(move || {
             let _turn = turn;

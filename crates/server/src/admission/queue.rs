@@ -6,108 +6,73 @@
 //!
 //! Source: Golestani, "A self-clocked fair queueing scheme for broadband applications", 1994.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use super::ClientId;
 
-/// Items in the order of their due times.
-struct Schedule<T> {
+/// Lines that take turns. None of them is empty.
+#[derive(Default)]
+struct Level<L> {
     now: u64,
-    /// Keeps items with the same time in the order of their arrival.
+    /// Keeps lines with the same time in the order of their arrival.
     serial: u64,
-    items: BTreeMap<(u64, u64), T>,
+    /// The names of the lines, by their due times.
+    schedule: BTreeMap<(u64, u64), u64>,
+    lines: HashMap<u64, L>,
 }
 
-impl<T> Default for Schedule<T> {
-    fn default() -> Self {
-        Schedule {
-            now: 0,
-            serial: 0,
-            items: BTreeMap::new(),
+impl<L: Default> Level<L> {
+    /// Returns the line for a new item of this `cost`.
+    fn join(&mut self, name: u64, cost: u64) -> &mut L {
+        if !self.lines.contains_key(&name) {
+            self.serial += 1;
+            self.schedule.insert((self.now + cost, self.serial), name);
         }
-    }
-}
-
-impl<T> Schedule<T> {
-    fn insert(&mut self, due: u64, item: T) {
-        self.serial += 1;
-        self.items.insert((due, self.serial), item);
+        self.lines.entry(name).or_default()
     }
 
-    fn pop(&mut self) -> Option<T> {
-        let ((due, _), item) = self.items.pop_first()?;
+    /// Takes out the line that is due first, with its name.
+    fn pop(&mut self) -> Option<(u64, L)> {
+        let ((due, _), name) = self.schedule.pop_first()?;
         self.now = due;
-        Some(item)
+        self.lines.remove_entry(&name)
     }
 }
 
-/// The waiting items of one connection.
-struct Line {
-    last_due: u64,
-    length: usize,
-}
-
-/// The waiting items of one client, each with its connection and its cost.
-struct Backlog<T> {
-    items: Schedule<(u64, u64, T)>,
-    lines: HashMap<u64, Line>,
-}
-
-/// The queue.
-pub(super) struct FairQueue<T> {
-    clients: Schedule<u64>,
-    backlogs: HashMap<u64, Backlog<T>>,
-}
+/// The items with their costs, by client and connection.
+pub(super) struct FairQueue<T>(Level<Level<VecDeque<(u64, T)>>>);
 
 impl<T> FairQueue<T> {
     pub(super) fn new() -> Self {
-        FairQueue {
-            clients: Schedule::default(),
-            backlogs: HashMap::new(),
-        }
+        FairQueue(Level::default())
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.backlogs.is_empty()
+        self.0.lines.is_empty()
     }
 
     /// Returns the number of items of a connection.
     pub(super) fn length(&self, id: ClientId) -> usize {
-        let backlog = self.backlogs.get(&id.client);
-        let line = backlog.and_then(|backlog| backlog.lines.get(&id.connection));
-        line.map_or(0, |line| line.length)
+        let connections = self.0.lines.get(&id.client);
+        let line = connections.and_then(|level| level.lines.get(&id.connection));
+        line.map_or(0, VecDeque::len)
     }
 
     pub(super) fn push(&mut self, id: ClientId, cost: u64, item: T) {
-        let backlog = self.backlogs.entry(id.client).or_insert_with(|| {
-            self.clients.insert(self.clients.now + cost, id.client);
-            Backlog {
-                items: Schedule::default(),
-                lines: HashMap::new(),
-            }
-        });
-        let line = backlog.lines.entry(id.connection).or_insert(Line {
-            last_due: backlog.items.now,
-            length: 0,
-        });
-        line.last_due += cost;
-        line.length += 1;
-        (backlog.items).insert(line.last_due, (id.connection, cost, item));
+        let line = self.0.join(id.client, cost).join(id.connection, cost);
+        line.push_back((cost, item));
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
-        let client = self.clients.pop()?;
-        let backlog = self.backlogs.get_mut(&client)?;
-        let (connection, cost, item) = backlog.items.pop()?;
-        match backlog.lines.get_mut(&connection) {
-            Some(line) if line.length > 1 => line.length -= 1,
-            _ => drop(backlog.lines.remove(&connection)),
+        let (client, mut connections) = self.0.pop()?;
+        let (connection, mut line) = connections.pop()?;
+        let (cost, item) = line.pop_front()?;
+        if let Some(&(next_cost, _)) = line.front() {
+            *connections.join(connection, next_cost) = line;
         }
         // A client pays afterwards, because its next item may change until its turn.
-        if backlog.lines.is_empty() {
-            drop(self.backlogs.remove(&client))
-        } else {
-            self.clients.insert(self.clients.now + cost, client)
+        if !connections.lines.is_empty() {
+            *self.0.join(client, cost) = connections;
         }
         Some(item)
     }

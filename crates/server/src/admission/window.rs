@@ -59,20 +59,15 @@ impl WriteWindow {
         let cost = bytes as u64 + if is_heavy { WINDOW_MIN } else { FIXED_COST };
         // One proposal can be sent while another is synced.
         let weight = cost.min(WINDOW_MIN - 1);
-        let turn = match self.turns.try_take(client, weight) {
+        let turn = match self.turns.try_take(weight) {
             Some(turn) => turn,
             None => Box::pin(timeout(patience, self.turns.take(client, weight, cost)))
                 .await
                 .map_err(|_| Overload::Writes.refuse())?,
         };
         let started = (turn.ahead < DRAINED).then(Instant::now);
-        Ok((
-            turn,
-            RoundTrip {
-                window: self,
-                started,
-            },
-        ))
+        let window = self;
+        Ok((turn, RoundTrip { window, started }))
     }
 }
 

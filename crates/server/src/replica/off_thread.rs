@@ -23,7 +23,7 @@ const NICENESS: i32 = 5;
 const TURN_COST: u64 = 64 * 1024;
 
 /// Places for long reads. More at once would only take time from short requests.
-static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(|| Turns::for_each_cpu(1));
+static PLACES: LazyLock<Arc<Turns>> = LazyLock::new(Turns::for_each_cpu);
 
 /// The threads for long reads.
 static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
@@ -124,8 +124,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 fn finished<T: 'static>(output: Result<Output, JoinError>) -> Result<T> {
-    let value = output.map_err(|error| {
-        Error::Internal(format!("work on another thread did not finish: {error}"))
-    })??;
+    let value = output.map_err(unfinished)??;
     Ok(*value.downcast().expect("the caller has erased this type"))
+}
+
+pub(crate) fn unfinished(error: JoinError) -> Error {
+    Error::Internal(format!("work on another thread did not finish: {error}"))
 }

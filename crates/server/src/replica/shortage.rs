@@ -17,6 +17,7 @@ const WORTHWHILE_PART: u64 = 100;
 pub(crate) async fn run(member: Arc<MemberContext>) {
     let mut ticks = kvd_raft::ticks::ticks(INTERVAL);
     let store = &member.store;
+    let loans = &member.budget.loans;
     // The last compacted revision that would remove too little.
     let mut futile = None;
     loop {
@@ -27,7 +28,7 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
             continue;
         }
         // The compaction needs all of them back. That frees nothing while a backup or a peer holds it too.
-        let claims = member.budget.loans.blocking(revision);
+        let claims = loans.blocking(revision);
         let snapshots = claims.iter().filter(|it| it.resource == Resource::Snapshot);
         if claims.is_empty() || store.open_contents() > snapshots.count() {
             continue;
@@ -35,12 +36,10 @@ pub(crate) async fn run(member: Arc<MemberContext>) {
         drop(claims);
         match off_thread(store, |store| Ok(store.compactable_bytes()?)).await {
             Ok(bytes) if bytes < store.size() / WORTHWHILE_PART => futile = Some(revision),
-            Ok(_) => member
-                .budget
-                .loans
+            Ok(_) => loans
                 .blocking(revision)
                 .iter()
-                .for_each(|claim| claim.take_back()),
+                .for_each(|it| it.take_back()),
             Err(error) => tracing::debug!(%error, "a compaction was not measured; trying again"),
         }
     }

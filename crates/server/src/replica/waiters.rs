@@ -231,10 +231,10 @@ mod tests {
         let client = ClientId::default();
         let (id, mut waiting) = waiters.register();
         let deadline = Instant::now() + std::time::Duration::from_secs(3600);
-        waiting.keep(turns.try_take(client, 1), deadline);
+        waiting.keep(turns.try_take(1), deadline);
         drop(waiting);
         tokio::task::yield_now().await;
-        assert!(turns.try_take(client, 1).is_none());
+        assert!(turns.try_take(1).is_none());
         waiters.fail(&[id], ProposeFailure::LeaderChanged);
         turns.take(client, 1, 1).await;
         assert!(waiters.is_empty());

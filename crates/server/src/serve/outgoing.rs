@@ -95,11 +95,10 @@ impl<S> Framed<S> {
         out: &mut Vec<u8>,
     ) -> Result<(), Status> {
         let (message, share) = match reply {
-            Answer::Short(message) if self.compresses_for.is_none() => {
+            Answer::Whole(message, None) if self.compresses_for.is_none() => {
                 return frame(&message, length, out);
             }
-            Answer::Short(message) => (message, None),
-            Answer::Held(held) => (held.0, Some(held.1)),
+            Answer::Whole(message, share) => (message, share),
             Answer::Long(pieces) => {
                 self.pending = Some(pieces.framed(&self.lender));
                 return Ok(());
@@ -107,10 +106,7 @@ impl<S> Framed<S> {
         };
         let mut framed = Vec::new();
         frame(&message, length, &mut framed)?;
-        let framed = match share {
-            Some(share) => share.attach(framed),
-            None => framed.into(),
-        };
+        let framed = unread::keeping(framed, share);
         let client = self.compresses_for;
         let sending = async move {
             let Some(client) = client else {

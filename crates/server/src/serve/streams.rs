@@ -50,7 +50,7 @@ impl<M: Message + 'static> Reply for M {
     type Message = M;
 
     fn into_answer(self) -> Answer<M> {
-        Answer::Short(self)
+        Answer::Whole(self, None)
     }
 }
 
@@ -166,8 +166,8 @@ where
 fn for_gateway<M: Message>(reply: Answer<M>) -> Replies<Bytes> {
     let one = |message| stream::iter([Ok(message)]);
     match reply {
-        Answer::Short(message) => one(message.encode_to_vec().into()).boxed(),
-        Answer::Held(held) => one(held.1.attach(held.0.encode_to_vec())).boxed(),
+        Answer::Whole(message, None) => one(message.encode_to_vec().into()).boxed(),
+        Answer::Whole(message, Some(share)) => one(share.attach(message.encode_to_vec())).boxed(),
         Answer::Long(pieces) => {
             let mark = || one(Bytes::from_static(PIECES_MARK));
             let pieces = pieces.unframed().map_err(Status::from);
@@ -274,8 +274,7 @@ impl<M: Reply> Stream for Counted<M> {
             }
         };
         let length = match &answer {
-            Answer::Short(message) => message.encoded_len(),
-            Answer::Held(held) => held.0.encoded_len(),
+            Answer::Whole(message, _) => message.encoded_len(),
             Answer::Long(pieces) => pieces.length as usize,
         };
         self.counters.sent(length as u64);

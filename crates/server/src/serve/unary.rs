@@ -74,8 +74,10 @@ impl<M: Message> Encode for M {
 impl<M: Message> Encode for Answer<M> {
     fn encode(self) -> Result<Encoded, Status> {
         match self {
-            Answer::Short(message) => message.encode(),
-            Answer::Held(held) => Ok(Encoded::Whole(held.1.attach(framed(&held.0)?))),
+            Answer::Whole(message, None) => message.encode(),
+            Answer::Whole(message, Some(share)) => {
+                Ok(Encoded::Whole(share.attach(framed(&message)?)))
+            }
             Answer::Long(pieces) => Ok(Encoded::Long(pieces)),
         }
     }

@@ -76,7 +76,7 @@ async fn local_range(call: &Call, mut request: RangeRequest) -> Result<Answer<Ra
     if is_small && let Some(response) = read_within(member, &request, limits::SHORT_ANSWER_BYTES)? {
         // Keys alone are read whatever their size.
         if !request.keys_only || response.encoded_len() <= limits::SHORT_ANSWER_BYTES {
-            return Ok(Answer::Short(response));
+            return Ok(Answer::Whole(response, None));
         }
     }
     Box::pin(long_range(call, request, is_small)).await
@@ -109,8 +109,9 @@ async fn long_range(
     is_small: bool,
 ) -> Result<Answer<RangeResponse>> {
     let member = &call.member;
-    if is_small {
-        let share = reads::reserve_for(call, vec![request.clone()]).await?;
+    let reads = vec![request.clone()];
+    if is_small && let Some(bytes) = reads::short_size(&member.store, &reads) {
+        let share = reads::reserve_short(call, &reads, bytes).await?;
         // The range may have grown during the wait.
         let is_one_key = request.range_end.is_empty();
         let bytes_max = if is_one_key {
@@ -119,10 +120,10 @@ async fn long_range(
             limits::INLINE_RANGE_BYTES
         };
         if let Some(response) = read_within(member, &request, bytes_max)? {
-            return Ok(Answer::new(response, share));
+            return Ok(Answer::Whole(response, share));
         }
     }
-    let share = reads::reserve_long(call, vec![request.clone()]).await?;
+    let share = reads::reserve_long(call, reads, None).await?;
     let client = call.client();
     let context = Arc::clone(member);
     let layout = read_off_thread(&member.store, client, move |store| {
@@ -170,7 +171,7 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<Answer<PutRes
     match submitted.await?.applied {
         Applied::Put(mut response) => {
             header::fill(&mut response.header, &member);
-            Ok(Answer::new(response, share))
+            Ok(Answer::Whole(response, share))
         }
         other => Err(mismatch("put", &other)),
     }
@@ -191,7 +192,7 @@ pub(crate) async fn delete_range(
     };
     header::fill(&mut response.header, &call.member);
     if deferred.is_empty() {
-        return Ok(Answer::new(response, share));
+        return Ok(Answer::Whole(response, share));
     }
     Box::pin(reads::complete(
         &call,
@@ -238,9 +239,9 @@ async fn reserve_before(
     match (reads::short_size(&member.store, &reads), request) {
         (Some(bytes), _) => reads::reserve_short(call, &reads, bytes).await,
         (None, command::Request::Txn(txn)) => {
-            Box::pin(reads::reserve_likely(call, txn.clone())).await
+            Box::pin(reads::reserve_long(call, reads, Some(txn.clone()))).await
         }
-        (None, _) => Box::pin(reads::reserve_long(call, reads)).await,
+        (None, _) => Box::pin(reads::reserve_long(call, reads, None)).await,
     }
 }
 
@@ -273,7 +274,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<Answer<TxnRes
     let length = response.encoded_len();
     let is_reserved = share.is_some() || length <= limits::SHORT_ANSWER_BYTES;
     if deferred.is_empty() && is_reserved && length <= limits::INLINE_RANGE_BYTES {
-        return Ok(Answer::new(response, share));
+        return Ok(Answer::Whole(response, share));
     }
     let share = share.or_else(|| {
         deferred

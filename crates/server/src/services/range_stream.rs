@@ -46,7 +46,7 @@ const TOO_LONG: usize = 16;
 pub(crate) fn stream(
     call: &Call,
     held: Held,
-    share: Option<Share>,
+    share: Share,
     request: RangeRequest,
 ) -> Result<Replies<RangeStreamResponse>> {
     let member = Arc::clone(&call.member);

@@ -167,7 +167,7 @@ impl Session {
     fn poll_step(&mut self, context: &mut Context<'_>) -> Poll<Result<Step, Status>> {
         loop {
             if let Some(response) = self.ready.pop_front() {
-                return Poll::Ready(Ok(Step::Response(Answer::Short(response))));
+                return Poll::Ready(Ok(Step::Response(Answer::Whole(response, None))));
             }
             if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));

@@ -18,7 +18,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use kvd_api::call::prefix;
 use kvd_api::error::WireError;
-use kvd_api::unread::Items;
+use kvd_api::unread::{Items, keeping};
 use kvd_mvcc::Hold;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
@@ -30,10 +30,8 @@ use crate::limits;
 
 /// An answer of any length.
 pub(crate) enum Answer<M> {
-    /// A message that the thread of the connection encodes.
-    Short(M),
-    /// The same, with the memory that it keeps until it is sent.
-    Held(Box<(M, Share)>),
+    /// A message that the thread of the connection encodes, with the memory that it keeps until it is sent.
+    Whole(M, Option<Share>),
     /// A message that is encoded while it is sent.
     Long(Pieces),
 }
@@ -47,24 +45,13 @@ pub(crate) struct Pieces {
     share: Option<Share>,
 }
 
-impl<M> Answer<M> {
-    /// Answers with a message that the thread of the connection encodes.
-    pub(crate) fn new(message: M, share: Option<Share>) -> Answer<M> {
-        match share {
-            None => Answer::Short(message),
-            Some(share) => Answer::Held(Box::new((message, share))),
-        }
-    }
-}
-
 impl<M: Message + Default> Answer<M> {
     /// Returns the message, for a service that is the client.
     ///
     /// Errors: those of reading the pieces.
     pub(crate) async fn message(self) -> Result<M> {
         match self {
-            Answer::Short(message) => Ok(message),
-            Answer::Held(held) => Ok(held.0),
+            Answer::Whole(message, _) => Ok(message),
             Answer::Long(pieces) => {
                 let decoded = M::decode(&pieces.whole().await?[..]);
                 decoded.map_err(|error| Error::Internal(format!("an own answer: {error}")))
@@ -118,10 +105,7 @@ impl Pieces {
             // The next piece may be ready at once.
             tokio::task::yield_now().await;
         }
-        Ok(match self.share {
-            Some(share) => share.attach(whole),
-            None => whole.freeze(),
-        })
+        Ok(keeping(whole, self.share))
     }
 }
 

@@ -20,6 +20,8 @@ use crate::limits;
 use crate::replica::off_thread::read_off_thread;
 use crate::services::call::Call;
 
+/// Most bytes of an answer that are encoded and not sent.
+const PIECES_BYTES: u64 = ((AHEAD + 1) * limits::PIECE_BYTES) as u64;
 /// Part of its share by which an answer may have grown since the reservation.
 const GROWTH_PART: u64 = 4;
 /// Most memory that the answer to a committed write takes above the limit, in bytes.
@@ -67,8 +69,7 @@ impl Needs {
 
     /// Returns the memory for the answer to `call`, or `None` if it is short.
     fn bytes(self, call: &Call) -> Option<u64> {
-        let pieces = ((AHEAD + 1) * limits::PIECE_BYTES) as u64;
-        let bytes = self.kept + self.dropped + self.content.min(pieces);
+        let bytes = self.kept + self.dropped + self.content.min(PIECES_BYTES);
         (bytes > limits::SHORT_ANSWER_BYTES as u64).then(|| bytes + as_json(call, self.content))
     }
 }
@@ -78,21 +79,17 @@ fn as_json(call: &Call, bytes: u64) -> u64 {
     u64::from(call.peer.gateway) * limits::JSON_ANSWER_FACTOR * bytes
 }
 
-/// Waits for the memory of an answer that is encoded at once. A short one needs none.
+/// Waits for the memory of an answer that is encoded at once.
 ///
 /// Errors: [`WireError::NoMemory`].
-pub(crate) async fn reserve(call: &Call, is_one_key: bool, bytes: u64) -> Result<Option<Share>> {
-    if bytes <= limits::SHORT_ANSWER_BYTES as u64 {
-        return Ok(None);
-    }
+pub(crate) async fn reserve(call: &Call, is_one_key: bool, bytes: u64) -> Result<Share> {
     let bytes = bytes + as_json(call, bytes);
     let kind = if is_one_key {
         Use::Key
     } else {
         Use::of_answer(bytes)
     };
-    let share = call.member.budget.share(call.client(), kind, bytes);
-    Ok(Some(Box::pin(share).await?))
+    Box::pin(call.member.budget.share(call.client(), kind, bytes)).await
 }
 
 /// Answers a read with a `message` that is in memory already. It cannot wait, because waiting would keep it.
@@ -101,23 +98,17 @@ pub(crate) async fn reserve(call: &Call, is_one_key: bool, bytes: u64) -> Result
 pub(crate) fn keep<M: Message>(call: &Call, message: M) -> Result<Answer<M>> {
     let length = message.encoded_len() as u64;
     if length <= limits::SHORT_ANSWER_BYTES as u64 {
-        return Ok(Answer::Short(message));
+        return Ok(Answer::Whole(message, None));
     }
     let bytes = length + as_json(call, length);
     let share = (call.member.budget).take(call.client(), Use::of_answer(bytes), bytes);
-    Ok(Answer::new(
-        message,
-        Some(share.ok_or_else(|| Overload::Memory.refuse())?),
-    ))
+    let share = share.ok_or_else(|| Overload::Memory.refuse())?;
+    Ok(Answer::Whole(message, Some(share)))
 }
 
 /// Takes the memory for sending a message of so many bytes, even above the limit.
 pub(crate) fn force(call: &Call, content: u64) -> Share {
-    let needs = Needs {
-        content,
-        ..Needs::default()
-    };
-    let bytes = needs.bytes(call).unwrap_or(content);
+    let bytes = content.min(PIECES_BYTES) + as_json(call, content);
     (call.member.budget).force(call.client(), Use::of_answer(bytes), bytes)
 }
 
@@ -132,17 +123,9 @@ fn is_one_key(reads: &[RangeRequest]) -> bool {
     matches!(reads, [only] if only.range_end.is_empty())
 }
 
-/// Waits for the memory of an answer with the results of these `reads`.
+/// Waits for the memory of an answer whose `reads` have a known [size](short_size). A short one needs none.
 ///
-/// Errors: [`WireError::NoMemory`], [`WireError::AnswerTooLong`].
-pub(crate) async fn reserve_for(call: &Call, reads: Vec<RangeRequest>) -> Result<Option<Share>> {
-    match short_size(&call.member.store, &reads) {
-        Some(bytes) => reserve_short(call, &reads, bytes).await,
-        None => Box::pin(reserve_long(call, reads)).await,
-    }
-}
-
-/// Does the same for reads whose [size](short_size) is known.
+/// Errors: [`WireError::NoMemory`].
 pub(crate) async fn reserve_short(
     call: &Call,
     reads: &[RangeRequest],
@@ -152,41 +135,33 @@ pub(crate) async fn reserve_short(
         return Ok(None);
     }
     Box::pin(call.prepay(bytes)).await?;
-    reserve(call, is_one_key(reads), bytes).await
+    reserve(call, is_one_key(reads), bytes).await.map(Some)
 }
 
-/// Does the same for reads that are known to be long.
-pub(crate) async fn reserve_long(call: &Call, reads: Vec<RangeRequest>) -> Result<Option<Share>> {
-    let needs = read_off_thread(&call.member.store, call.client(), move |store| {
-        Ok(measure(store, &reads))
-    })
-    .await?;
-    reserve_needs(call, needs).await
-}
-
-/// Does the same for the branches of `txn` that it would take at once.
-pub(crate) async fn reserve_likely(call: &Call, txn: TxnRequest) -> Result<Option<Share>> {
-    if call.member.upstream.get().is_none() {
+/// Does the same for long `reads`. With a `txn`, only those of the branches that it would take count.
+///
+/// Errors: also [`WireError::AnswerTooLong`].
+pub(crate) async fn reserve_long(
+    call: &Call,
+    mut reads: Vec<RangeRequest>,
+    txn: Option<TxnRequest>,
+) -> Result<Option<Share>> {
+    if txn.is_some() && call.member.upstream.get().is_none() {
         // A stale state would choose other branches.
         call.member.read_barrier().await?;
     }
     let needs = read_off_thread(&call.member.store, call.client(), move |store| {
-        let mut reads = Vec::new();
-        apply::likely_reads(store, &txn, &mut reads)?;
-        Ok(measure(store, &reads))
-    })
-    .await?;
-    reserve_needs(call, needs).await
-}
-
-fn measure(store: &Store, reads: &[RangeRequest]) -> Needs {
-    let mut needs = Needs::default();
-    for read in reads {
-        needs.add(read, |options| {
-            store.measure(&read.key, &read.range_end, options)
-        });
-    }
-    needs
+        if let Some(txn) = txn {
+            reads.clear();
+            apply::likely_reads(store, &txn, &mut reads)?;
+        }
+        let mut needs = Needs::default();
+        for read in &reads {
+            needs.add(read, |it| store.measure(&read.key, &read.range_end, it));
+        }
+        Ok(needs)
+    });
+    reserve_needs(call, needs.await?).await
 }
 
 async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Share>> {
@@ -208,16 +183,13 @@ async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Shar
     let budget = &call.member.budget;
     let client = call.client();
     let kind = Use::of_answer(bytes);
+    let waiting = budget.wait(client, kind, bytes);
     if bytes <= FORCED_MAX {
-        let share = timeout(
-            limits::REQUEST_TIMEOUT_BASE,
-            budget.wait(client, kind, bytes),
-        )
-        .await;
+        let share = timeout(limits::REQUEST_TIMEOUT_BASE, waiting).await;
         return Ok(share.unwrap_or_else(|_| budget.force(client, kind, bytes)));
     }
     if prefix(needs.content).is_some()
-        && let Ok(share) = timeout(limits::MEMORY_WAIT, budget.wait(client, kind, bytes)).await
+        && let Ok(share) = timeout(limits::MEMORY_WAIT, waiting).await
     {
         return Ok(share);
     }
@@ -240,7 +212,7 @@ pub(crate) enum Effect {
 /// Answers with a response that lacks the results of `reads`. `lay_out` adds them. Waits for their memory,
 /// unless `share` is enough.
 ///
-/// Errors: those of [`reserve_for`] or [`reserve_committed`]; faults of the store.
+/// Errors: those of [`reserve_long`] or [`reserve_committed`]; faults of the store.
 pub(crate) async fn complete<M>(
     call: &Call,
     effect: Effect,
