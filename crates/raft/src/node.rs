@@ -266,6 +266,20 @@ impl Node {
         self.parts.context.peers.connected_since(id)
     }
 
+    /// Returns true if a voter that has been reachable for `time` reports that it cannot dial this member.
+    pub fn is_unreachable(&self, time: std::time::Duration) -> bool {
+        let context = &self.parts.context;
+        let voters = context.status.borrow().voters.clone();
+        voters
+            .iter()
+            .filter(|id| {
+                self.connected_since(**id)
+                    .is_some_and(|since| since.elapsed() >= time)
+            })
+            .filter_map(|id| context.peer(*id)?.report())
+            .any(|report| report.unreachable.contains(&context.options.member_id))
+    }
+
     /// Returns the time since a peer has last answered, or `None` if it never has.
     pub fn silence(&self, id: u64) -> Option<std::time::Duration> {
         self.parts.context.peers.silence(id)

@@ -42,6 +42,7 @@ impl MemberContext {
         if grows_store {
             self.check_alarms()?;
         }
+        self.check_reachable()?;
         let is_heavy =
             matches!(
                 request,

@@ -172,6 +172,7 @@ pub(crate) async fn authenticate(
 /// separate error for a user without a password.
 async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
     let (member, client) = (&call.member, call.client());
+    member.check_reachable()?;
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;
     let mut adopted = None;

@@ -372,6 +372,7 @@ async fn prepare_read(
     if member.raft.is_learner() {
         return Err(WireError::NotSupportedForLearner.into());
     }
+    member.check_reachable()?;
     member.wait_readable(Freshness::Linearizable).await?;
     match member.upstream.get() {
         Some(upstream) => upstream.authorize_reads(caller.as_ref(), reads()).await,

@@ -21,9 +21,7 @@ use tonic::Status;
 
 use super::call::Call;
 use crate::replica::context::MemberContext;
-
-/// Election timeouts without a leader after which a call that asked for one ends.
-const NO_LEADER_MAX: u32 = 3;
+use crate::replica::leaderless::NO_LEADER_MAX;
 
 /// Returns true if the client wants an error while there is no leader.
 pub(crate) fn is_wanted(headers: &HeaderMap) -> bool {

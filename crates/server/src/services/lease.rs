@@ -216,6 +216,7 @@ async fn renew(call: Call, id: i64) -> Result<LeaseKeepAliveResponse> {
     if let Some(upstream) = member.upstream.get() {
         upstream.authorize_renewal(caller.as_ref(), id).await?;
     }
+    member.check_reachable()?;
     let ttl = lease::renew(member, id).await?;
     Ok(LeaseKeepAliveResponse {
         header,

@@ -9,17 +9,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
+use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{MemberAddRequest, MemberRemoveRequest, RangeRequest};
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::programs::etcd;
 use kvd_tests::relay::Network;
-use kvd_tests::wait;
+use kvd_tests::{http, wait};
 
 use super::clients::Pace::{Paused, Quick, Slow};
 use super::clients::Work::{self, Bulk, Compact, Lease, List, Small, Snapshot, Watch};
 use super::clients::{LENGTH, LISTED, Tally};
-use crate::bounds::fill;
+use crate::bounds::{fill, list, put};
 
 /// The trouble in a scene. Member 0 leads at first.
 #[derive(Clone, Copy, PartialEq)]
@@ -232,4 +233,37 @@ async fn kvd_serves_every_client_that_etcd_serves() -> Result<()> {
     }
     ensure!(failures.is_empty(), "only etcd serves {failures:#?}");
     Ok(())
+}
+
+/// The limit that the one-way scenes allow for.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_none_can_dial_refuses_and_is_not_ready() -> Result<()> {
+    let (cluster, network) = start(None, Fault::OneWay(0)).await?;
+    let network = network.context("a network")?;
+    let member = &cluster.members[0];
+    let kv = member.kv().await?;
+    network.stop_relay(Some(0));
+    // A request that waits for a leader ends with a timeout instead.
+    wait::until("the refusals", 2 * READY_DEADLINE, || async {
+        let write = kv.clone().put(put("a", "")).await.err();
+        let read = kv.clone().range(list()).await.err();
+        for error in [write, read] {
+            let error = error.context("the member serves")?;
+            ensure!(
+                WireError::of(&error) == Some(WireError::NoLeader),
+                "{error}"
+            );
+        }
+        Ok(())
+    })
+    .await?;
+    let address = member.client_address();
+    let probe = move || http::request_within(READY_DEADLINE, &address, "GET", "/readyz", "", "");
+    assert_eq!(tokio::task::spawn_blocking(probe).await??.status, 503);
+    network.stop_relay(None);
+    wait::until("a write", READY_DEADLINE, || async {
+        kv.clone().put(put("a", "")).await?;
+        Ok(())
+    })
+    .await
 }
