@@ -389,7 +389,10 @@ impl Leases {
             .map(|(id, lease)| {
                 let ttl = seconds(lease.granted_ttl());
                 let whole = now + seconds(lease.ttl_to_grant());
-                let renewed = recalled.and_then(|recalled| recalled.renewed(id));
+                // The recalled notes lack a lease that was granted while they were collected.
+                let renewed = recalled
+                    .and_then(|recalled| recalled.renewed(id))
+                    .map(|renewed| renewed.max(state.memory.renewed(id)));
                 let left = renewed.map_or(whole, |renewed| (renewed + ttl).max(now + ttl / 3));
                 (whole.min(left) + extend, id)
             })

@@ -172,6 +172,22 @@ fn a_new_leader_grants_what_is_left_since_the_last_renewal_that_any_member_noted
 }
 
 #[test]
+fn a_lease_that_is_granted_while_the_notes_are_collected_keeps_its_ttl() {
+    let start = Instant::now();
+    let leases = leases(&[]);
+    let (notes, _) = leases.recall(4, after(start, 8)).expect("no later leader");
+    let recalled = Recalled {
+        // The notes began 8 s ago.
+        memories: vec![Memory::heard(&notes, start)],
+        is_whole: true,
+    };
+    assert!(leases.grant(1, 10));
+    leases.promote(4, start, Duration::ZERO, Some(&recalled));
+    assert!(leases.take_expired(after(start, 9), 10).is_empty());
+    assert_eq!(leases.take_expired(after(start, 10), 10), [1]);
+}
+
+#[test]
 fn leases_get_their_whole_ttl_after_a_leader_without_notes() {
     let start = Instant::now();
     let leases = leases(&[(1, 10)]);
