@@ -282,3 +282,22 @@ pub fn record_start(config: &Config) -> Result<()> {
     });
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_that_cannot_read_the_spare_file_keeps_it() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = identity::tests::config(dir.path());
+        std::fs::create_dir(config.member_dir()).expect("a directory");
+        let path = config.member_dir().join("spare");
+        std::fs::write(&path, "unreadable").expect("a file");
+        restore_files(&config).expect("a start");
+        assert_eq!(spare::unreadable(&config.member_dir()), Some(path));
+
+        spare::update(&config.member_dir(), Vec::new()).expect("a new file");
+        assert_eq!(spare::unreadable(&config.member_dir()), None);
+    }
+}
