@@ -33,6 +33,7 @@
 #include <sys/epoll.h>
 #include <sys/file.h>
 #include <sys/personality.h>
+#include <sys/prctl.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/time.h>
@@ -55,6 +56,7 @@
 /* Of 256 wake-ups, so many let another thread run at once. */
 #define PREEMPTED 64
 #define MEMBERS 4096
+#define THREADS 100000
 #define BEGINNING (1000000 * SECOND)
 
 struct thread {
@@ -73,7 +75,7 @@ struct thread {
 };
 
 static struct thread first, *all = &first, **last = &first.next;
-static __thread struct thread *self;
+static __thread struct thread *self __attribute__((tls_model("initial-exec")));
 static pthread_key_t ending;
 static int active;
 static uint64_t now = BEGINNING, chosen_at = BEGINNING, chance;
@@ -198,13 +200,15 @@ static void *begin(void *argument) {
 int pthread_create(pthread_t *handle, const pthread_attr_t *attributes, void *(*body)(void *),
                    void *argument) {
     if (!active) return REAL(pthread_create)(handle, attributes, body, argument);
-    struct thread *thread = calloc(1, sizeof *thread);
-    if (!thread) return EAGAIN;
+    /* Each turn reads all threads, which is faster if they are close together. */
+    static struct thread threads[THREADS], *unused = threads;
+    if (unused == threads + THREADS) fail("too many threads");
+    struct thread *thread = unused++;
     thread->body = body;
     thread->argument = argument;
     thread->member = self->member;
     int result = REAL(pthread_create)(&thread->handle, attributes, begin, thread);
-    if (result) return free(thread), result;
+    if (result) return result;
     *handle = thread->handle;
     *last = thread;
     last = &thread->next;
@@ -454,6 +458,8 @@ static void stay_on_cpu(void) {
     sched_setaffinity(0, sizeof set, &set);
     /* The woken thread must not preempt the one that is about to wait. */
     sched_setscheduler(0, SCHED_BATCH, &(struct sched_param){0});
+    /* PR_FUTEX_HASH_SET_SLOTS. Linux sizes the table by the CPUs, but hundreds of threads wait. */
+    prctl(78, 1, 4096, 0, 0);
 }
 
 __attribute__((constructor)) static void start(int count, char **arguments) {

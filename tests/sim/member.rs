@@ -60,6 +60,8 @@ pub struct Settings {
     pub followed: Vec<Place>,
     pub is_standby: bool,
     pub has_autopilot: bool,
+    /// The threads of a member's runtime. `kvd` has one for consensus, and two on a large machine.
+    pub threads: usize,
 }
 
 impl Default for Settings {
@@ -79,6 +81,7 @@ impl Default for Settings {
             followed: Vec::new(),
             is_standby: false,
             has_autopilot: false,
+            threads: 2,
         }
     }
 }
@@ -127,6 +130,7 @@ struct Report {
 /// Everything that a process needs to start.
 struct Start {
     number: Place,
+    threads: usize,
     config: Config,
     features: features::Settings,
     net: Arc<Net>,
@@ -167,10 +171,18 @@ impl Machine {
         self.data_dir().join("member").join("wal")
     }
 
+    /// Makes the reserve file a hole, which takes no time to write.
+    fn set_reserve(&self, bytes: u64) -> Result<()> {
+        let dir = self.data_dir().join("member");
+        std::fs::create_dir_all(&dir)?;
+        Ok(std::fs::File::create(dir.join("reserve"))?.set_len(bytes)?)
+    }
+
     /// Starts the process.
     ///
     /// Errors: no thread can be created.
     pub fn start(&mut self, world: &World, first: &[Place]) -> Result<()> {
+        self.set_reserve(RESERVE_BYTES)?;
         let member = control::next_member();
         control::enter(member, self.number)?;
         let started = self.spawn(world, first, member);
@@ -199,6 +211,7 @@ impl Machine {
                 autopilot,
             },
             number: self.number,
+            threads: world.settings.threads,
             config: self.config(world, first, dialer),
             net: Arc::clone(&world.net),
             card,
@@ -406,20 +419,13 @@ impl Machine {
         self.ids = self.ids.or(*lock(&process.report.ids));
         close_ports(net, self.number, is_off);
         let old = self.folder.join("old");
-        // A process may end before it has made its directory.
-        std::fs::create_dir_all(self.data_dir())?;
-        let reserve = self.data_dir().join("member").join("reserve");
-        let had_reserve = std::fs::remove_file(&reserve).is_ok();
+        self.set_reserve(0)?;
         std::fs::rename(self.data_dir(), &old)?;
         self.lives += 1;
         // The killed process never runs again but still holds locks on its files, so they are
         // copied.
         copy_dir(&old, &self.data_dir())?;
         std::fs::remove_dir_all(&old)?;
-        if had_reserve {
-            // A hole takes no time to write.
-            std::fs::File::create(reserve)?.set_len(RESERVE_BYTES)?;
-        }
         // The state of a killed process must not be dropped.
         std::mem::forget(process);
         Ok(())
@@ -453,7 +459,7 @@ fn close_ports(net: &Net, number: Place, is_off: bool) {
 /// Runs a process until it ends, and returns the reason.
 fn run(mut start: Start) -> Result<String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+        .worker_threads(start.threads)
         .enable_time()
         .build()?;
     // A process exits without waiting for its threads.

@@ -128,6 +128,7 @@ fn one(test: &str, clock: &Path, seed: u64, folder: &Path) -> Result<String> {
         ])
         // Without a path, sled cannot run the system's `sync`.
         .env("PATH", folder)
+        .env("RUST_LIB_BACKTRACE", "0")
         .env("LD_PRELOAD", clock)
         .env("KVD_SEED", seed.to_string())
         .env("KVD_SIM_FOLDER", folder)

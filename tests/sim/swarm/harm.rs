@@ -99,6 +99,11 @@ impl Run {
         if self.plan.has_auth {
             users::enable(connect(&self.ways[0]).await?).await?;
         }
+        // The ledger follows the status of the members, which lags behind their answers.
+        self.until("the list of members", async |run| {
+            Ok(run.voters().pop().context("it is empty"))
+        })
+        .await?;
         self.grow().await?;
         // Also, the membership cannot change until all have been connected for so long.
         self.during(sleep(Duration::from_secs(5))).await

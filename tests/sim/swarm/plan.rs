@@ -15,7 +15,7 @@ use crate::member::{ELECTION, Settings};
 /// The seeds of CI. Add each seed that has found a fault. A further draw belongs after the others, so that
 /// these keep their events.
 pub const SEEDS: &[u64] = &[
-    43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005,
+    43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005, 10003, 10005,
 ];
 /// Number of events in a run.
 const EVENTS: usize = 24;
@@ -143,6 +143,7 @@ impl Plan {
             let position = random.random_range(0..=self.events.len());
             self.events.insert(position, Event::Action(Action::Revoke));
         }
+        self.settings.threads = pick(random, &[1, 1, 1, 2]);
     }
 }
 
