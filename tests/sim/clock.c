@@ -12,6 +12,7 @@
  *   /kvd-sim/enter/M/N    the caller's new threads belong to member M, on machine N
  *   /kvd-sim/pause/M/MS   no thread of member M runs for MS milliseconds
  *   /kvd-sim/kill/M       no thread of member M runs any more
+ *   /kvd-sim/wake/M       the sleeps of member M end, if over an hour of them is left
  *   /kvd-sim/disk/M/F/N   the files of member M have fault F, after N calls that it would hit
  *
  * Each line on standard error gets the time and the machine. That costs no simulated time.
@@ -424,6 +425,12 @@ static void kill_member(int member) {
     }
 }
 
+static void end_long_sleeps(int member) {
+    for (struct thread *each = all; each; each = each->next)
+        if (each->member == member && !each->address && each->until > now + 3600 * SECOND)
+            each->until = now;
+}
+
 int unlink(const char *path) {
     int member, machine, fault, skip;
     unsigned long long milliseconds;
@@ -434,6 +441,8 @@ int unlink(const char *path) {
         resumes[member] = now + milliseconds * 1000000;
     else if (sscanf(path, "/kvd-sim/kill/%d", &member) == 1)
         kill_member(member);
+    else if (sscanf(path, "/kvd-sim/wake/%d", &member) == 1)
+        end_long_sleeps(member);
     else if (sscanf(path, "/kvd-sim/disk/%d/%d/%d", &member, &fault, &skip) == 3) {
         disks[member].fault = fault;
         disks[member].skip = skip;

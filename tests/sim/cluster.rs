@@ -10,6 +10,7 @@ use kvd_raft::disk::{Fault, FaultPoint};
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use crate::control::UNTIL_WOKEN;
 use crate::faults::{Effect, Lasting};
 use crate::logs::Tear;
 use crate::member::{Machine, Settings, World};
@@ -17,8 +18,6 @@ use crate::net::{Link, Net, Place, lock};
 
 /// The error number of a failed read, write or sync.
 const EIO: i32 = 5;
-/// Longest time of one sync on a hung disk. Nothing can end it early.
-const HANG_MAX: Duration = Duration::from_secs(30);
 
 pub struct Cluster {
     pub world: World,
@@ -129,6 +128,7 @@ impl Cluster {
         disk.set_space_left(None);
         let mut pause = Duration::ZERO;
         let mut of_store = None;
+        let mut hangs = false;
         for lasting in self.effects.iter().filter(|it| it.machine == one) {
             let left = lasting.end.saturating_duration_since(Instant::now());
             machine.may_end |= lasting.effect.fails_calls();
@@ -139,9 +139,7 @@ impl Cluster {
                 Effect::Link(..) | Effect::Off => {}
                 Effect::Paused => pause = pause.max(left),
                 Effect::SlowLog(time) => disk.inject(FaultPoint::Sync, 0, Fault::Stall(time)),
-                Effect::HungLog => {
-                    disk.inject(FaultPoint::Sync, 0, Fault::Stall(left.min(HANG_MAX)))
-                }
+                Effect::HungLog => hangs = true,
                 Effect::FullLog(bytes) => disk.set_space_left(Some(bytes)),
                 Effect::SyncFails(skip) => disk.inject(FaultPoint::Sync, skip, Fault::Errno(EIO)),
                 Effect::InRepair(..) if !machine.needs_repair() => {}
@@ -149,6 +147,11 @@ impl Cluster {
                     of_store = Some((fault, skip))
                 }
             }
+        }
+        if hangs {
+            disk.inject(FaultPoint::Sync, 0, Fault::Stall(UNTIL_WOKEN));
+        } else {
+            machine.end_hang()?;
         }
         machine.set_store_fault(of_store)?;
         machine.pause(pause)

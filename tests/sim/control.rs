@@ -31,6 +31,14 @@ pub fn pause(member: u32, time: Duration) -> Result<()> {
     command(&["pause".into(), member.to_string(), milliseconds])
 }
 
+/// The length of a sleep that only [`wake`] ends.
+pub const UNTIL_WOKEN: Duration = Duration::from_secs(86_400);
+
+/// Ends the sleeps of `member` that last [`UNTIL_WOKEN`].
+pub fn wake(member: u32) -> Result<()> {
+    command(&["wake".into(), member.to_string()])
+}
+
 /// A fault of the real files, which are all but the log.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum StoreFault {

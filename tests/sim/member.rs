@@ -341,6 +341,15 @@ impl Machine {
             .map_or(Ok(()), |process| control::set_disk(process.member, fault))
     }
 
+    /// Ends the syncs of the log that hang.
+    ///
+    /// Errors: the simulated clock is not loaded.
+    pub fn end_hang(&self) -> Result<()> {
+        self.process
+            .as_ref()
+            .map_or(Ok(()), |process| control::wake(process.member))
+    }
+
     /// Stops all threads of the process for a while.
     ///
     /// Errors: the simulated clock is not loaded.

@@ -11,7 +11,7 @@
 //! Each member has a [`Card`], a thread that wakes its readers and writers. So no code of one
 //! member runs on the threads of another.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
@@ -25,6 +25,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes that a stream holds before its writer waits.
 const WINDOW: usize = 1 << 20;
+/// Bytes after which a stream counts as the transfer of a store.
+const TRANSFER: usize = 2 << 20;
 /// The time after which TCP first sends a packet again.
 const RETRANSMISSION: Duration = Duration::from_millis(200);
 /// Longest time between two retransmissions.
@@ -134,6 +136,8 @@ struct Flow {
     /// Packets in flight, in order, with their time of arrival. `None` while a cut holds them up.
     packets: VecDeque<(Option<Instant>, Packet)>,
     bytes: usize,
+    /// All bytes that were ever written.
+    written: usize,
     broken: bool,
     reading: Option<Waker>,
     writing: Option<Waker>,
@@ -236,7 +240,12 @@ impl Stream {
             flow.writing = Some(context.waker().clone());
             return Poll::Pending;
         }
+        flow.written += bytes.len();
+        let is_transfer = flow.written > TRANSFER;
         drop(flow);
+        if is_transfer && lock(&net.state).fragile.remove(&self.pair.1) {
+            self.send(net, Packet::Reset);
+        }
         self.send(net, Packet::Data(Bytes::copy_from_slice(bytes)));
         Poll::Ready(Ok(bytes.len()))
     }
@@ -333,6 +342,8 @@ struct State {
     links: HashMap<(Place, Place), Link>,
     listeners: HashMap<Place, Arc<Listener>>,
     streams: Vec<Weak<Stream>>,
+    /// The places whose next transfer breaks.
+    fragile: HashSet<Place>,
 }
 
 impl Net {
@@ -344,6 +355,7 @@ impl Net {
                 links: HashMap::new(),
                 listeners: HashMap::new(),
                 streams: Vec::new(),
+                fragile: HashSet::new(),
             }),
         })
     }
@@ -388,6 +400,11 @@ impl Net {
         // This may be the last reference to a stream of a killed process, which must not be
         // dropped.
         std::mem::forget(all);
+    }
+
+    /// Resets the next stream that carries a large store to `place`, before its end.
+    pub fn break_transfer(&self, place: Place) {
+        lock(&self.state).fragile.insert(place);
     }
 
     /// Changes the link of one direction. The end of a cut delivers the packets that it held up.

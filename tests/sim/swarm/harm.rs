@@ -202,6 +202,7 @@ impl Run {
         }
         eprintln!("{harm:?} of m{} for {time:?}", place(one));
         self.has_lost_data = true;
+        self.cluster.world.net.break_transfer(place(one));
         machine.may_find_damage = true;
         if harm != Harm::DamagedStore || self.random.random() {
             machine.kill(&self.cluster.world)?;
