@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use kvd_raft::disk::{Fault, FaultPoint, SimDisk};
 use kvd_raft::{Change, Error, Role};
+use tokio::task::coop;
 
 use crate::harness::{Cluster, ELECTION, Setup, eventually, member};
 
@@ -59,6 +61,24 @@ fn a_single_member_cannot_hand_over() {
     let result = only.wait(only.node().transfer_leadership(None));
     assert!(matches!(result, Err(Error::Membership(_))), "{result:?}");
     only.write(1);
+}
+
+#[test]
+fn the_last_voter_takes_writes_after_its_successor_was_removed_during_a_handover() {
+    let cluster = Cluster::start(2, Setup::default());
+    let leader = &cluster.members[cluster.leader()];
+    let successor = cluster.members[cluster.follower()].id;
+    let mut handover = leader.node().transfer_leadership(Some(successor));
+    leader.wait(async {
+        // Without a budget, the first poll checks the successor and stops at its probe.
+        while coop::has_budget_remaining() {
+            coop::consume_budget().await;
+        }
+        assert!((&mut handover).now_or_never().is_none());
+    });
+    leader.change(Change::Remove(successor)).expect("removed");
+    assert!(leader.wait(handover).is_err());
+    leader.write(1);
 }
 
 #[test]
