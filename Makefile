@@ -17,7 +17,7 @@ ifdef TARGET
 export CARGO_TARGET_$(shell echo $(TARGET) | tr a-z- A-Z_)_LINKER ?= $(firstword $(subst -, ,$(TARGET)))-linux-gnu-gcc
 endif
 
-# The programs as they are published and measured. Takes some minutes longer than `build`.
+# The programs as they are published. Takes some minutes longer than `build`.
 programs:
 	$(CARGO) build --profile dist $(if $(TARGET),--target $(TARGET)) -p kvd -p kvctl -p kvutl
 
@@ -84,9 +84,9 @@ openapi:
 	$(PYTHON) tests/foreign/openapi "$(or $(CARGO_TARGET_DIR),target)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
 
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
-compare: programs
-	$(CARGO) run --profile dist -p kvd-bench-compare -- \
-		--kvd $(abspath $(or $(CARGO_TARGET_DIR),target))/dist/kvd \
+compare: build
+	$(CARGO) run --release -p kvd-bench-compare -- \
+		--kvd $(abspath $(or $(CARGO_TARGET_DIR),target))/release/kvd \
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
 
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and

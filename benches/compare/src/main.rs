@@ -26,7 +26,7 @@ mod watch;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use rustix::process::Signal;
 
@@ -78,7 +78,7 @@ struct Arguments {
     #[arg(long)]
     before: Option<PathBuf>,
     /// Seconds of each measurement.
-    #[arg(long, default_value_t = 5)]
+    #[arg(long, default_value_t = 10)]
     seconds: u64,
     /// Repetitions of each measurement; the two sides take turns.
     #[arg(long, default_value_t = 3)]
@@ -92,7 +92,7 @@ struct Arguments {
     #[arg(long, value_delimiter = ',', default_values_t = [1, 100, 1000])]
     clients: Vec<usize>,
     /// Sizes of the Kubernetes cluster in the workload `nodes`, ascending and comma-separated.
-    #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 10_000, 20_000])]
+    #[arg(long, value_delimiter = ',', default_values_t = [1000, 2500, 5000, 7500, 10_000, 15_000, 20_000])]
     nodes: Vec<usize>,
     /// Keeps the clients of the workload `nodes` off the leader, to measure its thread of consensus alone.
     #[arg(long)]
@@ -107,7 +107,7 @@ struct Arguments {
     /// turns on TLS.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [Auth::None])]
     auth: Vec<Auth>,
-    /// TLS on all ports of both sides, with certificates on ECDSA P-256; members verify each other.
+    /// mTLS on all ports of both sides, with certificates on ECDSA P-256.
     #[arg(long)]
     tls: bool,
     /// Also measures kvd with its audit log (`--audit-log-level=metadata`).
@@ -144,22 +144,36 @@ fn main() -> Result<()> {
     if let Some(Command::Noop { address }) = arguments.command {
         return noop::serve(address);
     }
+    ensure!(
+        arguments.seconds > 0
+            && arguments.rounds > 0
+            && [&arguments.members, &arguments.clients, &arguments.nodes]
+                .iter()
+                .all(|it| !it.contains(&0)),
+        "--seconds, --rounds, --members, --clients and --nodes must be at least 1"
+    );
     if arguments.pin {
         servers::pin_this_process(1)?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let report = runtime.block_on(run(&arguments))?;
+    let json = arguments.json.as_ref().map(|path| {
+        std::fs::File::create(path)
+            .with_context(|| format!("--json: cannot write {}", path.display()))
+    });
+    let json = json.transpose()?;
+    let mut report = Report::new(arguments.kvd.clone(), arguments.etcd.clone())?;
+    // The results before a failure are kept.
+    let outcome = runtime.block_on(run(&arguments, &mut report));
     print!("{}", report.markdown());
-    if let Some(path) = &arguments.json {
-        std::fs::write(path, serde_json::to_string_pretty(&report)?)?;
+    if let Some(file) = json {
+        serde_json::to_writer_pretty(file, &report)?;
     }
-    Ok(())
+    outcome
 }
 
-async fn run(arguments: &Arguments) -> Result<Report> {
-    let mut report = Report::new(arguments.kvd.clone(), arguments.etcd.clone())?;
+async fn run(arguments: &Arguments, report: &mut Report) -> Result<()> {
     for &auth in &arguments.auth {
         let tls = arguments.tls;
         for &members in &arguments.members {
@@ -171,11 +185,30 @@ async fn run(arguments: &Arguments) -> Result<Report> {
                 security: Security { auth, tls },
             };
             for workload in &arguments.workloads {
-                one_workload(arguments, workload, start, &mut report).await?;
+                one_workload(arguments, workload, start, report).await?;
             }
         }
     }
-    Ok(report)
+    Ok(())
+}
+
+/// Returns the condition of a workload that `start` does not meet.
+fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
+    let has_users = start.security.auth != Auth::None;
+    match workload {
+        "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
+        "failover" | "nodes" if start.members < 3 => Some("with three members or more"),
+        // Only root may compact, and Kubernetes has no users.
+        "nodes" if has_users => Some("without users; --tls is mTLS"),
+        // The tables of these workloads have no column for security, and a restart logs users out.
+        "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
+        | "scale"
+            if has_users || start.security.tls() =>
+        {
+            Some("without TLS and users")
+        }
+        _ => None,
+    }
 }
 
 async fn one_workload(
@@ -184,17 +217,11 @@ async fn one_workload(
     start: Start<'_>,
     report: &mut Report,
 ) -> Result<()> {
-    let plain = !start.security.tls() && start.security.auth == Auth::None;
+    if let Some(need) = unmet_need(workload, start) {
+        eprintln!("{workload} is measured only {need}");
+        return Ok(());
+    }
     match workload {
-        "store" | "growth" | "disk" | "scale" if start.members != 1 => {}
-        "failover" | "nodes" if start.members < 3 => {}
-        // The tables of these workloads have no column for security, and a restart logs users out.
-        "store" | "growth" | "disk" | "passed-on" | "take-over" | "failover" | "neighbours"
-        | "scale"
-            if !plain =>
-        {
-            eprintln!("{workload} is not measured with TLS or users");
-        }
         "store" => {
             for kind in kinds(arguments, false) {
                 store(arguments, start, kind, report).await?;
@@ -255,22 +282,20 @@ async fn failovers(arguments: &Arguments, start: Start<'_>, report: &mut Report)
     Ok(())
 }
 
-/// Raises the number of nodes for each server, until it has carried the load in no round.
+/// Raises the number of nodes for each server, until it does not carry them.
 async fn node_loads(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
     let length = Duration::from_secs(arguments.seconds);
     let mut kinds = kinds(arguments, false);
     for &count in &arguments.nodes {
-        let mut carriers = Vec::new();
         for _ in 0..arguments.rounds {
             for kind in &kinds {
                 let load =
                     nodes::measure(kind, start, count, length, arguments.followers_only).await?;
                 eprintln!("{load:?}");
-                carriers.extend(load.is_carried().then(|| kind.name()));
                 report.nodes.push(load);
             }
         }
-        kinds.retain(|kind| carriers.contains(&kind.name()));
+        kinds.retain(|kind| nodes::carries(&report.nodes, &nodes::label(kind, start), count));
     }
     Ok(())
 }

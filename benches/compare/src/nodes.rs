@@ -4,6 +4,7 @@
 //! is open: writes are due at random times, whether or not earlier ones have ended. The latency of a write
 //! and of its events counts from that time, which the value carries in its first bytes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,9 +55,28 @@ pub struct NodeLoad {
 
 impl NodeLoad {
     /// Returns true if writes and events were quick, and none failed.
-    pub fn is_carried(&self) -> bool {
+    fn is_carried(&self) -> bool {
         self.errors == 0 && self.write_p99_ms.max(self.event_p99_ms) < P99_MS_MAX
     }
+}
+
+/// Returns the name of a server with the settings of its runs.
+pub fn label(kind: &Kind, start: Start<'_>) -> String {
+    let cloud = if start.cloud { " +cloud" } else { "" };
+    format!(
+        "{} x{}{}{cloud}",
+        kind.name(),
+        start.members,
+        start.security.suffix()
+    )
+}
+
+/// Returns true if `server` has carried so many `nodes` in most of its runs.
+pub fn carries(loads: &[NodeLoad], server: &str, nodes: usize) -> bool {
+    let runs = loads
+        .iter()
+        .filter(|it| it.server == server && it.nodes == nodes);
+    2 * runs.clone().filter(|it| it.is_carried()).count() > runs.count()
 }
 
 /// The objects of one kind, and the connections of the API servers to them.
@@ -90,11 +110,16 @@ impl Resource {
             revisions: (0..objects).map(|_| Mutex::new(0)).collect(),
             clients: connections.into_iter().map(KvClient::new).collect(),
         };
-        stream::iter(0..existing)
-            .map(Ok)
-            .try_for_each_concurrent(64, |object| resource.write(object, Duration::ZERO))
-            .await?;
+        resource.fill(existing).await?;
         Ok(Arc::new(resource))
+    }
+
+    /// Makes `count` writes that are not measured.
+    async fn fill(&self, count: usize) -> Result<()> {
+        stream::iter((0..self.revisions.len()).cycle().take(count))
+            .map(Ok)
+            .try_for_each_concurrent(64, |object| self.write(object, Duration::ZERO))
+            .await
     }
 
     async fn write(&self, object: usize, due: Duration) -> Result<()> {
@@ -229,6 +254,12 @@ pub async fn measure(
         Resource::create(&cluster, members, "pods", 10_000, 10_000, node_seconds / 10).await?,
         Resource::create(&cluster, members, "events", 600, 0, node_seconds / 20).await?,
     ];
+    // The first compaction removes the updates of one interval, as all later ones do.
+    for resource in &resources[..2] {
+        resource
+            .fill(nodes * usize::try_from(COMPACTION_INTERVAL.as_secs())? / 10)
+            .await?;
+    }
     let mut watches = Vec::new();
     for resource in &resources {
         for number in members {
@@ -254,13 +285,17 @@ pub async fn measure(
     let writes = writes.concat();
     let events = watchers.join_all().await.concat();
     let missing = (due * (1 + API_SERVERS)).abs_diff(writes.len() + events.len());
+    let failure = compactor.try_join_next();
+    if let Some(Ok(Err(error))) = &failure {
+        eprintln!("a compaction failed: {error:#}");
+    }
     Ok(NodeLoad {
-        server: format!("{}{}", kind.name(), start.security.suffix()),
+        server: label(kind, start),
         nodes,
-        cpu_us: (cluster.cpu_seconds()? - cpu_before) * 1e6 / due as f64,
+        cpu_us: (cluster.cpu_seconds()? - cpu_before) * 1e6 / writes.len() as f64,
         consensus_us: (followers_only && consensus_seconds > 0.0)
             .then(|| consensus_seconds * 1e6 / due as f64),
-        errors: missing + usize::from(compactor.try_join_next().is_some()),
+        errors: missing + usize::from(failure.is_some()),
         write_p99_ms: p99_ms(writes),
         event_p99_ms: p99_ms(events),
     })
@@ -289,15 +324,27 @@ pub fn markdown(loads: &[NodeLoad]) -> String {
         text.push_str(&format!(
             "| {nodes} | {server} | {cpu_us:.0} | {write_p99_ms:.1} | {event_p99_ms:.1} | {errors} | {carried} |\n"));
     }
-    for load in loads {
-        if let Some(micros) = load.consensus_us {
-            let limit = 1e6 / micros / WRITES_PER_NODE;
-            text.push_str(&format!(
-                "\n{}, {} nodes: the leader's consensus takes {micros:.0} us a write. \
-                 Computed: it fills a core at {limit:.0} nodes.\n",
-                load.server, load.nodes
-            ));
-        }
+    for server in BTreeSet::from_iter(loads.iter().map(|it| &it.server)) {
+        text.push_str(&summary(loads, server));
+    }
+    text
+}
+
+/// Names the most nodes that `server` carries, and the limit of its consensus that follows from those runs.
+fn summary(loads: &[NodeLoad], server: &str) -> String {
+    let sizes = loads.iter().map(|it| it.nodes);
+    let Some(most) = sizes.filter(|&nodes| carries(loads, server, nodes)).max() else {
+        return format!("\n{server} carries none of these loads.\n");
+    };
+    let mut text = format!("\n{server} carries {most} nodes.\n");
+    let runs = loads
+        .iter()
+        .filter(|it| it.server == server && it.nodes == most);
+    for micros in runs.filter_map(|it| it.consensus_us) {
+        let limit = 1e6 / micros / WRITES_PER_NODE;
+        text.push_str(&format!(
+            "Its leader's consensus takes {micros:.0} us a write. Computed: {limit:.0} nodes fill a core.\n"
+        ));
     }
     text
 }

@@ -142,10 +142,12 @@ impl Report {
     /// Returns the tables, with medians over the rounds.
     pub fn markdown(&self) -> String {
         let mut text = format!("{}\n{}\n\n", self.machine, self.versions.join("\n"));
-        text.push_str(
+        if !self.measurements.is_empty() {
+            text.push_str(
             "| workload | members | clients | server | CPU us/op | switches/op | system calls/op | op/s | \
              p50 us | p99 us | MiB |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
         );
+        }
         let mut seen = Vec::new();
         for one in &self.measurements {
             let case = (&one.workload[..], one.members, one.clients, &one.server[..]);

@@ -12,7 +12,7 @@ use kvd_api::pb::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest,
 };
-use kvd_tests::pki::{Authority, Issued, Leaf};
+use kvd_tests::pki::{Authority, Leaf};
 use kvd_tests::secure::Identity;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -45,7 +45,7 @@ pub enum Auth {
 pub struct Security {
     /// Authentication of the clients.
     pub auth: Auth,
-    /// TLS for clients and members. [`Auth::Cn`] turns it on, too.
+    /// mTLS for clients and members. [`Auth::Cn`] turns it on, too.
     pub tls: bool,
 }
 
@@ -121,7 +121,7 @@ impl Setup {
             ));
         }
         let identities = if security.tls() {
-            Some(certificates(security, folder, &mut flags)?)
+            Some(certificates(folder, &mut flags)?)
         } else {
             None
         };
@@ -235,11 +235,7 @@ async fn channel(identity: Option<&Identity>, address: &str) -> Result<Channel> 
     }
 }
 
-fn certificates(
-    security: Security,
-    folder: &Path,
-    flags: &mut Vec<String>,
-) -> Result<(Identity, Identity)> {
+fn certificates(folder: &Path, flags: &mut Vec<String>) -> Result<(Identity, Identity)> {
     let authority = Authority::new("kvd-compare")?;
     let path = |name: &str| folder.join(name).display().to_string();
     let server = authority.issue(&Leaf::new("server", 1))?;
@@ -250,21 +246,14 @@ fn certificates(
     for prefix in ["--", "--peer-"] {
         add(&format!("{prefix}cert-file"), path("server.pem"));
         add(&format!("{prefix}key-file"), path("server.key"));
-        // A trusted authority makes the server ask clients for certificates, in etcd, too.
-        if prefix == "--peer-" || security.auth == Auth::Cn {
-            add(&format!("{prefix}trusted-ca-file"), path("ca.pem"));
-        }
+        add(&format!("{prefix}trusted-ca-file"), path("ca.pem"));
     }
-    flags.push("--peer-client-cert-auth".to_owned());
-    if security.auth == Auth::Cn {
-        flags.push("--client-cert-auth".to_owned());
-    }
+    flags.extend(["--peer-client-cert-auth", "--client-cert-auth"].map(String::from));
     let identity = |name: &str, serial: u64| -> Result<Identity> {
-        let certificate: Option<Issued> = match security.auth {
-            Auth::Cn => Some(authority.issue(&Leaf::new(name, serial))?),
-            _ => None,
-        };
-        Identity::new(&authority.pem(), certificate.as_ref())
+        Identity::new(
+            &authority.pem(),
+            Some(&authority.issue(&Leaf::new(name, serial))?),
+        )
     };
     Ok((identity(USER, 2)?, identity("root", 3)?))
 }

@@ -192,10 +192,11 @@ impl Cluster {
         Ok(())
     }
 
-    async fn wait_ready(&self) -> Result<()> {
+    async fn wait_ready(&mut self) -> Result<()> {
         let end = Instant::now() + Duration::from_secs(600);
         for number in 0..self.ports.len() {
             loop {
+                self.check_running()?;
                 let ask = async {
                     let mut kv = KvClient::new(self.connect(number).await?);
                     let request = RangeRequest {
@@ -216,6 +217,19 @@ impl Cluster {
                     }
                     _ => tokio::time::sleep(Duration::from_millis(2)).await,
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Errors: a member has exited. The error has the end of its log.
+    fn check_running(&mut self) -> Result<()> {
+        for (index, process) in self.processes.iter_mut().enumerate() {
+            if let Some(status) = process.try_wait()? {
+                let log = std::fs::read_to_string(self.folder.path().join(format!("log.{index}")))?;
+                let lines: Vec<&str> = log.lines().collect();
+                let end = lines[lines.len().saturating_sub(30)..].join("\n");
+                bail!("{} has ended ({status}):\n{end}", self.program.display());
             }
         }
         Ok(())
