@@ -281,7 +281,10 @@ impl Run {
         let mut work = pin!(work);
         loop {
             self.supervise()?;
-            if let Ok(outcome) = timeout(TICK, &mut work).await {
+            let outcome = timeout(TICK, &mut work).await;
+            // At once, because the caller or the supervisor may end the leader next.
+            self.note_late_voters();
+            if let Ok(outcome) = outcome {
                 return Ok(outcome);
             }
         }
@@ -305,7 +308,6 @@ impl Run {
                 self.start_member(one)?;
             }
         }
-        self.note_late_voters(&voters);
         let open = lock(&self.unsure).len();
         lock(&self.unsure).retain(|one, votes| voters.contains(one) != *votes);
         let has_changed = lock(&self.unsure).len() < open;
@@ -324,7 +326,7 @@ impl Run {
             .is_some_and(|(member, status)| status.voters.contains(&member.id))
     }
 
-    fn note_late_voters(&mut self, voters: &[usize]) {
+    fn note_late_voters(&mut self) {
         let Some(leader) = self
             .cluster
             .leader()
@@ -332,6 +334,7 @@ impl Run {
         else {
             return;
         };
+        let voters = self.voters();
         let pending = Vec::from_iter(voters.iter().filter(|one| !self.counts_vote(leader, **one)));
         let unsure = lock(&self.unsure);
         if pending
