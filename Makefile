@@ -84,8 +84,10 @@ openapi:
 	$(PYTHON) tests/foreign/openapi "$(or $(CARGO_TARGET_DIR),target)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
 
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
-compare: build
-	$(CARGO) run --release -p kvd-bench-compare -- \
+# One build, because two would compile the shared crates with different features.
+compare:
+	$(CARGO) build --release --workspace --exclude kvd-bench-micro --exclude kvd-kubernetes
+	$(or $(CARGO_TARGET_DIR),target)/release/kvd-bench-compare \
 		--kvd $(abspath $(or $(CARGO_TARGET_DIR),target))/release/kvd \
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
 
