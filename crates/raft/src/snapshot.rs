@@ -7,7 +7,7 @@
 //! ```
 //! The application makes the content when it is needed. The sender keeps it, and its last chunks, for
 //! [`RESUME_WAIT`] after a break. The receiver keeps its part a little longer. A transfer starts again with a
-//! new snapshot if the leader changes, either process restarts, or the checksum is wrong.
+//! new snapshot if the leader changes, either process restarts, or the application finds a wrong byte.
 
 pub(crate) mod feed;
 pub(crate) mod intake;

@@ -58,7 +58,7 @@ pub trait StateMachine: Send + 'static {
 }
 
 /// Builds a state beside the current one, from the chunks of a peer's [`StateMachine::snapshot`] as they
-/// arrive. Entries may be applied at the same time. A fault ends only the transfer.
+/// arrive. Entries may be applied at the same time. It must verify every byte. A fault ends only the transfer.
 pub type Loader =
     Arc<dyn Fn(&mut dyn Read, Position) -> std::result::Result<Loaded, Fault> + Send + Sync>;
 
@@ -102,6 +102,8 @@ pub trait SnapshotSource: Send {
     /// Returns the next chunk, at most a few MiB, or `None` after the last one. May block on the
     /// disk.
     fn next_chunk(&mut self) -> std::result::Result<Option<Bytes>, Fault>;
+    /// Returns the CRC-32C of all chunks, after the last one. Members before 0.3.0 check it.
+    fn checksum(&self) -> u32;
     /// Returns the approximate size in bytes, or 0 if it is unknown.
     fn size_hint(&self) -> u64;
 }

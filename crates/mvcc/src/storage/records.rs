@@ -341,21 +341,32 @@ impl Records {
             pairs: limit.min(Page::USUAL.pairs),
             ..Page::USUAL
         };
-        self.scan_within(from, to, page)
+        let stored = |segments: &Segments, from| {
+            let records = self
+                .write_back
+                .read_mended(segments, || segments.scan(from, to, page))?;
+            Ok(records
+                .into_iter()
+                .map(|(summary, pair)| (summary.key, pair))
+                .collect())
+        };
+        self.page((from, to), page.pairs, stored, |record| record)
     }
 
-    /// The same as [`scan_page`](Records::scan_page), with the limits of `page`.
-    pub(crate) fn scan_within(
+    /// The same as [`scan_page`](Records::scan_page), with checksums, and with the limits of `page`.
+    pub(crate) fn scan_hashed(
         &self,
         from: Revision,
         to: Revision,
         page: Page,
-    ) -> Result<Vec<(RevKey, Bytes)>> {
+    ) -> Result<Vec<(Summary, Bytes)>> {
         let stored = |segments: &Segments, from| {
             self.write_back
                 .read_mended(segments, || segments.scan(from, to, page))
         };
-        self.page((from, to), page.pairs, stored, |record| record)
+        self.page((from, to), page.pairs, stored, |(key, pair)| {
+            (Summary::of(key, &pair), pair)
+        })
     }
 
     /// Returns the summaries of the first records with `from <= revision <= to`, in order. Only an empty

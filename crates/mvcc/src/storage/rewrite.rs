@@ -256,8 +256,10 @@ impl WriteBack {
             }
             let started = Instant::now();
             let records = self.read_mended(segments, || segments.scan(from, last, STEP))?;
-            next = records.last().and_then(|(key, _)| key.revision().next());
-            copy.append(&records)?;
+            next = records
+                .last()
+                .and_then(|(last, _)| last.key.revision().next());
+            copy.append_hashed(&records, usize::MAX)?;
             copy.sync()?;
             if pace == Pace::Background {
                 self.pause(started.elapsed());

@@ -172,13 +172,16 @@ impl Segments {
     /// Errors: [`Error::Corrupt`] if one is out of order or is no pair; faults of the disk. The caller must
     /// write nothing more after an error.
     pub(crate) fn append(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
-        self.append_syncing(records, SYNC_BYTES)
+        let hashed = records
+            .iter()
+            .map(|(key, pair)| (Summary::of(*key, pair), pair.clone()));
+        self.append_hashed(&Vec::from_iter(hashed), SYNC_BYTES)
     }
 
-    /// The same as [`append`](Segments::append), with a sync if `sync_bytes` have had none.
-    pub(crate) fn append_syncing(
+    /// The same as [`append`](Segments::append) for records with checksums. Syncs if `sync_bytes` have had no sync.
+    pub(crate) fn append_hashed(
         &self,
-        mut records: &[(RevKey, Bytes)],
+        mut records: &[(Summary, Bytes)],
         sync_bytes: usize,
     ) -> Result<()> {
         let mut appender = self.appender.lock();
@@ -195,12 +198,12 @@ impl Segments {
     }
 
     /// Appends as many of `records` as fit into the open segment, or into a new one. Returns their number.
-    fn fill(&self, appender: &mut Appender, records: &[(RevKey, Bytes)]) -> Result<usize> {
+    fn fill(&self, appender: &mut Appender, records: &[(Summary, Bytes)]) -> Result<usize> {
         let open = self.list.read().open().map(Segment::continuation);
         let is_new = open.is_none();
         let mut added = match open {
             Some(open) => open,
-            None => Segment::new(self.folder.create_file()?, records[0].0.revision()),
+            None => Segment::new(self.folder.create_file()?, records[0].0.key.revision()),
         };
         let start = added.end;
         let written = self.write_records(&mut added, &mut appender.keys, records);
@@ -221,13 +224,14 @@ impl Segments {
         &self,
         added: &mut Segment,
         keys: &mut KeyList,
-        records: &[(RevKey, Bytes)],
+        records: &[(Summary, Bytes)],
     ) -> Result<()> {
         let limit = self.bytes_limit();
         let lengths = records.iter().map(|(_, pair)| segment::HEADER + pair.len());
         let mut encoded = Vec::with_capacity(lengths.sum::<usize>().min(2 * WRITE_BYTES));
         let mut last = self.list.read().segments.last().map(Segment::last);
-        for (key, pair) in records {
+        for (summary, pair) in records {
+            let key = &summary.key;
             if last.is_some_and(|last| key.revision() <= last) {
                 let problem = format!("revision {key:?} is out of order");
                 return Err(Error::corrupt("the records", problem));
@@ -238,10 +242,9 @@ impl Segments {
             if is_full || !added.reaches(key.revision()) {
                 break;
             }
-            let summary = Summary::of(*key, pair);
             keys.push(key, pair.clone())?;
-            added.push(summary)?;
-            encoded.extend_from_slice(&segment::header(summary));
+            added.push(*summary)?;
+            encoded.extend_from_slice(&segment::header(*summary));
             encoded.extend_from_slice(pair);
             last = Some(key.revision());
             if encoded.len() >= WRITE_BYTES {

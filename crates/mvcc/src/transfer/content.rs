@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::backend::Page;
 use crate::backend::schema::Table;
 use crate::error::{Error, Result};
+use crate::integrity::local_digest::Summary;
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 use crate::storage::ledger::Entries;
@@ -137,11 +138,15 @@ impl Content {
     /// Errors: [`Error::Corrupt`] if a record is damaged, and [`Error::Engine`] if another member's
     /// snapshot has replaced the content, so that the rest is gone.
     pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
-        self.next_page(Page::USUAL.bytes)
+        let page = self.next_page(Page::USUAL.bytes)?;
+        Ok(page
+            .into_iter()
+            .map(|(summary, pair)| (summary.key, pair))
+            .collect())
     }
 
-    /// The same as [`next_records`](Content::next_records), but it reads about `bytes` from the disk at most.
-    pub(crate) fn next_page(&mut self, bytes: usize) -> Result<Vec<(RevKey, Bytes)>> {
+    /// The same as [`next_records`](Content::next_records), with checksums. Reads about `bytes` at most.
+    pub(crate) fn next_page(&mut self, bytes: usize) -> Result<Vec<(Summary, Bytes)>> {
         let limits = Page {
             pairs: RECORDS_AT_ONCE,
             bytes,
@@ -149,9 +154,9 @@ impl Content {
         let Some(from) = self.next else {
             return Ok(Vec::new());
         };
-        let page = self.records.scan_within(from, self.revision, limits)?;
+        let page = self.records.scan_hashed(from, self.revision, limits)?;
         self.check_not_replaced()?;
-        self.next = page.last().and_then(|(key, _)| key.revision().next());
+        self.next = page.last().and_then(|(last, _)| last.key.revision().next());
         Ok(page)
     }
 }

@@ -5,9 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::error::Result;
 use crate::options::Position;
 use crate::transfer::content::Content;
-use crate::transfer::snapshot_file::{
-    END, Frames, HEAD, MAGIC, RECORDS, TABLES, VERSION, put_bytes,
-};
+use crate::transfer::snapshot_file::{END, Frame, Frames, HEAD, RECORDS, TABLES, put_bytes};
 
 /// Maximum size of a chunk from [`SnapshotReader::next_chunk`].
 const CHUNK_BYTES: usize = 1 << 20;
@@ -67,6 +65,11 @@ impl SnapshotReader {
         Ok(Some(self.ready.split_to(self.ready.len().min(CHUNK_BYTES))))
     }
 
+    /// Returns the CRC-32C of all chunks, once the last one is read.
+    pub fn checksum(&self) -> u32 {
+        self.frames.stream_crc
+    }
+
     /// The position of the content.
     pub fn position(&self) -> &Position {
         self.content.position()
@@ -109,8 +112,7 @@ impl SnapshotReader {
         body.put_i64(revision.main);
         body.put_i64(revision.sub);
         body.put_slice(&position.bytes);
-        let mut start = BytesMut::from(&MAGIC[..]);
-        start.put_u8(VERSION);
+        let mut start = self.frames.start();
         start.put(self.frames.seal(HEAD, &body));
         start.freeze()
     }
@@ -135,22 +137,19 @@ impl SnapshotReader {
     }
 
     fn record_frame(&mut self) -> Result<Bytes> {
-        let mut frame = Frames::begin(FRAME_BYTES + PAGE_BYTES);
-        let count_before = self.records_count;
-        while frame.len() < FRAME_BYTES {
+        let mut frame = Frame::with_capacity(FRAME_BYTES + PAGE_BYTES);
+        while frame.entries_bytes() < FRAME_BYTES {
             let page = self.content.next_page(PAGE_BYTES)?;
             if page.is_empty() {
                 self.stage = Stage::End;
                 break;
             }
-            for (key, value) in page {
-                frame.put_u8(key.as_bytes().len() as u8);
-                frame.put_slice(key.as_bytes());
-                put_bytes(&mut frame, &value);
+            for (summary, pair) in page {
+                frame.put_record(summary, &pair);
                 self.records_count += 1;
             }
         }
-        Ok(if self.records_count == count_before {
+        Ok(if frame.entries_bytes() == 0 {
             Bytes::new()
         } else {
             self.frames.finish(RECORDS, frame)

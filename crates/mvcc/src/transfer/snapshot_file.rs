@@ -14,15 +14,19 @@
 //!
 //! The crc covers the frame's number, so a missing, repeated or moved frame is detected. The end
 //! frame shows that the stream is complete.
+//!
+//! Each side hashes a record once, for the crc that it has on disk. The crcs of its frame and of the whole stream
+//! are [combined](combine) from that.
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::backend::schema::Table;
+use crate::backend::schema::{Table, record_crc};
 use crate::error::{Error, Result};
-use crate::integrity::local_digest::Digest;
+use crate::integrity::crc_combine::combine;
+use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Position;
 use crate::revision::{RevKey, Revision};
 use crate::storage::generation::Generation;
@@ -32,8 +36,8 @@ use crate::storage::ledger::Entries;
 const PROGRESS: Duration = Duration::from_secs(5);
 /// The name of a snapshot in errors.
 const PLACE: &str = "the snapshot of a peer";
-pub(crate) const MAGIC: &[u8; 7] = b"KVDSNAP";
-pub(crate) const VERSION: u8 = 1;
+const MAGIC: &[u8; 7] = b"KVDSNAP";
+const VERSION: u8 = 1;
 /// Maximum size of a frame that is read. No request can create an entry nearly as long.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 /// Length of a frame before its entries.
@@ -47,40 +51,87 @@ pub(crate) const TABLES: u8 = b't';
 pub(crate) const RECORDS: u8 = b'k';
 pub(crate) const END: u8 = b'e';
 
+/// A frame that is being written.
+pub(crate) struct Frame {
+    /// A blank head, and the entries.
+    bytes: BytesMut,
+    entries_crc: u32,
+}
+
+impl Frame {
+    /// Returns a frame with room for so many `bytes` of entries.
+    pub(crate) fn with_capacity(bytes: usize) -> Frame {
+        let mut bytes = BytesMut::with_capacity(HEAD_BYTES + bytes);
+        bytes.put_bytes(0, HEAD_BYTES);
+        Frame {
+            bytes,
+            entries_crc: 0,
+        }
+    }
+
+    pub(crate) fn entries_bytes(&self) -> usize {
+        self.bytes.len() - HEAD_BYTES
+    }
+
+    pub(crate) fn put_record(&mut self, summary: Summary, pair: &[u8]) {
+        let start = self.bytes.len();
+        let key = summary.key.as_bytes();
+        self.bytes.put_u8(key.len() as u8);
+        self.bytes.put_slice(key);
+        self.bytes.put_u32(summary.length);
+        self.entries_crc = append_record(self.entries_crc, &self.bytes[start..], summary);
+        self.bytes.put_slice(pair);
+    }
+}
+
 /// Numbers the frames and adds their checksums.
 #[derive(Default)]
 pub(crate) struct Frames {
     pub(crate) count: u64,
+    /// The CRC-32C of the stream so far.
+    pub(crate) stream_crc: u32,
 }
 
 impl Frames {
+    /// Returns the bytes before the first frame.
+    pub(crate) fn start(&mut self) -> BytesMut {
+        let mut start = BytesMut::from(&MAGIC[..]);
+        start.put_u8(VERSION);
+        self.stream_crc = crc32c::crc32c(&start);
+        start
+    }
+
     pub(crate) fn seal(&mut self, kind: u8, body: &[u8]) -> Bytes {
-        let mut frame = Frames::begin(body.len());
-        frame.put_slice(body);
+        let mut frame = Frame::with_capacity(body.len());
+        frame.bytes.put_slice(body);
+        frame.entries_crc = crc32c::crc32c(body);
         self.finish(kind, frame)
     }
 
-    /// Returns a frame with a blank head, and room for so many `bytes` of entries.
-    pub(crate) fn begin(bytes: usize) -> BytesMut {
-        let mut frame = BytesMut::with_capacity(HEAD_BYTES + bytes);
-        frame.put_bytes(0, HEAD_BYTES);
-        frame
-    }
-
-    /// Fills in the head of a frame from [`begin`](Frames::begin).
-    pub(crate) fn finish(&mut self, kind: u8, mut frame: BytesMut) -> Bytes {
-        let (mut head, body) = frame.split_at_mut(HEAD_BYTES);
-        head.put_u32(1 + body.len() as u32);
-        head.put_u32(checksum(self.count, kind, body));
+    /// Fills in the head of a frame.
+    pub(crate) fn finish(&mut self, kind: u8, mut frame: Frame) -> Bytes {
+        let length = frame.entries_bytes() as u32;
+        let mut head = &mut frame.bytes[..HEAD_BYTES];
+        head.put_u32(1 + length);
+        head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length));
         head.put_u8(kind);
+        let before = crc32c::crc32c_append(self.stream_crc, &frame.bytes[..HEAD_BYTES]);
+        self.stream_crc = combine(before, frame.entries_crc, length);
         self.count += 1;
-        frame.freeze()
+        frame.bytes.freeze()
     }
 }
 
-fn checksum(number: u64, kind: u8, body: &[u8]) -> u32 {
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&number.to_be_bytes()), &[kind]);
-    crc32c::crc32c_append(crc, body)
+/// Returns the crc of a frame without entries.
+fn seed(number: u64, kind: u8) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&number.to_be_bytes()), &[kind])
+}
+
+/// Extends `crc` by `fields`, and by the pair of the record that follows them.
+fn append_record(crc: u32, fields: &[u8], record: Summary) -> u32 {
+    // The record's crc also covers its key. A CRC is linear, so adding that part again removes it.
+    let before = crc32c::crc32c_append(crc, fields) ^ record_crc(&record.key, &[]);
+    combine(before, record.crc, record.length)
 }
 
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
@@ -102,7 +153,11 @@ pub(crate) fn load(
     let mut tables = Entries::new();
     let mut last_logged = Instant::now();
     loop {
-        let (kind, body) = source.frame()?;
+        let ReadFrame {
+            kind,
+            body,
+            records,
+        } = source.frame()?;
         let Digest { count, bytes, .. } = generation.segments.digest();
         if last_logged.elapsed() >= PROGRESS {
             last_logged = Instant::now();
@@ -110,15 +165,28 @@ pub(crate) fn load(
         }
         match kind {
             TABLES => source.tables(body, &mut tables)?,
-            RECORDS => generation
-                .segments
-                .append_syncing(&source.records(body, revision)?, SYNC_BYTES)?,
+            RECORDS => {
+                if let Some((last, _)) = records.last()
+                    && last.key.revision() > revision
+                {
+                    return Err(source.corrupt(format!("revision {:?} is out of order", last.key)));
+                }
+                generation.segments.append_hashed(&records, SYNC_BYTES)?;
+            }
             END => break source.check_end(body, count, &tables)?,
             _ => return Err(source.corrupt(format!("unknown frame kind {kind}"))),
         }
     }
     generation.finish(&tables, position.unwrap_or(own_position), revision)?;
     Ok(tables)
+}
+
+/// A frame that matches its crc.
+struct ReadFrame {
+    kind: u8,
+    /// The entries, unless they are records.
+    body: Bytes,
+    records: Vec<(Summary, Bytes)>,
 }
 
 /// A snapshot that is being read.
@@ -151,14 +219,14 @@ impl<'a> Source<'a> {
 
     /// Reads the first frame: the position and the newest revision.
     fn head(&mut self) -> Result<(Position, Revision)> {
-        let (_, mut bytes) = self.frame()?;
+        let mut bytes = self.frame()?.body;
         let index = self.number(&mut bytes)?;
         let main = self.number(&mut bytes)? as i64;
         let revision = Revision::new(main, self.number(&mut bytes)? as i64);
         Ok((Position { index, bytes }, revision))
     }
 
-    fn frame(&mut self) -> Result<(u8, Bytes)> {
+    fn frame(&mut self) -> Result<ReadFrame> {
         let mut head = [0; HEAD_BYTES];
         self.read(&mut head)?;
         let mut fields = &head[..];
@@ -175,14 +243,24 @@ impl<'a> Source<'a> {
         if read.map_err(|error| Error::io(PLACE, error))? as u64 != body_bytes {
             return Err(self.corrupt("cut short"));
         }
-        if checksum(self.frames, kind, &body) != crc {
+        let mut body = Bytes::from(body);
+        let mut computed = seed(self.frames, kind);
+        let mut records = Vec::new();
+        while kind == RECORDS && body.has_remaining() {
+            records.push(self.record(&mut body, &mut computed)?);
+        }
+        if crc32c::crc32c_append(computed, &body) != crc {
             return Err(self.corrupt(format!("frame {} does not match its crc", self.frames)));
         }
         if (self.frames == 0) != (kind == HEAD) {
             return Err(self.corrupt("the head is not the first frame"));
         }
         self.frames += 1;
-        Ok((kind, body.into()))
+        Ok(ReadFrame {
+            kind,
+            body,
+            records,
+        })
     }
 
     fn tables(&self, mut body: Bytes, tables: &mut Entries) -> Result<()> {
@@ -196,18 +274,16 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Returns the records of a frame. None may be above `newest`.
-    fn records(&self, mut body: Bytes, newest: Revision) -> Result<Vec<(RevKey, Bytes)>> {
-        let mut records = Vec::new();
-        while body.has_remaining() {
-            let length = usize::from(body.get_u8());
-            let key = RevKey::decode(&self.take(&mut body, length)?)?;
-            if key.revision() > newest {
-                return Err(self.corrupt(format!("revision {key:?} is out of order")));
-            }
-            records.push((key, self.bytes(&mut body)?));
-        }
-        Ok(records)
+    /// Takes the first record from `body`, and extends `crc` by it.
+    fn record(&self, body: &mut Bytes, crc: &mut u32) -> Result<(Summary, Bytes)> {
+        let key_end = 1 + usize::from(body[0]);
+        let fields = self.take(body, key_end + size_of::<u32>())?;
+        let pair = self.take(body, (&fields[key_end..]).get_u32() as usize)?;
+        let key = RevKey::decode(&fields[1..key_end])
+            .map_err(|_| self.corrupt("a revision is malformed"))?;
+        let summary = Summary::of(key, &pair);
+        *crc = append_record(*crc, &fields, summary);
+        Ok((summary, pair))
     }
 
     fn check_end(&mut self, mut body: Bytes, records: u64, tables: &Entries) -> Result<()> {

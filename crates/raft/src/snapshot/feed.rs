@@ -104,9 +104,7 @@ fn read_source(
 ) -> Result<(), Fault> {
     let mut pace = Pace::begin("sending a snapshot", peer.id, source.size_hint());
     let send = |part| parts.blocking_send(part).is_ok();
-    let mut crc = 0;
     while let Some(chunk) = source.next_chunk()? {
-        crc = crc32c::crc32c_append(crc, &chunk);
         let bytes = chunk.len();
         if !send(Part::Chunk(chunk)) {
             return Ok(());
@@ -115,7 +113,7 @@ fn read_source(
         peer.events()
             .snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
     }
-    if send(Part::Crc(crc)) {
+    if send(Part::Crc(source.checksum())) {
         pace.complete();
     }
     Ok(())

@@ -142,10 +142,11 @@ impl Receiver {
         let mut offset = header.resumes_at.unwrap_or(0);
         let mut pace = Pace::begin("receiving a snapshot", from, header.size_hint);
         pace.skip(offset);
-        let crc = loop {
+        loop {
             let chunk = match parts.message().await?.and_then(|part| part.part) {
                 Some(Part::Chunk(chunk)) => chunk,
-                Some(Part::Crc(crc)) => break crc,
+                // The loader has checksums of its own.
+                Some(Part::Crc(_)) => break,
                 Some(Part::Header(_)) => return Err(peer_malformed("a snapshot has one header")),
                 None => return Err(peer_malformed("the snapshot's checksum is missing")),
             };
@@ -159,11 +160,11 @@ impl Receiver {
             // The size is an estimate. The store is complete only when it is installed.
             let percent = pace.bytes().saturating_mul(100) / pace.total().max(1);
             *context.received_percent.lock() = Some(percent.min(99) as u32);
-        };
+        }
         pace.complete();
         drop(pace);
         let installation = download.installation.get_or_init(|| {
-            let installing = install(download.clone(), crc, vote, meta, context.clone());
+            let installing = install(download.clone(), vote, meta, context.clone());
             let task = tasks::spawn(installing);
             task.map(|ended| ended.map_err(failed)?).boxed().shared()
         });
@@ -217,7 +218,6 @@ struct Download {
 
 struct Partial {
     intake: Intake<Result<Loaded, Fault>>,
-    crc: u32,
 }
 
 impl Partial {
@@ -238,7 +238,7 @@ impl Download {
         let intake = Intake::start(move |chunks| loader(chunks, position));
         Download {
             id,
-            partial: Some(Partial { intake, crc: 0 }).into(),
+            partial: Some(Partial { intake }).into(),
             bytes: AtomicU64::new(0),
             installation: OnceLock::new(),
         }
@@ -257,21 +257,17 @@ impl Download {
             return Err(peer_malformed("a part of the snapshot is out of place"));
         }
         let partial = slot.as_mut().ok_or_else(discarded)?;
-        if !partial.intake.push(chunk.clone()).await {
+        if !partial.intake.push(chunk).await {
             slot.take().ok_or_else(discarded)?.finish().await?;
             return Err(peer_malformed("the snapshot continues after its end"));
         }
-        partial.crc = crc32c::crc32c_append(partial.crc, &chunk);
         self.bytes.store(end, Ordering::Release);
         Ok(())
     }
 
     /// Returns the new state.
-    async fn finish(&self, crc: u32) -> Result<Loaded, Status> {
+    async fn finish(&self) -> Result<Loaded, Status> {
         let partial = self.partial.lock().await.take().ok_or_else(discarded)?;
-        if partial.crc != crc {
-            return Err(peer_malformed("the snapshot's checksum is wrong"));
-        }
         partial.finish().await
     }
 
@@ -301,12 +297,11 @@ async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
 
 async fn install(
     download: Arc<Download>,
-    crc: u32,
     vote: Vote,
     meta: SnapshotMeta,
     context: Arc<NodeContext>,
 ) -> Result<Vote, Status> {
-    let snapshot = SnapshotData::Received(download.finish(crc).await?);
+    let snapshot = SnapshotData::Received(download.finish().await?);
     let raft = context.raft();
     // Entries may have overtaken the snapshot, and openraft would move its record of the log back. So commit
     // them: it then skips the snapshot. A log without them refuses this, and gets the snapshot.
@@ -353,18 +348,14 @@ mod tests {
                 .await
                 .expect("written");
         }
-        let loaded = download
-            .finish(crc32c::crc32c(b"abcd"))
-            .await
-            .expect("complete");
+        let loaded = download.finish().await.expect("complete");
         assert_eq!(*loaded.downcast::<String>().expect("a text"), "abcd");
     }
 
     #[tokio::test]
-    async fn a_gap_or_a_wrong_checksum_discards_the_transfer() {
+    async fn a_gap_discards_the_transfer() {
         let with_gap = download();
         assert!(with_gap.append(1, "b".into()).await.is_err());
-        assert!(with_gap.finish(0).await.is_err());
-        assert!(download().finish(7).await.is_err());
+        assert!(with_gap.finish().await.is_err());
     }
 }

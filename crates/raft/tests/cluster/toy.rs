@@ -171,6 +171,11 @@ impl SnapshotSource for ToySnapshot {
         Ok(self.chunks.next())
     }
 
+    fn checksum(&self) -> u32 {
+        // Only older members check it.
+        0
+    }
+
     fn size_hint(&self) -> u64 {
         self.chunks
             .as_slice()

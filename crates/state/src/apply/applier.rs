@@ -367,6 +367,10 @@ impl SnapshotSource for Snapshot {
             .map_err(|error| Fault::with_source("reading a snapshot failed", error))
     }
 
+    fn checksum(&self) -> u32 {
+        self.0.checksum()
+    }
+
     fn size_hint(&self) -> u64 {
         self.0.size_hint()
     }

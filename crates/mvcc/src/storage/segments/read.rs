@@ -14,7 +14,7 @@ use super::{Segments, find, seek};
 use crate::backend::Page;
 use crate::error::{Error, Result};
 use crate::integrity::local_digest::Summary;
-use crate::revision::{RevKey, Revision};
+use crate::revision::Revision;
 
 /// Number of unwanted bytes that cost less to read than another system call.
 const GAP_BYTES: u64 = 2048;
@@ -60,13 +60,13 @@ impl Plan {
         }
     }
 
-    /// Reads the records, and passes each number, key and pair to `each`. Omits damaged ones that are dead.
+    /// Reads the records, and passes each number, summary and pair to `each`. Omits damaged ones that are dead.
     ///
     /// Errors: [`Error::Corrupt`] if live ones are damaged, which are then wanted. `each` has got the others.
     pub(super) fn read(
         self,
         segments: &Segments,
-        mut each: impl FnMut(usize, RevKey, &[u8]),
+        mut each: impl FnMut(usize, Summary, &[u8]),
     ) -> Result<()> {
         let mut buffer = Vec::new();
         let mut records = self.records.into_iter();
@@ -86,11 +86,11 @@ impl Plan {
                 let start = (offset - bytes.start) as usize;
                 let record = &buffer[start..start + HEADER + summary.length as usize];
                 if is_read && let Ok(pair) = check_record(&file, summary, record) {
-                    each(number, summary.key, pair);
+                    each(number, summary, pair);
                     continue;
                 }
                 match segments.read_suspect(&file, offset, summary) {
-                    Ok(Some(pair)) => each(number, summary.key, &pair),
+                    Ok(Some(pair)) => each(number, summary, &pair),
                     Ok(None) => {}
                     Err(error @ Error::Corrupt { .. }) => outcome = outcome.and(Err(error)),
                     Err(error) => return Err(error),
@@ -179,7 +179,7 @@ impl Segments {
         from: Revision,
         to: Revision,
         page: Page,
-    ) -> Result<Vec<(RevKey, Bytes)>> {
+    ) -> Result<Vec<(Summary, Bytes)>> {
         let mut plan = Plan::default();
         let mut bytes = 0;
         for (segment, place) in live(&self.list.read().segments, from, to) {
@@ -191,8 +191,8 @@ impl Segments {
         }
         let planned = plan.records.len();
         let mut records = Vec::with_capacity(planned);
-        plan.read(self, |_, key, pair| {
-            records.push((key, Bytes::copy_from_slice(pair)))
+        plan.read(self, |_, summary, pair| {
+            records.push((summary, Bytes::copy_from_slice(pair)))
         })?;
         if records.is_empty() && planned > 0 {
             // All were damaged, and have been compacted since the plan.
