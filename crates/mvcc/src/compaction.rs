@@ -186,7 +186,7 @@ fn sift(
 /// Compacts the index when no reader holds an older revision. Returns the revisions that stay, or `None` if
 /// the job was interrupted.
 fn compact_index(parts: &StoreParts, revision: i64) -> Option<Kept> {
-    while parts.index.holds.has_below(revision) {
+    while !parts.index.holds.admit_compaction(revision) {
         if parts.queue.pause(HOLD_POLL) {
             return None;
         }

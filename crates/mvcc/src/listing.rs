@@ -121,15 +121,19 @@ pub(crate) fn measure(
     Ok(size)
 }
 
-/// Lists the pairs that the `events` have replaced, one place for each event.
+/// Lists the pairs that the `events` have replaced, one place for each event. Omits those that a compaction
+/// may be removing.
 pub(crate) fn previous(parts: &StoreParts, events: &[Arc<Event>]) -> LongRange {
     let revision = events.first().map_or(0, |event| event.mod_revision() - 1);
     let hold = parts.index.holds.hold(revision);
+    // A snapshot may have brought an older compaction.
+    let floor = parts.index.holds.floor().min(parts.index.compacted());
     let (revisions, lengths) = events
         .iter()
         .map(|event| {
             let key_state = parts.index.get(&event.key(), event.mod_revision() - 1);
-            let key_state = key_state.filter(|_| !event.is_create());
+            let key_state =
+                key_state.filter(|_| event.mod_revision() > floor && !event.is_create());
             key_state.map_or_else(Default::default, |it| (it.modified, it.length))
         })
         .unzip();

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -18,21 +19,41 @@ use crate::parts::StoreParts;
 use crate::read::{self, RangeOptions, RangeResult, View};
 use crate::revision::Revision;
 
-/// The number of holds on each revision.
+/// The holds of a store.
 #[derive(Debug, Default)]
-pub(crate) struct Holds(Mutex<BTreeMap<i64, usize>>);
+pub(crate) struct Holds {
+    /// The number of holds on each revision.
+    counts: Mutex<BTreeMap<i64, usize>>,
+    /// The revision of the last compaction that has begun. It changes under the lock.
+    floor: AtomicI64,
+}
 
 impl Holds {
     /// Holds `revision`. The caller must check afterwards that it is not compacted.
     pub(crate) fn hold(self: &Arc<Self>, revision: i64) -> Hold {
-        *self.0.lock().entry(revision).or_default() += 1;
+        *self.counts.lock().entry(revision).or_default() += 1;
         let holds = Arc::clone(self);
         Hold(Arc::new(Held { holds, revision }))
     }
 
     /// Returns true if a compaction at `revision` must wait.
     pub(crate) fn has_below(&self, revision: i64) -> bool {
-        self.0.lock().range(..revision).next().is_some()
+        self.counts.lock().range(..revision).next().is_some()
+    }
+
+    /// Lets a compaction at `revision` begin. Returns false if it must wait.
+    pub(crate) fn admit_compaction(&self, revision: i64) -> bool {
+        let counts = self.counts.lock();
+        let is_free = counts.range(..revision).next().is_none();
+        if is_free {
+            self.floor.store(revision, Ordering::Relaxed);
+        }
+        is_free
+    }
+
+    /// Returns the revision below which a hold has come too late.
+    pub(crate) fn floor(&self) -> i64 {
+        self.floor.load(Ordering::Relaxed)
     }
 }
 
@@ -54,7 +75,7 @@ struct Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        let mut counts = self.holds.0.lock();
+        let mut counts = self.holds.counts.lock();
         match counts.get_mut(&self.revision) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(counts.remove(&self.revision)),

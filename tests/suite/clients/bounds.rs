@@ -330,16 +330,14 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     let sent = || member.metric("etcd_network_client_grpc_sent_bytes_total");
     let mut paused = watch_previous(member, false).await?;
     let before = sent()?;
-    let header = kv
-        .delete_range(delete(list(), false))
-        .await?
-        .into_inner()
-        .header;
+    kv.delete_range(delete(list(), false)).await?;
     wait::until("the response has begun", PATIENCE, || async {
         ensure!(sent()? > before + 6e6);
         Ok(())
     })
     .await?;
+    kv.put(put("many/queued", "old")).await?;
+    let header = kv.put(put("many/queued", "new")).await?.into_inner().header;
     let revision = header.context("a header")?.revision;
     kv.compact(CompactionRequest {
         revision,
@@ -349,6 +347,10 @@ async fn a_compaction_passes_a_paused_watcher_which_keeps_its_previous_pairs() -
     let events = paused.message().await?.context("events")?.decode_events()?;
     let previous = events.into_iter().filter_map(|it| it.prev_kv);
     ensure!(previous.eq(stored), "the watcher got other pairs");
+    for old in [None, Some(Bytes::from("old"))] {
+        let mut events = paused.message().await?.context("events")?.decode_events()?;
+        assert_eq!(events.remove(0).prev_kv.map(|it| it.value), old);
+    }
     member.check_longest_turn()
 }
 

@@ -432,6 +432,27 @@ fn the_previous_pair_is_that_of_the_previous_revision() {
 }
 
 #[test]
+fn a_previous_pair_is_not_listed_once_its_compaction_has_begun() {
+    let (_dir, store, mut writer) = store();
+    put(&mut writer, "k", "1");
+    let mut stream = store.watch_stream();
+    stream.watch(one("k", 0)).expect("watches");
+    let revision = put(&mut writer, "k", "2");
+    let Some(Delivery::Events { events, .. }) = block(stream.next()) else {
+        panic!("events expected");
+    };
+    // Stops the compaction before it changes the index.
+    let _gate = store.parts().keep_gate.lock();
+    let pin = store.pin(revision - 1).expect("pins");
+    writer.compact(revision).expect("is new");
+    writer.commit(Position::default());
+    assert_ne!(store.previous_pairs(&events).lengths, [0]);
+    drop(pin);
+    assert!(store.parts().index.holds.admit_compaction(revision));
+    assert_eq!(store.previous_pairs(&events).lengths, [0]);
+}
+
+#[test]
 fn nothing_of_a_cancelled_watcher_comes_after() {
     let (_dir, store, mut writer) = store();
     let mut stream = store.watch_stream();

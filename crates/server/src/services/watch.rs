@@ -29,7 +29,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use kvd_api::wire::WatchResponse;
 use kvd_mvcc::Store;
-use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
+use kvd_mvcc::{Delivery, Event, Hold, WatchOptions, WatchStream};
 use kvd_state::apply::v2;
 use kvd_state::auth::Held;
 use kvd_telemetry::audit::{About, Describe};
@@ -46,6 +46,7 @@ use super::call::{Call, Requests};
 use super::leader_check::{LeaderCheck, Replies, every};
 use super::rate_limit;
 use crate::admission::ClientId;
+use crate::admission::loans::Loan;
 use crate::error::Result;
 use crate::limits;
 use crate::replica::upstream::Freshness;
@@ -100,6 +101,8 @@ struct Session {
     ready: VecDeque<WatchResponse>,
     /// Long responses, which come after those.
     long: VecDeque<Answer<WatchResponse>>,
+    /// Lasts from a long delivery until the next one has its own, so that no compaction passes between them.
+    history: Option<Arc<Loan<Vec<Hold>>>>,
     /// Size of the keys of the `wishes`.
     key_bytes: usize,
 }
@@ -158,6 +161,7 @@ impl Session {
             wishes: HashMap::new(),
             ready: VecDeque::new(),
             long: VecDeque::new(),
+            history: None,
             key_bytes: 0,
             call,
         }
@@ -172,7 +176,10 @@ impl Session {
             if let Some(response) = self.long.pop_front() {
                 return Poll::Ready(Ok(Step::Response(response)));
             }
-            let happened = std::task::ready!(self.poll_happens(context));
+            let Poll::Ready(happened) = self.poll_happens(context) else {
+                self.history = None;
+                return Poll::Pending;
+            };
             let work = match happened {
                 Happened::Delivery(Some(delivery)) => self.delivery(delivery),
                 Happened::Delivery(None) => {
@@ -235,6 +242,7 @@ impl Session {
                     usize::MAX
                 };
                 let long = LongEvents::new(&self.call, client, events, wish.prev_kv).await?;
+                self.history = long.history();
                 self.count(id, count, || long.bytes());
                 let empty = WatchResponse {
                     watch_id: id,
@@ -456,6 +464,7 @@ impl Session {
         let Some(encoded) = self.encode_short(&events, prev_kv, room) else {
             return Some(Work::Events(id, revision, events));
         };
+        self.history = None;
         self.count(id, encoded.len(), || {
             encoded.iter().map(|event| event.len() as u64).sum()
         });
@@ -480,6 +489,12 @@ impl Session {
             } else {
                 limits::INLINE_RANGE_KEYS
             }
+        {
+            return None;
+        }
+        // Only a long delivery reads the pairs that a compaction waits to remove.
+        if self.history.is_some()
+            && events.first()?.mod_revision() <= self.call.member.store.compacted_revision()
         {
             return None;
         }

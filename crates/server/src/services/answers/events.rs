@@ -33,7 +33,7 @@ const INLINE_PAIRS: usize = 256;
 /// Pairs that stay in the store until the watcher has read them.
 struct PreviousPairs {
     range: LongRange,
-    history: Loan<Vec<Hold>>,
+    history: Arc<Loan<Vec<Hold>>>,
 }
 
 /// The events of one delivery.
@@ -61,7 +61,7 @@ impl LongEvents {
         let measure = move || {
             let previous = wants_previous.then(|| {
                 let mut range = store.previous_pairs(&events);
-                let history = lender.history(range.hold.take().into_iter().collect());
+                let history = Arc::new(lender.history(range.hold.take().into_iter().collect()));
                 PreviousPairs { range, history }
             });
             Ok(LongEvents::measure(events, previous))
@@ -92,6 +92,11 @@ impl LongEvents {
     /// Returns the size of all events.
     pub(crate) fn bytes(&self) -> u64 {
         self.lengths.iter().sum::<usize>() as u64
+    }
+
+    /// Returns the loan that keeps the previous pairs of these events, and of all later ones.
+    pub(crate) fn history(&self) -> Option<Arc<Loan<Vec<Hold>>>> {
+        Some(Arc::clone(&self.previous.as_ref()?.history))
     }
 
     fn previous_length(&self, place: usize) -> usize {
