@@ -74,12 +74,23 @@ fn spawn_boxed(
 
 /// Runs `work` on a thread that may block.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
-    Task::new(spawn_blocking_boxed(Box::new(|| Box::new(work()))))
+    spawn_blocking_on(&Handle::current(), work)
+}
+
+/// Runs `work` on a thread of `runtime` that may block.
+pub fn spawn_blocking_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Task<T> {
+    Task::new(spawn_blocking_boxed(runtime, Box::new(|| Box::new(work()))))
 }
 
 #[inline(never)]
-fn spawn_blocking_boxed(work: Box<dyn FnOnce() -> Output + Send>) -> JoinHandle<Output> {
-    tokio::task::spawn_blocking(work)
+fn spawn_blocking_boxed(
+    runtime: &Handle,
+    work: Box<dyn FnOnce() -> Output + Send>,
+) -> JoinHandle<Output> {
+    runtime.spawn_blocking(work)
 }
 
 /// Runs the futures at once, and returns their results in order. Each wake-up polls all that are pending, so

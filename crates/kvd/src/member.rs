@@ -58,6 +58,12 @@ impl ServedMember {
         }
     }
 
+    /// Comes before each request for keys of API version 2.
+    async fn admit_v2(&self) -> Result<(), String> {
+        self.opening.opened().await;
+        self.v2.admit().map_err(text)
+    }
+
     fn read(&self) -> Result<(), String> {
         let options = RangeOptions {
             limit: 1,
@@ -290,7 +296,7 @@ impl V2 for ServedMember {
     ) -> BoxFuture<'_, Result<V2Reply, String>> {
         let client = ClientId::new(None, peer);
         Box::pin(async move {
-            self.opening.opened().await;
+            self.admit_v2().await?;
             self.v2.write(client, request, as_root).await.map_err(text)
         })
     }
@@ -304,7 +310,7 @@ impl V2 for ServedMember {
     ) -> BoxFuture<'_, Result<V2Reply, String>> {
         let client = ClientId::new(None, peer);
         Box::pin(async move {
-            self.opening.opened().await;
+            self.admit_v2().await?;
             self.v2
                 .get(client, &path, recursive, quorum)
                 .await
@@ -326,7 +332,7 @@ impl V2 for ServedMember {
             as_root,
         };
         Box::pin(async move {
-            self.opening.opened().await;
+            self.admit_v2().await?;
             let (started, index) = self.v2.watch(wish).await.map_err(text)?;
             let events = started.map(|watch| events(watch).boxed());
             Ok(V2Watching { index, events })

@@ -231,7 +231,7 @@ impl Server {
         Box::pin(async move {
             self.member.stop_accepting();
             self.supervisor.stop();
-            stop_parts(&self.member).await
+            stop_parts(&self.member.node, self.member.store.clone()).await
         })
     }
 }
@@ -256,16 +256,15 @@ async fn check_at_start(member: &MemberContext) -> Result<()> {
     if member.config.initial_corrupt_check
         && let Err(error) = corruption::initial(member).await
     {
-        stop_parts(member).await?;
+        stop_parts(&member.node, member.store.clone()).await?;
         return Err(error);
     }
     Ok(())
 }
 
 /// Stops consensus and then closes the store, also if the log failed.
-async fn stop_parts(member: &MemberContext) -> Result<()> {
-    let stopped = member.node.shutdown().await;
-    let store = member.store.clone();
+async fn stop_parts(node: &kvd_raft::Node, store: kvd_mvcc::Store) -> Result<()> {
+    let stopped = node.shutdown().await;
     let closing = spawn_blocking(move || store.close());
     match tokio::time::timeout(CLOSE_DEADLINE, closing).await {
         Ok(closed) => {

@@ -10,6 +10,7 @@ use kvd_api::pb::kvdcommandpb::SetClusterVersion;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_raft::Role;
 use kvd_state::apply::{self, STORAGE_VERSION};
+use kvd_state::auth::Auth;
 use kvd_state::datadir::damage::{Damage, DamageKind};
 use kvd_telemetry::metrics::SAMPLE_INTERVAL;
 use tokio::task::JoinSet;
@@ -64,7 +65,10 @@ pub(crate) fn start(
         ("spare file", damage::keep_spare(member()).boxed()),
         ("protocol level", protocol::run(member()).boxed()),
         ("metrics history", record_metrics(member()).boxed()),
-        ("token sweep", sweep_tokens(member()).boxed()),
+        (
+            "token sweep",
+            sweep_tokens(Arc::clone(&features.member.auth)).boxed(),
+        ),
     ] {
         supervisor.start_core(name, task);
     }
@@ -111,11 +115,11 @@ async fn record_metrics(member: Arc<MemberContext>) {
 }
 
 /// Removes expired tokens, so that they take no memory.
-async fn sweep_tokens(member: Arc<MemberContext>) {
+async fn sweep_tokens(auth: Arc<Auth>) {
     let mut ticks = tokio::time::interval(limits::TOKEN_SWEEP);
     loop {
         ticks.tick().await;
-        member.auth.sweep();
+        auth.sweep();
     }
 }
 

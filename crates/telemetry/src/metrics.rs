@@ -32,6 +32,7 @@ use kvd_mvcc::CompactionStep;
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
+pub use conditions::RecentTimes;
 pub use grpc::{Method, OpenCall};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, recent_private_bytes};
@@ -74,8 +75,6 @@ pub struct Metrics {
     peers: RwLock<HashMap<u64, Arc<Peer>>>,
     api_versions: RwLock<HashMap<String, ApiVersion>>,
     local_id: OnceLock<String>,
-    recent_syncs: Mutex<conditions::RecentBuckets>,
-    recent_round_trips: Mutex<conditions::RecentBuckets>,
     history: Mutex<history::History>,
     /// The durations of reads.
     pub reads: ReadDurations,
@@ -152,8 +151,6 @@ impl Metrics {
             peers: RwLock::default(),
             api_versions: RwLock::default(),
             local_id: OnceLock::new(),
-            recent_syncs: Mutex::default(),
-            recent_round_trips: Mutex::default(),
             history: Mutex::default(),
             reads,
             v2: v2::Counters::default(),

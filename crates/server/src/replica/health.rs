@@ -11,7 +11,10 @@ use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
 use kvd_health::{Figures, WATCH_LAG};
+use kvd_raft::Node;
 use kvd_state::apply;
+use kvd_state::datadir::space::Space;
+use kvd_telemetry::metrics::{Metrics, RecentTimes};
 use parking_lot::RwLock;
 
 use super::context::MemberContext;
@@ -39,18 +42,22 @@ pub(crate) trait Reporter: Send + Sync {
     fn add_standing(&self, _reply: &mut StandingReply) {}
 }
 
-/// The reporters of a member. They are weak, because they hold the member.
+/// The sources of a member's reports.
 #[derive(Default)]
-pub(crate) struct Reporters(RwLock<Vec<Weak<dyn Reporter>>>);
+pub(crate) struct Reporters {
+    /// They are weak, because they hold the member.
+    parts: RwLock<Vec<Weak<dyn Reporter>>>,
+    times: RecentTimes,
+}
 
 impl Reporters {
     pub(crate) fn add(&self, reporter: &Arc<impl Reporter + 'static>) {
         let reporter = Arc::downgrade(reporter);
-        self.0.write().push(reporter);
+        self.parts.write().push(reporter);
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<dyn Reporter>> {
-        self.0.read().iter().filter_map(Weak::upgrade).collect()
+        self.parts.read().iter().filter_map(Weak::upgrade).collect()
     }
 }
 
@@ -67,15 +74,20 @@ impl MemberContext {
                 check_remedy(&self.config.data_dir, self.config.wal_dir.as_deref()),
             )]
         });
-        conditions.extend([self.disk_space(), self.log(), self.panics()]);
+        let name = &self.config.name;
+        conditions.extend([
+            disk_space(name, &self.node, &self.space),
+            log(name, &self.node),
+            panics(name),
+        ]);
         conditions.extend(self.store.abandoned_work().map(|error| {
             Condition::bad(
                 "store",
-                format!("on {}, {error}", self.config.name),
+                format!("on {name}, {error}"),
                 "This is a bug in kvd. Save a snapshot, and report it with the member's log.",
             )
         }));
-        conditions.extend(self.certificate_files());
+        conditions.extend(certificate_files(name, &self.metrics));
         conditions.extend(
             self.reporters
                 .all()
@@ -103,8 +115,8 @@ impl MemberContext {
                     .address
                     .map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
             }),
-            syncs: self.metrics.sync_buckets(),
-            round_trips: self.metrics.round_trip_buckets(),
+            syncs: self.reporters.times.syncs(&self.metrics),
+            round_trips: self.reporters.times.round_trips(&self.metrics),
             certificates: expiries
                 .into_iter()
                 .map(|(port, end)| (port, end - now))
@@ -112,65 +124,60 @@ impl MemberContext {
         };
         Ok(figures.conditions())
     }
+}
 
-    fn disk_space(&self) -> Condition {
-        let name = &self.config.name;
-        if let Some(wanted) = self.node.room_for_snapshot().map(size) {
-            return Condition::bad(
-                "disk_space",
-                format!(
-                    "{name} cannot catch up: its disk needs {wanted} free to receive the store"
-                ),
-                "Free some space on it, or enlarge it.",
-            );
-        }
-        match self.space.is_nearly_full() {
-            Ok(is_full) => Condition::checked(
-                "disk_space",
-                is_full.then(|| format!("a disk of {name} is nearly full")),
-                "Free some space on it, or enlarge it. The member's log names the disk.",
-            ),
-            Err(error) => {
-                Condition::unknown("disk_space", format!("the free space is unknown: {error}"))
-            }
+fn disk_space(name: &str, node: &Node, space: &Space) -> Condition {
+    if let Some(wanted) = node.room_for_snapshot().map(size) {
+        return Condition::bad(
+            "disk_space",
+            format!("{name} cannot catch up: its disk needs {wanted} free to receive the store"),
+            "Free some space on it, or enlarge it.",
+        );
+    }
+    match space.is_nearly_full() {
+        Ok(is_full) => Condition::checked(
+            "disk_space",
+            is_full.then(|| format!("a disk of {name} is nearly full")),
+            "Free some space on it, or enlarge it. The member's log names the disk.",
+        ),
+        Err(error) => {
+            Condition::unknown("disk_space", format!("the free space is unknown: {error}"))
         }
     }
+}
 
-    /// Returns a bad condition for each kind of port whose changed files cannot be used.
-    fn certificate_files(&self) -> impl Iterator<Item = Condition> {
-        let name = &self.config.name;
-        let failing = self.metrics.failing_reloads().into_iter();
-        failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
-            Condition::bad(
-                &format!("{port}_certificates"),
-                format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
-                "Correct the files. The member's log has the reason.",
+/// Returns a bad condition for each kind of port whose changed files cannot be used.
+fn certificate_files(name: &str, metrics: &Metrics) -> impl Iterator<Item = Condition> {
+    let failing = metrics.failing_reloads().into_iter();
+    failing.filter(|(_, is_failing)| *is_failing > 0).map(move |(port, _)| {
+        Condition::bad(
+            &format!("{port}_certificates"),
+            format!("{name} cannot use the changed TLS files of its {port} port, and keeps the old ones"),
+            "Correct the files. The member's log has the reason.",
+        )
+    })
+}
+
+fn log(name: &str, node: &Node) -> Condition {
+    let doubt = node.status().borrow().doubt.clone();
+    Condition::checked(
+        "log",
+        doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
+        "Start the other members. If they are lost for good, or a majority has lost entries, restore a \
+         backup, or start the member with the newest log once with --force-new-cluster.",
+    )
+}
+
+fn panics(name: &str) -> Condition {
+    let panics = PANICS.load(Ordering::Relaxed);
+    Condition::checked(
+        "panics",
+        (panics > 0).then(|| {
+            format!(
+                "{name} has had {} since its start",
+                counted(panics, "panic")
             )
-        })
-    }
-
-    fn log(&self) -> Condition {
-        let (name, doubt) = (&self.config.name, self.node.status().borrow().doubt.clone());
-        Condition::checked(
-            "log",
-            doubt.map(|doubt| format!("{name} is in doubt: {doubt}")),
-            "Start the other members. If they are lost for good, or a majority has lost entries, restore a \
-             backup, or start the member with the newest log once with --force-new-cluster.",
-        )
-    }
-
-    fn panics(&self) -> Condition {
-        let name = &self.config.name;
-        let panics = PANICS.load(Ordering::Relaxed);
-        Condition::checked(
-            "panics",
-            (panics > 0).then(|| {
-                format!(
-                    "{name} has had {} since its start",
-                    counted(panics, "panic")
-                )
-            }),
-            "This is a bug in kvd. Report it with the lines \"panic:\" of the member's log.",
-        )
-    }
+        }),
+        "This is a bug in kvd. Report it with the lines \"panic:\" of the member's log.",
+    )
 }

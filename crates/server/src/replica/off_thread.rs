@@ -3,13 +3,12 @@
 //! Their threads have a lower priority, because puts and small reads should not wait for them when the
 //! CPUs are busy. Clients take turns at them.
 
-use std::any::Any;
 use std::sync::{Arc, LazyLock};
 
+use kvd_base::tasks::{self, Task};
 use kvd_mvcc::Store;
 use tokio::runtime::Runtime;
 use tokio::task::JoinError;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::context::MemberContext;
 use crate::admission::{ClientId, Turns};
@@ -39,12 +38,13 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     threads.expect("a runtime without drivers asks the system for nothing")
 });
 
-/// Work without its type. Otherwise tokio's code for tasks would be compiled once for each caller.
-type Work = Box<dyn FnOnce() -> Output + Send>;
-type Output = Result<Box<dyn Any + Send>>;
+/// Gives up the wait for a turn when the caller leaves.
+struct AbortOnDrop<T>(Task<T>);
 
-fn erase<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Work {
-    Box::new(|| Ok(Box::new(work()?)))
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 /// Runs a part of a long read on a thread that may block, when it is the client's turn. `bytes` is about as
@@ -54,26 +54,18 @@ pub(crate) async fn in_turn<T: Send + 'static>(
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    finished(spawn_in_turn(client, bytes, erase(read)).await.flatten())
-}
-
-fn spawn_in_turn(
-    client: ClientId,
-    bytes: u64,
-    read: Work,
-) -> AbortOnDropHandle<Result<Output, JoinError>> {
     // A task of its own, because the caller is not polled while its client does not read. It would keep
     // its place, and no other long read could begin.
-    AbortOnDropHandle::new(tokio::spawn(async move {
+    let mut task = AbortOnDrop(tasks::spawn(async move {
         let turn = PLACES.take(client, 1, TURN_COST + bytes).await;
         // The work goes on if the caller gives up, so it keeps its place until it is done.
-        THREADS
-            .spawn_blocking(move || {
-                let _turn = turn;
-                read()
-            })
-            .await
-    }))
+        tasks::spawn_blocking_on(THREADS.handle(), move || {
+            let _turn = turn;
+            read()
+        })
+        .await
+    }));
+    (&mut task.0).await.flatten().map_err(unfinished)?
 }
 
 /// Runs a read of unknown size [in its turn](in_turn).
@@ -120,12 +112,7 @@ pub(crate) async fn off_thread<T: Send + 'static>(
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    finished(tokio::task::spawn_blocking(erase(work)).await)
-}
-
-fn finished<T: 'static>(output: Result<Output, JoinError>) -> Result<T> {
-    let value = output.map_err(unfinished)??;
-    Ok(*value.downcast().expect("the caller has erased this type"))
+    tasks::spawn_blocking(work).await.map_err(unfinished)?
 }
 
 pub(crate) fn unfinished(error: JoinError) -> Error {

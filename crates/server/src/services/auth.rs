@@ -19,6 +19,7 @@ use kvd_state::auth::{Caller, ROOT_ROLE, View, simple};
 
 use super::call::Call;
 use crate::admission::ClientId;
+use crate::admission::passwords::Passwords;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
 use crate::replica::upstream::{ChangedBy, Routed};
@@ -50,7 +51,7 @@ async fn change(call: Call, mut change: command::Request) -> Result<Option<Respo
     if let ChangedBy::Upstream(revision) = changed_by {
         return Ok(Some(member.header(revision)));
     }
-    hash_password(member, client, &mut change).await?;
+    hash_password(&member.requests.passwords, client, &mut change).await?;
     let revision = match member.submit(client, call.caller, change, Ok(())).await {
         Ok(Reply {
             revision,
@@ -85,7 +86,7 @@ fn is_repetition(error: WireError) -> bool {
 
 /// Replaces the password in a change by its hash, so that it never gets into the log.
 async fn hash_password(
-    member: &MemberContext,
+    passwords: &Passwords,
     client: ClientId,
     change: &mut command::Request,
 ) -> Result<()> {
@@ -101,11 +102,7 @@ async fn hash_password(
         }
         _ => return Ok(()),
     };
-    *hash = member
-        .requests
-        .passwords
-        .hash(client, std::mem::take(password))
-        .await?;
+    *hash = passwords.hash(client, std::mem::take(password)).await?;
     Ok(())
 }
 

@@ -17,7 +17,7 @@ pub(super) static REPLACING: Mutex<()> = Mutex::new(());
 /// Two earlier readings of a histogram. They cut it to its recent values, so that neither an old fault nor a
 /// long good time hides the present.
 #[derive(Default)]
-pub(super) struct RecentBuckets {
+struct RecentBuckets {
     older: Vec<(f64, f64)>,
     newer: Vec<(f64, f64)>,
 }
@@ -45,6 +45,27 @@ impl RecentBuckets {
     }
 }
 
+/// Reads the recent part of the histograms that conditions rest on.
+#[derive(Default)]
+pub struct RecentTimes {
+    syncs: Mutex<RecentBuckets>,
+    round_trips: Mutex<RecentBuckets>,
+}
+
+impl RecentTimes {
+    /// Returns the times of the log's syncs: upper bounds, each with the number of values up to it.
+    pub fn syncs(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
+        self.syncs.lock().of(buckets(&metrics.wal_fsync))
+    }
+
+    /// Returns the same for round trips to all other members.
+    pub fn round_trips(&self, metrics: &Metrics) -> Vec<(f64, f64)> {
+        self.round_trips
+            .lock()
+            .of(buckets(&metrics.peer_round_trip))
+    }
+}
+
 impl Metrics {
     /// Replaces the gauges of the conditions. Of several with one name, the worst counts.
     pub fn set_conditions(&self, conditions: &[Condition]) {
@@ -65,19 +86,6 @@ impl Metrics {
                 gauge.set((state == current).into());
             }
         }
-    }
-
-    /// Returns the histogram of the recent syncs of the log: upper bounds, each with the number of values
-    /// up to it.
-    pub fn sync_buckets(&self) -> Vec<(f64, f64)> {
-        self.recent_syncs.lock().of(buckets(&self.wal_fsync))
-    }
-
-    /// Returns the same for round trips to all other members.
-    pub fn round_trip_buckets(&self) -> Vec<(f64, f64)> {
-        self.recent_round_trips
-            .lock()
-            .of(buckets(&self.peer_round_trip))
     }
 
     /// Returns the kind of port of each certificate, and its end in seconds since 1970.

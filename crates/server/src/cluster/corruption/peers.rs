@@ -64,7 +64,7 @@ async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashK
     .into_inner();
     match reply.outcome() {
         HashOutcome::HashMade
-            if reply.hash != own_hash.hash && may_differ(member, own_hash, &reply) =>
+            if reply.hash != own_hash.hash && may_differ(&member.store, own_hash, &reply) =>
         {
             Err(Refusal::Incomparable)
         }
@@ -81,12 +81,12 @@ async fn ask(member: &MemberContext, to: u64, own_hash: &HashKv) -> Result<HashK
 }
 
 /// Returns true if a difference between `hash` and a peer's is no reason for an alarm.
-fn may_differ(member: &MemberContext, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
+fn may_differ(store: &Store, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
     let Some(peer_has_keys) = peer.has_keys else {
-        return may_differ_from_older(&member.store, hash);
+        return may_differ_from_older(store, hash);
     };
     (hash.compact_revision > 0 && !hash.has_keys && !peer_has_keys)
-        || peer.has_kept_replaced_key != member.store.has_kept_replaced_key()
+        || peer.has_kept_replaced_key != store.has_kept_replaced_key()
 }
 
 /// The same for a peer of 0.2.0 or earlier.

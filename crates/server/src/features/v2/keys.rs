@@ -38,6 +38,13 @@ impl V2Keys {
         V2Keys { member }
     }
 
+    /// Admits a request for keys, as the column `When` does for an RPC.
+    ///
+    /// Errors: [`WireError::CorruptCluster`] during a tie.
+    pub fn admit(&self) -> Result<()> {
+        Ok(self.member.tie.check()?)
+    }
+
     /// Replicates a change and returns the answer, which may be a refusal. Sets the wall time and
     /// the lease of the request.
     ///
@@ -51,7 +58,6 @@ impl V2Keys {
         mut request: V2Request,
         as_root: bool,
     ) -> Result<V2Reply> {
-        self.member.tie.check()?;
         let caller = as_root.then(|| Caller::new(ROOT.into(), self.member.auth.view().revision()));
         request.path = v2::clean(&request.path);
         if v2::depth(&request.path) > v2::DEPTH_MAX {
@@ -113,7 +119,6 @@ impl V2Keys {
         recursive: bool,
         quorum: bool,
     ) -> Result<V2Reply> {
-        self.member.tie.check()?;
         let path = v2::clean(path);
         if quorum {
             if self.member.raft.is_learner() {
@@ -135,7 +140,6 @@ impl V2Keys {
     ///
     /// Errors: faults of the store.
     pub async fn watch(&self, wish: Wish) -> Result<(Result<Watch, V2Error>, u64)> {
-        self.member.tie.check()?;
         watch::start(Arc::clone(&self.member), wish).await
     }
 

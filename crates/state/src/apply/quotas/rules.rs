@@ -15,6 +15,7 @@
 use kvd_api::pb::kvdcommandpb::{Overdraft, QuotaRecord};
 use kvd_api::pb::kvdpb::Quota;
 use kvd_api::quota::{Level, Resource, quoted};
+use kvd_base::log_limit::LogLimit;
 use kvd_mvcc::{Store, Writer};
 use kvd_telemetry::metrics::Metrics;
 
@@ -29,6 +30,8 @@ const ALLOWANCE_MIN: u64 = 512 << 10;
 const SMALL_PUT: u64 = 4 << 10;
 /// Estimated bytes of an encoded pair besides its key and value.
 const PAIR_OVERHEAD: u64 = 24;
+
+static LINES: LogLimit = LogLimit::one_a_minute();
 
 /// Admits the writes of one transaction, which must then be carried out.
 ///
@@ -78,8 +81,7 @@ pub(in crate::apply) fn admit(
     }
     for reason in warnings {
         metrics.quota_warnings.inc();
-        // A client can repeat the write, so the lines get rarer.
-        if metrics.quota_warnings.get().is_power_of_two() {
+        if LINES.allows("quota") {
             tracing::warn!(reason, "a write exceeds a quota that only warns");
         }
     }
