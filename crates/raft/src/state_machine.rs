@@ -58,7 +58,8 @@ pub trait StateMachine: Send + 'static {
 }
 
 /// Builds a state beside the current one, from the chunks of a peer's [`StateMachine::snapshot`] as they
-/// arrive. Entries may be applied at the same time. It must verify every byte. A fault ends only the transfer.
+/// arrive. Entries may be applied at the same time. It must verify every byte. A fault ends only the
+/// transfer.
 pub type Loader =
     Arc<dyn Fn(&mut dyn Read, Position) -> std::result::Result<Loaded, Fault> + Send + Sync>;
 

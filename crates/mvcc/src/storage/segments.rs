@@ -178,7 +178,7 @@ impl Segments {
         self.append_hashed(&Vec::from_iter(hashed), SYNC_BYTES)
     }
 
-    /// The same as [`append`](Segments::append) for records with checksums. Syncs if `sync_bytes` have had no sync.
+    /// [Appends](Segments::append) records with known checksums, with a sync if `sync_bytes` have had none.
     pub(crate) fn append_hashed(
         &self,
         mut records: &[(Summary, Bytes)],

@@ -15,8 +15,8 @@
 //! The crc covers the frame's number, so a missing, repeated or moved frame is detected. The end
 //! frame shows that the stream is complete.
 //!
-//! Each side hashes a record once, for the crc that it has on disk. The crcs of its frame and of the whole stream
-//! are [combined](combine) from that.
+//! Each side hashes a record once, for the crc that it has on disk. The crcs of its frame and of the whole
+//! stream are [combined](combine) from that.
 
 use std::io::{ErrorKind, Read};
 use std::time::{Duration, Instant};

@@ -60,7 +60,7 @@ impl Plan {
         }
     }
 
-    /// Reads the records, and passes each number, summary and pair to `each`. Omits damaged ones that are dead.
+    /// Passes the number, summary and pair of each record to `each`. Omits damaged ones that are dead.
     ///
     /// Errors: [`Error::Corrupt`] if live ones are damaged, which are then wanted. `each` has got the others.
     pub(super) fn read(
