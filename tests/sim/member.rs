@@ -332,6 +332,15 @@ impl Machine {
         damage::unrepaired(&self.data_dir().join("member")).is_some()
     }
 
+    /// Lets a member try again whose repairs have failed, as its error advises.
+    ///
+    /// Errors: it has no such file.
+    pub fn forget_failed_repairs(&self) -> Result<()> {
+        Ok(std::fs::remove_file(
+            self.data_dir().join("member/damaged"),
+        )?)
+    }
+
     /// Sets the fault of the real files for this process.
     ///
     /// Errors: the simulated clock is not loaded.

@@ -384,6 +384,9 @@ impl Run {
         if self.random.random() {
             machine.disk.drop_cache();
         }
+        if reason.starts_with("the disk of this member is bad") {
+            machine.forget_failed_repairs()?;
+        }
         if is_damage && machine.needs_repair() {
             return Ok(());
         }
