@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use futures_util::FutureExt;
 use futures_util::future::try_join;
-use rustix::net::sockopt::set_socket_linger;
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -199,7 +199,7 @@ impl Relay {
             () = reset => {}
         }
         for socket in [stream, there] {
-            set_socket_linger(socket, Some(Duration::ZERO))?;
+            SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
         }
         Ok(())
     }

@@ -7,8 +7,10 @@ use std::task::Waker;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
+use foldhash::quality::RandomState;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use quick_cache::Weighter;
+use quick_cache::sync::DefaultLifecycle;
 
 use crate::error::{Error, Result};
 use crate::options::{Access, Options};
@@ -23,7 +25,7 @@ const CACHE_OVERHEAD: usize = 96;
 /// Size of a typical value. The cache uses it to estimate its number of entries.
 const USUAL_VALUE: usize = 400;
 
-type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight>;
+type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight, RandomState>;
 
 /// Writes changes from the tail to the disk. The handles and the threads share it.
 pub(crate) struct WriteBack {
@@ -161,7 +163,13 @@ impl WriteBack {
             tail: RwLock::new(Tail::after(
                 &generation.committed.clone().unwrap_or_default(),
             )),
-            cache: Cache::with_weighter(cache_bytes / USUAL_VALUE, cache_bytes as u64, Weight),
+            cache: Cache::with(
+                cache_bytes / USUAL_VALUE,
+                cache_bytes as u64,
+                Weight,
+                RandomState::default(),
+                DefaultLifecycle::default(),
+            ),
             replaced: Mutex::default(),
             generation: Mutex::new(generation),
             control: Mutex::new(Control::default()),
