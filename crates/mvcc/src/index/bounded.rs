@@ -21,11 +21,10 @@ pub(crate) struct Place {
 }
 
 impl Index {
-    /// Returns the state of `key` at revision `at`. Returns `None` if it did not exist, or `at` is compacted.
+    /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Answers also for a compacted
+    /// revision, so the caller needs a hold that has come in time.
     pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<KeyState> {
-        let state = self.state.read();
-        state.check(at).ok()?;
-        state.keys.get(key)?.get(at)
+        self.state.read().keys.get(key)?.get(at)
     }
 
     /// Returns the work of reading `limit` pairs of `range` at `at` and counting the rest. Returns `None` if
