@@ -7,7 +7,7 @@ use std::task::Waker;
 use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
-use foldhash::quality::RandomState;
+use foldhash::quality::FixedState;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 use quick_cache::Weighter;
 use quick_cache::sync::DefaultLifecycle;
@@ -25,7 +25,7 @@ const CACHE_OVERHEAD: usize = 96;
 /// Size of a typical value. The cache uses it to estimate its number of entries.
 const USUAL_VALUE: usize = 400;
 
-type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight, RandomState>;
+type Cache = quick_cache::sync::Cache<Revision, Bytes, Weight, FixedState>;
 
 /// Writes changes from the tail to the disk. The handles and the threads share it.
 pub(crate) struct WriteBack {
@@ -167,7 +167,7 @@ impl WriteBack {
                 cache_bytes / USUAL_VALUE,
                 cache_bytes as u64,
                 Weight,
-                RandomState::default(),
+                FixedState::default(),
                 DefaultLifecycle::default(),
             ),
             replaced: Mutex::default(),

@@ -225,8 +225,8 @@ impl Partial {
         self.intake.finish().await.map_err(failed)?.map_err(|error| {
             tracing::error!(
                 %error,
-                "cannot receive a snapshot: free some space if the disk is full; nothing is lost, and the \
-                 leader sends it again"
+                "cannot receive a snapshot: free some space if the disk is full, or check the network if the data is \
+                 corrupt; nothing is lost, and the leader sends it again"
             );
             failed(error)
         })

@@ -65,7 +65,7 @@ pub(in crate::apply) fn admit(
                     overdraft,
                 },
             )),
-            Err(level) if quota.warn_only => warnings.push(reason(level)),
+            Err(level) if quota.warn_only => warnings.push((quoted(&prefix), reason(level))),
             Err(level) => {
                 metrics.quota_refusals.inc();
                 let mut reason = reason(level);
@@ -79,9 +79,9 @@ pub(in crate::apply) fn admit(
     for (prefix, record) in overdrawn {
         records::write(writer, prefix, &record);
     }
-    for reason in warnings {
+    for (prefix, reason) in warnings {
         metrics.quota_warnings.inc();
-        if LINES.allows("quota") {
+        if LINES.allows(&prefix) {
             tracing::warn!(reason, "a write exceeds a quota that only warns");
         }
     }
