@@ -21,8 +21,8 @@ pub(crate) struct Place {
 }
 
 impl Index {
-    /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Answers also for a compacted
-    /// revision, so the caller needs a hold that has come in time.
+    /// Returns the state of `key` at revision `at`, or `None` if it did not exist. Answers for a compacted
+    /// revision too, so the caller needs a hold that has come in time.
     pub(crate) fn get(&self, key: &[u8], at: i64) -> Option<KeyState> {
         self.state.read().keys.get(key)?.get(at)
     }
