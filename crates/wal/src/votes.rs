@@ -193,6 +193,7 @@ pub(crate) struct SavedVotes {
     /// The memberships in the copy. Empty if it has none that belong to its record.
     pub(crate) memberships: Bytes,
     generation: u64,
+    has_copy: bool,
 }
 
 impl SavedVotes {
@@ -220,7 +221,7 @@ impl SavedVotes {
         let Some(Stored {
             mut record,
             generation,
-            ..
+            has_copy,
         }) = newest
         else {
             return Ok(saved);
@@ -250,6 +251,7 @@ impl SavedVotes {
                     .push(Finding::new(path, RECORD_BYTES as u64, DAMAGED)),
             }
         }
+        saved.has_copy = has_copy;
         (saved.record, saved.generation) = (Some(record), generation);
         Ok(saved)
     }
@@ -295,6 +297,8 @@ pub(crate) struct VoteFiles {
     disk: Arc<dyn Disk>,
     identity: Identity,
     generation: u64,
+    /// True once the copy has been durable. A crash before that must not look like its loss.
+    has_copy: bool,
     /// Written to the copy with each record.
     pub(crate) memberships: Bytes,
 }
@@ -307,6 +311,7 @@ impl VoteFiles {
             disk: options.disk.clone(),
             identity: options.identity(),
             generation: saved.generation,
+            has_copy: saved.has_copy,
             memberships: saved.memberships.clone(),
         }
     }
@@ -319,6 +324,7 @@ impl VoteFiles {
             *file = Some(written.map_err(|error| Error::io("write the vote", path, error))?);
             bytes = encode_copy(&bytes[..RECORD_BYTES], &self.memberships);
         }
+        self.has_copy = true;
         Ok(())
     }
 
@@ -349,7 +355,7 @@ impl VoteFiles {
         let stored = Stored {
             record,
             generation: self.generation,
-            has_copy: self.files.len() > 1,
+            has_copy: self.has_copy && self.files.len() > 1,
         };
         let mut bytes = stored.encode(self.identity);
         bytes.resize(SYNC_MARK_OFFSET, 0);

@@ -16,7 +16,7 @@ use crate::member::{ELECTION, Settings};
 /// these keep their events.
 pub const SEEDS: &[u64] = &[
     43, 73, 107, 154, 229, 231, 304, 1001, 1002, 1003, 1004, 1012, 2018, 3005, 10003, 10005, 10121,
-    10127, 10234, 10259, 10401, 30233,
+    10127, 10234, 10259, 10401, 30233, 41105,
 ];
 /// Number of events in a run.
 const EVENTS: usize = 24;
