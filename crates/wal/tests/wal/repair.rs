@@ -334,6 +334,25 @@ fn a_scrub_finds_damage_in_every_file() {
 }
 
 #[test]
+fn a_crash_during_the_first_starts_leaves_no_damage() {
+    fn start(disk: &SimDisk, crashes: u32) {
+        let mut options = options(disk);
+        options.stored = None;
+        let wal = Wal::open(options).expect("opens");
+        let findings = wal.findings();
+        assert!(findings.iter().all(|it| !it.is_damage), "{findings:?}");
+        if crashes == 0 {
+            return;
+        }
+        for event in 0..=disk.event_count() {
+            start(&disk.kill_image(event), crashes - 1);
+            start(&disk.crash_image(event, 0), 0);
+        }
+    }
+    start(&SimDisk::new(), 2);
+}
+
+#[test]
 fn the_memberships_outlive_the_log_until_an_older_version_writes_the_vote() {
     let (disk, wal) = written();
     wal.save_memberships("voters".into()).expect("queued");
