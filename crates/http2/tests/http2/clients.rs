@@ -1,7 +1,4 @@
 //! Connections to clients of another library, and to clients that keep to no rule.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::time::Duration;
 
@@ -10,8 +7,9 @@ use h2::client::SendRequest;
 use http::{HeaderMap, HeaderValue, Request};
 use kvd_http2::{Connection, Options, PREFACE};
 use proptest::prelude::*;
-use support::{Echo, block_on, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+use crate::support::{Echo, block_on, frame};
 
 async fn connect(builder: &h2::client::Builder, pipe: usize) -> SendRequest<Bytes> {
     let (near, far) = duplex(pipe);

@@ -1,5 +1,4 @@
 //! A handler that sends everything back, and a client that sends any frames.
-#![allow(dead_code, clippy::unwrap_used)]
 
 use std::future::Future;
 use std::pin::Pin;

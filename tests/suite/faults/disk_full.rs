@@ -1,6 +1,5 @@
 //! A disk that fills up. Writes are refused early enough, the documented remedy works, and no
 //! acknowledged write is lost.
-#![allow(missing_docs)]
 
 use std::fs::{self, File};
 use std::io::Write;

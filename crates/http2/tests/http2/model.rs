@@ -5,9 +5,6 @@
 //! they change no other stream.
 //!
 //! `KVD_SEED=7 KVD_HTTP2_CLIENTS=100000` plays that many clients of another seed.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,9 +13,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use kvd_http2::{Connection, Options};
 use proptest::prelude::*;
-use support::*;
 use tokio::io::{DuplexStream, duplex};
 use tokio::time::timeout;
+
+use crate::support::*;
 
 /// A deviation that concerns one stream here, and ends the connection in `h2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

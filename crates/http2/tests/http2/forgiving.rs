@@ -1,15 +1,13 @@
 //! Clients that keep to the rules nearly, or later than the server knows. What they do to one stream must
 //! not end the others.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::time::{Duration, Instant};
 
 use kvd_http2::{Connection, Options};
-use support::*;
 use tokio::io::duplex;
 use tokio::time::sleep;
+
+use crate::support::*;
 
 const END: u8 = END_STREAM | END_HEADERS;
 
