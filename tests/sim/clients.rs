@@ -36,7 +36,8 @@ pub fn way(
         async move { net.connect((CLIENTS, port), card).await.map(TokioIo::new) }
     });
     Arc::new(move || {
-        let (endpoint, connector) = (Endpoint::from_static("http://simulated"), connector.clone());
+        let endpoint = Endpoint::from_static("http://simulated");
+        let connector = connector.clone();
         Box::pin(async move { Ok(endpoint.connect_with_connector(connector).await?) })
     })
 }

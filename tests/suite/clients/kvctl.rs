@@ -261,10 +261,8 @@ async fn member_changes_print_what_a_new_member_needs() -> Result<()> {
     let rest: Vec<&str> = lines.collect();
     assert_eq!(rest.first(), Some(&""));
     // The members are sorted by ID, and IDs differ from run to run.
-    let (old, new) = (
-        format!("m0={}", member.peer_url()),
-        "new=http://127.0.0.1:1",
-    );
+    let old = format!("m0={}", member.peer_url());
+    let new = "new=http://127.0.0.1:1";
     let orders = [format!("{old},{new}"), format!("{new},{old}")];
     ensure!(
         orders.iter().any(|order| {

@@ -268,10 +268,8 @@ async fn a_config_file_stands_alone() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let client = Port::reserve()?;
     let peer = Port::reserve()?;
-    let (client_url, peer_url) = (
-        format!("http://127.0.0.1:{}", client.number()),
-        format!("http://127.0.0.1:{}", peer.number()),
-    );
+    let client_url = format!("http://127.0.0.1:{}", client.number());
+    let peer_url = format!("http://127.0.0.1:{}", peer.number());
     let data = folder.path().join("from-file");
     let text = format!(
         "name: filed\ndata-dir: {}\nlisten-client-urls: {client_url}\n\

@@ -112,7 +112,8 @@ async fn a_clock_that_jumps_removes_nothing_and_holds_nothing_up() -> Result<()>
         );
     }
     // The wrong times are before this one, by the clock of the bucket.
-    let (time, dir) = (format!("@{}", now.as_secs()), cluster.folder().join("time"));
+    let time = format!("@{}", now.as_secs());
+    let dir = cluster.folder().join("time");
     let said = restore(URL, &["--at", &time], &dir, &variables)?;
     let last = format!("Restored revision {} ", revisions[revisions.len() - 1]);
     ensure!(said.contains(&last), "{said}");
