@@ -204,10 +204,10 @@ wire_errors! {
 impl WireError {
     /// Returns the error of the table that `status` stands for, or `None` for any other status.
     pub fn of(status: &Status) -> Option<WireError> {
-        let is_same = |error: &&WireError| {
-            error.message() == status.message() && error.code() == status.code()
-        };
-        WireError::ALL.iter().find(is_same).copied()
+        WireError::ALL
+            .iter()
+            .find(|error| error.message() == status.message() && error.code() == status.code())
+            .copied()
     }
 }
 

@@ -112,10 +112,13 @@ pub fn no_space_remedy() -> String {
 
 /// Returns the step that finds the faults in the directories of a member.
 pub fn check_remedy(data_dir: &Path, wal_dir: Option<&Path>) -> String {
-    let word = |path: &Path| shell_word(path.as_os_str().as_encoded_bytes());
-    let wal = wal_dir.map_or_else(String::new, |dir| format!(" --wal-dir={}", word(dir)));
-    let data = word(data_dir);
+    let wal = wal_dir.map_or_else(String::new, |dir| format!(" --wal-dir={}", quote_path(dir)));
+    let data = quote_path(data_dir);
     format!("Stop the member, and check its data directory with `kvutl check{wal} -- {data}`.")
+}
+
+fn quote_path(path: &Path) -> String {
+    shell_word(path.as_os_str().as_encoded_bytes())
 }
 
 /// Returns the steps that give a member a new disk.

@@ -66,14 +66,14 @@ impl QuotaUsage {
                 (Resource::History, self.history_bytes, quota.history_bytes),
             ]
         });
-        let level = |(resource, used, limit): (_, _, Option<u64>)| {
+        all.filter_map(|(resource, used, limit)| {
             limit.map(|limit| Level {
                 resource,
                 used,
                 limit,
             })
-        };
-        all.filter_map(level).collect()
+        })
+        .collect()
     }
 }
 

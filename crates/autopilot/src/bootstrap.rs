@@ -426,13 +426,14 @@ fn newer<'a>(
     others: &[&'a PeerIdentity],
     universe: &[String],
 ) -> Option<&'a Promise> {
-    let is_fit = |promise: &&Promise| {
-        promise.epoch > epoch(&this.promise)
-            && promise.founders.contains(&this.founder)
-            && promise.founders.iter().map(|f| &f.name).eq(universe)
-    };
     let promises = others.iter().filter_map(|other| other.promise.as_ref());
-    promises.filter(is_fit).max()
+    promises
+        .filter(|promise| {
+            promise.epoch > epoch(&this.promise)
+                && promise.founders.contains(&this.founder)
+                && promise.founders.iter().map(|f| &f.name).eq(universe)
+        })
+        .max()
 }
 
 /// Checks that a new promise has all names of the old one. Otherwise it must not replace it.
@@ -440,12 +441,11 @@ fn kept(this: &ThisMember, founders: &[Founder]) -> Result<(), String> {
     let Some(old) = &this.promise else {
         return Ok(());
     };
-    let has = |name: &str| founders.iter().any(|founder| founder.name == name);
     let lacks: Vec<&str> = old
         .founders
         .iter()
         .map(|founder| founder.name.as_str())
-        .filter(|name| !has(name))
+        .filter(|name| !founders.iter().any(|founder| founder.name == *name))
         .collect();
     if lacks.is_empty() {
         Ok(())

@@ -78,12 +78,15 @@ fn host(entry: &str, port: u16) -> Option<Source> {
             None => (entry, port),
         }
     };
-    let is_fit = |c: char| c.is_ascii_alphanumeric() || "-_.:%".contains(c);
-    let fits = !host.is_empty() && port != 0 && host.chars().all(is_fit);
+    let fits = !host.is_empty() && port != 0 && host.chars().all(is_host_character);
     fits.then(|| Source::Host {
         host: host.to_owned(),
         port,
     })
+}
+
+fn is_host_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-_.:%".contains(c)
 }
 
 #[cfg(test)]

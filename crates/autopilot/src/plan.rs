@@ -223,15 +223,7 @@ pub fn plan(view: &View, policy: &Policy) -> Plan {
 /// Returns the change that a member needs, or the reason why that has to wait. Returns `None` if it
 /// needs none.
 fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
-    let action = |kind, why| {
-        Some(Ok(Action {
-            kind,
-            id: member.id,
-            why,
-        }))
-    };
     let silent = member.unreachable_for;
-    let seconds = |time: Duration| time.as_secs();
     if member.is_surplus(view.desired, policy.first_ordinal) == Some(true) {
         let desired = view.desired.unwrap_or(0);
         if member.answers() {
@@ -242,15 +234,15 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
         if silent < policy.leave_after {
             let why = format!(
                 "{desired} members are wanted and it does not answer: it is removed after {} s",
-                seconds(policy.leave_after)
+                policy.leave_after.as_secs()
             );
             return Some(Err(why));
         }
         let why = format!(
             "{desired} members are wanted, and it has not answered for {} s",
-            seconds(silent)
+            silent.as_secs()
         );
-        return action(Kind::Leave, why);
+        return Some(Ok(act_on(member, Kind::Leave, why)));
     }
     if let Some(wish) = one_too_many(view, policy, member) {
         return Some(wish);
@@ -268,13 +260,21 @@ fn wish(view: &View, policy: &Policy, member: &Member) -> Option<Result<Action, 
     if silent < cleanup.threshold {
         let why = format!(
             "it has not answered for {} s; dead members are removed after {} s",
-            seconds(silent),
-            seconds(cleanup.threshold)
+            silent.as_secs(),
+            cleanup.threshold.as_secs()
         );
         return Some(Err(why));
     }
-    let why = format!("it has not answered for {} s", seconds(silent));
-    action(Kind::Cleanup, why)
+    let why = format!("it has not answered for {} s", silent.as_secs());
+    Some(Ok(act_on(member, Kind::Cleanup, why)))
+}
+
+fn act_on(member: &Member, kind: Kind, why: String) -> Action {
+    Action {
+        kind,
+        id: member.id,
+        why,
+    }
 }
 
 /// Handles members without numbers, if there are more than wanted. The member that has been silent
@@ -312,18 +312,11 @@ fn one_too_many(view: &View, policy: &Policy, member: &Member) -> Option<Result<
 }
 
 fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
-    let action = |kind, why| {
-        Some(Ok(Action {
-            kind,
-            id: member.id,
-            why,
-        }))
-    };
     if member.name.is_empty() {
         let silent = member.unreachable_for;
         if !member.answers() && silent >= policy.abandon_after {
             let why = format!("it was added {} s ago and never started", silent.as_secs());
-            return action(Kind::Abandoned, why);
+            return Some(Ok(act_on(member, Kind::Abandoned, why)));
         }
         return Some(Err("it was added but has not been started".to_owned()));
     }
@@ -349,7 +342,7 @@ fn learner(policy: &Policy, member: &Member) -> Option<Result<Action, String>> {
         "it has caught up and been healthy for {} s",
         stable.as_secs()
     );
-    action(Kind::Promote, why)
+    Some(Ok(act_on(member, Kind::Promote, why)))
 }
 
 /// Returns a reason to wait if another member than `id` waits for its vote. `id` itself does not
@@ -451,17 +444,10 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
             who.name
         ));
     }
-    let shares = |member: &&Member| {
-        member
-            .peer_urls
-            .iter()
-            .any(|url| who.peer_urls.contains(url))
-    };
-    let has_name = |member: &&Member| !member.name.is_empty() && member.name == who.name;
     let old = view
         .members
         .iter()
-        .find(|member| shares(member) || has_name(member));
+        .find(|member| shares_url_or_name(member, who));
     if let Some(old) = old {
         return replace(view, policy, who, old);
     }
@@ -494,6 +480,14 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     } else {
         Admission::Wait(format!("{healthy} of {} voters answer", voters.len()))
     }
+}
+
+fn shares_url_or_name(member: &Member, who: &Applicant) -> bool {
+    member
+        .peer_urls
+        .iter()
+        .any(|url| who.peer_urls.contains(url))
+        || (!member.name.is_empty() && member.name == who.name)
 }
 
 fn replace(view: &View, policy: &Policy, who: &Applicant, old: &Member) -> Admission {
@@ -541,8 +535,11 @@ pub fn failure_tolerance(view: &View) -> usize {
 
 /// Returns true if all members are healthy and all voters have their vote.
 pub fn is_healthy(view: &View) -> bool {
-    let is_whole = |member: &Member| member.is_healthy() && (member.learner || member.votes);
     !view.members.is_empty() && view.members.iter().all(is_whole)
+}
+
+fn is_whole(member: &Member) -> bool {
+    member.is_healthy() && (member.learner || member.votes)
 }
 
 #[cfg(test)]

@@ -122,8 +122,8 @@ impl Auditor {
                 audit.problem = Some(cause.unwrap_or_else(|| self.problem(catalog, head)));
                 return Ok(audit);
             };
-            let is_foreign = |end: &Arc<StoredSegment>| !has_head(catalog, &end.segment, head);
-            if plan.segments.last().is_some_and(is_foreign) {
+            let end = plan.segments.last();
+            if end.is_some_and(|end| !has_head(catalog, &end.segment, head)) {
                 let text =
                     "the last upload is missing, or a clone's upload would be restored instead";
                 (audit.problem, audit.is_displaced) = (Some(text.to_owned()), true);
@@ -203,10 +203,9 @@ impl Auditor {
         is_due: impl Fn(&StoredSegment) -> bool,
     ) -> Result<Vec<String>> {
         let planner = Planner::new(catalog, Some(head.id));
-        let is_marked = |id: u64| catalog.marks.iter().any(|mark| mark.id == id);
         let mut findings = Vec::new();
         for (mark, written) in planner.lost() {
-            if written >= start && !is_marked(mark.id) {
+            if written >= start && !is_marked(catalog, mark.id) {
                 self.repository.mark(&self.history, mark).await?;
                 findings.push(format!(
                     "objects of the segment {:016x} are missing",
@@ -220,7 +219,7 @@ impl Auditor {
             .segments()
             .filter(|stored| !locked.contains(&stored.segment.id))
         {
-            if stored.is_whole() && (is_due(stored) || is_marked(stored.segment.id)) {
+            if stored.is_whole() && (is_due(stored) || is_marked(catalog, stored.segment.id)) {
                 due.push(Arc::clone(stored));
             }
         }
@@ -231,7 +230,7 @@ impl Auditor {
                 && due
                     .iter()
                     .any(|stored| stored.segment.id == mark.id && stored.written < start);
-            if !is_marked(mark.id) && !has_expired {
+            if !is_marked(catalog, mark.id) && !has_expired {
                 self.repository.mark(&self.history, *mark).await?;
                 findings.push(error.to_string());
             }
@@ -324,17 +323,23 @@ impl Auditor {
     }
 }
 
+fn is_marked(catalog: &Catalog, id: u64) -> bool {
+    catalog.marks.iter().any(|mark| mark.id == id)
+}
+
 /// Returns true if `end`, which is not older than the head, is of the head's cluster. A log index does not
 /// tell that, because a clone counts on from the same one.
 fn has_head(catalog: &Catalog, end: &Segment, head: Head) -> bool {
     let segments = catalog.segments.iter().map(|stored| stored.segment);
     let parents: HashMap<u64, u64> = segments.map(|it| (it.id, it.parent)).collect();
-    let descends = |id: u64, ancestor: u64| {
-        let way = std::iter::successors(Some(id), |id| parents.get(id).copied());
-        way.take(parents.len() + 1).any(|id| id == ancestor)
-    };
     // The head may have been in flight when a full backup began.
-    descends(end.id, head.id) || end.kind == Kind::Full && descends(head.id, end.parent)
+    descends(&parents, end.id, head.id)
+        || end.kind == Kind::Full && descends(&parents, head.id, end.parent)
+}
+
+fn descends(parents: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bool {
+    let way = std::iter::successors(Some(id), |id| parents.get(id).copied());
+    way.take(parents.len() + 1).any(|id| id == ancestor)
 }
 
 /// Returns true if a restore without a choice neither ends at the head nor offers it as a branch. Also

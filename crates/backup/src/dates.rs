@@ -46,13 +46,14 @@ pub fn read_time(text: &str, now: SystemTime) -> Option<i64> {
             .ok()
             .filter(|seconds| (0..1 << 40).contains(seconds));
     }
-    let ago = || {
-        let time = now.checked_sub(read_age(text)?)?;
-        i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
-    };
     read_date(text)
         .or_else(|| read_time_of_day(text, now.into()))
-        .or_else(ago)
+        .or_else(|| read_time_ago(text, now))
+}
+
+fn read_time_ago(text: &str, now: SystemTime) -> Option<i64> {
+    let time = now.checked_sub(read_age(text)?)?;
+    i64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs()).ok()
 }
 
 fn read_age(text: &str) -> Option<Duration> {

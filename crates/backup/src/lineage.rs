@@ -54,11 +54,12 @@ impl<'a> Forest<'a> {
         let segments = catalog.segments.iter();
         let parents = segments.clone().map(|stored| stored.segment.parent);
         let committed: HashSet<u64> = parents.chain(chosen).collect();
-        let is_node = |stored: &&Arc<StoredSegment>| {
-            stored.segment.kind == Kind::Delta && stored.is_finished()
-                || committed.contains(&stored.segment.id)
-        };
-        let nodes: Vec<_> = segments.filter(is_node).collect();
+        let nodes: Vec<_> = segments
+            .filter(|stored| {
+                stored.segment.kind == Kind::Delta && stored.is_finished()
+                    || committed.contains(&stored.segment.id)
+            })
+            .collect();
         let mut positions = HashMap::new();
         let mut parents = HashMap::new();
         for (at, stored) in nodes.iter().enumerate() {
@@ -142,8 +143,9 @@ impl Lineage {
             .filter(|id| forest.positions.contains_key(id) || forest.parents.contains_key(id));
         let candidates = chosen.map(|id| forest.descendants(id));
         let is_candidate = |id: u64| candidates.as_ref().is_none_or(|ids| ids.contains(&id));
-        let is_head = |at: &usize| is_candidate(forest.segment(*at).id) && !forest.is_dead_end(*at);
-        let head = (0..forest.nodes.len()).rev().find(is_head);
+        let head = (0..forest.nodes.len())
+            .rev()
+            .find(|at| is_candidate(forest.segment(*at).id) && !forest.is_dead_end(*at));
         let mut way: Vec<usize> = std::iter::successors(head, |at| forest.previous(*at)).collect();
         way.reverse();
         let trunk: Vec<Segment> = way.iter().map(|at| *forest.segment(*at)).collect();

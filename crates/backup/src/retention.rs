@@ -176,28 +176,38 @@ fn before_window(
 
 /// Returns the chunks of uploads that will not end: a later upload has replaced them, or they are old.
 fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
-    let is_abandoned = |written: i64| now.saturating_sub(written) > ABANDONED;
-    let has_failed = |stored: &&Arc<StoredSegment>| {
-        let replaces = |other: &Arc<StoredSegment>| {
-            other.segment.kind == stored.segment.kind
-                && other.is_whole()
-                && other.segment.index > stored.segment.index
-                && other.written > stored.written
-        };
+    let failed = catalog.segments.iter().filter(|stored| {
         // A segment with children has lost its last chunk, and its name still links them.
-        let is_parent = |other: &Arc<StoredSegment>| other.segment.parent == stored.segment.id;
         !stored.is_finished()
-            && (is_abandoned(stored.written) || planner.segments().any(replaces))
-            && (stored.segment.kind == Kind::Full || !catalog.segments.iter().any(is_parent))
-    };
-    let failed = catalog.segments.iter().filter(has_failed);
+            && (is_abandoned(stored.written, now)
+                || planner.segments().any(|other| replaces(other, stored)))
+            && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
+    });
     let temporary = catalog
         .temporary
         .iter()
-        .filter(|object| is_abandoned(object.written));
+        .filter(|object| is_abandoned(object.written, now));
     let temporary = temporary.map(|object| object.name.clone());
     failed
         .flat_map(|stored| stored.chunks())
         .chain(temporary)
         .collect()
+}
+
+fn is_abandoned(written: i64, now: i64) -> bool {
+    now.saturating_sub(written) > ABANDONED
+}
+
+fn replaces(other: &StoredSegment, stored: &StoredSegment) -> bool {
+    other.segment.kind == stored.segment.kind
+        && other.is_whole()
+        && other.segment.index > stored.segment.index
+        && other.written > stored.written
+}
+
+fn has_children(catalog: &Catalog, id: u64) -> bool {
+    catalog
+        .segments
+        .iter()
+        .any(|other| other.segment.parent == id)
 }

@@ -80,8 +80,7 @@ pub fn shell_word(word: impl AsRef<[u8]>) -> String {
         });
         return format!("$'{}'", escaped.collect::<String>());
     };
-    let is_literal = |character| is_literal_in_shells(character) || character == ',';
-    if !text.is_empty() && text.chars().all(is_literal) {
+    if !text.is_empty() && text.chars().all(is_literal_in_word) {
         return text.to_owned();
     }
     // A backslash stands outside of the quotes, because fish reads it as an escape inside them.
@@ -90,6 +89,10 @@ pub fn shell_word(word: impl AsRef<[u8]>) -> String {
         _ => character.to_string(),
     });
     format!("'{}'", inside.collect::<String>())
+}
+
+fn is_literal_in_word(character: char) -> bool {
+    is_literal_in_shells(character) || character == ','
 }
 
 #[cfg(test)]

@@ -59,12 +59,13 @@ impl Error {
 
     /// Makes an [`Error::Snapshot`] of two hashes that differ.
     pub fn hash(expected: &[u8], actual: &[u8]) -> Error {
-        let in_go = |bytes: &[u8]| {
-            let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
-            format!("[{}]", numbers.join(" "))
-        };
-        let expected = in_go(expected);
-        let actual = in_go(actual);
+        let expected = format_as_go(expected);
+        let actual = format_as_go(actual);
         Error::Snapshot(format!("expected sha256 {expected}, got {actual}"))
     }
+}
+
+fn format_as_go(bytes: &[u8]) -> String {
+    let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
+    format!("[{}]", numbers.join(" "))
 }

@@ -92,7 +92,6 @@ impl Meta {
         let bytes = page
             .get(PAGE_HEADER..PAGE_HEADER + META_BYTES)
             .ok_or(Error::format("too short"))?;
-        let short = || Error::format("too short");
         if u32_at(bytes, 0) != Some(MAGIC) {
             return Err(Error::format("the magic number is missing"));
         }
@@ -105,17 +104,21 @@ impl Meta {
             ));
         }
         let meta = Meta {
-            page_bytes: u32_at(bytes, 8).ok_or_else(short)?,
-            root: u64_at(bytes, 16).ok_or_else(short)?,
-            freelist: u64_at(bytes, 32).ok_or_else(short)?,
-            pages: u64_at(bytes, 40).ok_or_else(short)?,
-            txid: u64_at(bytes, 48).ok_or_else(short)?,
+            page_bytes: u32_at(bytes, 8).ok_or_else(too_short)?,
+            root: u64_at(bytes, 16).ok_or_else(too_short)?,
+            freelist: u64_at(bytes, 32).ok_or_else(too_short)?,
+            pages: u64_at(bytes, 40).ok_or_else(too_short)?,
+            txid: u64_at(bytes, 48).ok_or_else(too_short)?,
         };
         if !meta.page_bytes.is_power_of_two() || !(1024..=1 << 20).contains(&meta.page_bytes) {
             return Err(Error::format("invalid page size"));
         }
         Ok(meta)
     }
+}
+
+fn too_short() -> Error {
+    Error::format("too short")
 }
 
 /// 64-bit FNV-1a.

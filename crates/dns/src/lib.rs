@@ -33,10 +33,12 @@ pub fn srv_records(name: &str) -> Lookup<'_, (String, u16)> {
             })
             .collect();
         records.sort_by_key(|record| (record.priority, Reverse(record.weight)));
-        let host = |target: String| target.trim_end_matches('.').to_owned();
         let records = records.iter();
         Ok(records
-            .map(|record| (host(record.target.to_utf8()), record.port))
+            .map(|record| {
+                let target = record.target.to_utf8();
+                (target.trim_end_matches('.').to_owned(), record.port)
+            })
             .collect())
     })
 }

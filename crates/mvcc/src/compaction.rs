@@ -105,12 +105,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
     if kept.has_replaced_key {
         note(parts, REPLACED, Some(job.revision));
     }
-    let tell = |step| {
-        if let Some(on_compaction) = &parts.options.on_compaction {
-            on_compaction(step);
-        }
-    };
-    tell(CompactionStep::Index(started.elapsed()));
+    report(parts, CompactionStep::Index(started.elapsed()));
     if !wait_for_backup(parts, job.revision) {
         return Ok(false);
     }
@@ -135,7 +130,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         };
         parts.records.append(CompactionChanges { deletes, tables });
         drop(in_batch);
-        tell(CompactionStep::Batch(batch.elapsed()));
+        report(parts, CompactionStep::Batch(batch.elapsed()));
         let Some(next) = next else { break };
         from = next;
         let pause = is_pause_due.then_some(parts.options.compaction_sleep);
@@ -148,7 +143,7 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         parts.hashes.store(hash);
     }
     let took = started.elapsed();
-    tell(CompactionStep::Finished { took, removed });
+    report(parts, CompactionStep::Finished { took, removed });
     tracing::info!(
         revision = job.revision,
         removed,
@@ -158,6 +153,12 @@ fn run(parts: &StoreParts, job: Job) -> Result<bool> {
         "finished compaction"
     );
     Ok(true)
+}
+
+fn report(parts: &StoreParts, step: CompactionStep) {
+    if let Some(on_compaction) = &parts.options.on_compaction {
+        on_compaction(step);
+    }
 }
 
 /// Hashes the records of `page` until `limit` of them are not in `kept`. Returns those, and the revision

@@ -120,8 +120,8 @@ impl<T: Parcel> Heaps<T> {
         let Some(lane) = lane else {
             return parcel.arrive();
         };
-        let is_same = |(other, _): &&mut (Arc<Lane<T>>, Vec<T>)| Arc::ptr_eq(other, &lane);
-        match self.heaps.iter_mut().find(is_same) {
+        let mut heaps = self.heaps.iter_mut();
+        match heaps.find(|(other, _)| Arc::ptr_eq(other, &lane)) {
             Some((_, heap)) => heap.push(parcel),
             None => self.heaps.push((lane, vec![parcel])),
         }

@@ -51,10 +51,9 @@ pub struct RangeOptions {
 
 impl RangeOptions {
     pub(crate) fn most(&self) -> VisitLimits {
-        let unless_zero = |most: usize| Some(most).filter(|most| *most > 0);
         VisitLimits {
-            visited: unless_zero(self.limit),
-            counted: unless_zero(self.count_max),
+            visited: (self.limit > 0).then_some(self.limit),
+            counted: (self.count_max > 0).then_some(self.count_max),
         }
     }
 }

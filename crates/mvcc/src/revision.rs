@@ -117,8 +117,10 @@ impl RevKey {
     ///
     /// Errors: [`Error::Corrupt`].
     pub(crate) fn decode_pair(&self, pair: Bytes) -> Result<KeyValue> {
-        let place = || format!("the record of {}", self.revision());
-        KeyValue::decode(pair).map_err(|error| Error::corrupt(place(), error.to_string()))
+        KeyValue::decode(pair).map_err(|error| {
+            let place = format!("the record of {}", self.revision());
+            Error::corrupt(place, error.to_string())
+        })
     }
 
     /// Returns true if the record is a deletion.

@@ -457,8 +457,8 @@ impl Store {
 
     /// Returns true while a compaction has records left to remove.
     pub fn is_compacting(&self) -> bool {
-        let meta = |key| self.table_get(Table::Meta, key);
-        meta(crate::jobs::SCHEDULED) > meta(crate::jobs::FINISHED)
+        let scheduled = self.table_get(Table::Meta, crate::jobs::SCHEDULED);
+        scheduled > self.table_get(Table::Meta, crate::jobs::FINISHED)
     }
 
     /// Creates an empty set of watchers for a client. It does not keep the store open.

@@ -116,7 +116,6 @@ pub enum ProposeFailure {
 impl Options {
     /// Refuses values that cannot work.
     pub(crate) fn validate(&self) -> Result<()> {
-        let refuse = |name, why| Err(Error::Unusable(format!("option {name}: {why}")));
         if self.member_id == 0 {
             return refuse("member_id", "must not be 0");
         }
@@ -141,6 +140,10 @@ impl Options {
         }
         Ok(())
     }
+}
+
+fn refuse(name: &str, why: &str) -> Result<()> {
+    Err(Error::Unusable(format!("option {name}: {why}")))
 }
 
 impl fmt::Debug for Options {

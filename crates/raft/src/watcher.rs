@@ -100,8 +100,6 @@ fn stopped(context: &NodeContext) {
 pub(crate) fn current(context: &NodeContext) -> Status {
     let receiver = context.raft().metrics();
     let metrics: &RaftMetrics<TypeConfig> = &receiver.borrow_watched();
-    let index =
-        |log_id: Option<crate::adapter::type_config::LogId>| log_id.map_or(0, |id| id.index);
     let (voters, learners) = membership::split(metrics.membership_config.membership());
     let leader = metrics
         .current_leader
@@ -120,10 +118,10 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         leader,
         role,
         last_index: metrics.last_log_index.unwrap_or(0),
-        commit_index: index(metrics.local_committed),
-        applied_index: index(metrics.last_applied),
-        snapshot_index: index(metrics.snapshot),
-        purged_index: index(metrics.purged),
+        commit_index: index_or_zero(metrics.local_committed),
+        applied_index: index_or_zero(metrics.last_applied),
+        snapshot_index: index_or_zero(metrics.snapshot),
+        purged_index: index_or_zero(metrics.purged),
         voters,
         learners,
         removed: false,
@@ -134,6 +132,10 @@ pub(crate) fn current(context: &NodeContext) -> Status {
         running: metrics.running_state.is_ok() && damage.is_none(),
         fault: damage.or(fault),
     }
+}
+
+fn index_or_zero(log_id: Option<crate::adapter::type_config::LogId>) -> u64 {
+    log_id.map_or(0, |id| id.index)
 }
 
 /// Returns the reason why openraft has stopped itself, in the words of the part that failed.

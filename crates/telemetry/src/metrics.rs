@@ -135,11 +135,10 @@ impl Metrics {
         table.debugging_mvcc_compact_revision.set(-1);
         let slow_request = Arc::new(Slow::new(SLOW_REQUEST));
         let extensive = level == Level::Extensive;
-        let request = |kind| Outcomes::new(&table.request_duration, vec![kind]);
         let reads = ReadDurations {
             range: Outcomes::new(&table.range_duration, Vec::new()),
-            range_request: request("Range"),
-            read_only_txn_request: request("ReadonlyTxn"),
+            range_request: Outcomes::new(&table.request_duration, vec!["Range"]),
+            read_only_txn_request: Outcomes::new(&table.request_duration, vec!["ReadonlyTxn"]),
         };
         let rpcs = grpc::methods(&registry, extensive, Arc::clone(&slow_request));
         let process = ProcessMetrics::register(&registry);
@@ -319,17 +318,20 @@ impl Metrics {
 
     /// Counts a step of a compaction.
     pub fn compacted(&self, step: CompactionStep) {
-        let millis = |took: Duration| took.as_secs_f64() * 1000.0;
         let table = &self.table;
         match step {
             CompactionStep::Index(took) => table
                 .debugging_mvcc_index_compaction_pause
-                .observe(millis(took)),
+                .observe(to_millis(took)),
             CompactionStep::Batch(took) => {
-                table.debugging_mvcc_compaction_pause.observe(millis(took));
+                table
+                    .debugging_mvcc_compaction_pause
+                    .observe(to_millis(took));
             }
             CompactionStep::Finished { took, removed } => {
-                table.debugging_mvcc_compaction_total.observe(millis(took));
+                table
+                    .debugging_mvcc_compaction_total
+                    .observe(to_millis(took));
                 table.debugging_mvcc_compaction_keys.inc_by(removed as u64);
                 table.debugging_mvcc_compaction_last.set(unix_seconds());
             }
@@ -385,6 +387,10 @@ impl Metrics {
         });
         Arc::clone(self.peers.write().entry(id).or_insert(peer))
     }
+}
+
+fn to_millis(took: Duration) -> f64 {
+    took.as_secs_f64() * 1000.0
 }
 
 /// Counts a proposal as pending until it is dropped.

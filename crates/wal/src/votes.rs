@@ -410,17 +410,18 @@ fn write_file(
     open_file: Option<Arc<dyn DiskFile>>,
     bytes: &[u8],
 ) -> io::Result<Arc<dyn DiskFile>> {
-    let fill = |file: Arc<dyn DiskFile>| {
-        file.write_at(bytes, 0)?;
-        file.sync_data().map(|()| file)
-    };
     match open_file.map_or_else(|| disk.open(path), Ok) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        file => return fill(file?),
+        file => return write_and_sync(file?, bytes),
     }
     let part = path.with_extension("part");
-    let file = fill(disk.open(&part).or_else(|_| disk.create(&part))?)?;
+    let file = write_and_sync(disk.open(&part).or_else(|_| disk.create(&part))?, bytes)?;
     disk.rename(&part, path)?;
     disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
     Ok(file)
+}
+
+fn write_and_sync(file: Arc<dyn DiskFile>, bytes: &[u8]) -> io::Result<Arc<dyn DiskFile>> {
+    file.write_at(bytes, 0)?;
+    file.sync_data().map(|()| file)
 }

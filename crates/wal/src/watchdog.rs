@@ -74,14 +74,17 @@ impl StallDetector {
         if age > self.limits.after {
             self.last_slow = Some(now);
         }
-        let recovered = |at: Instant| now.saturating_duration_since(at) >= self.limits.recovery;
         let verdict = match self.last_slow {
-            Some(at) => at == now || (self.stalled && !recovered(at)),
+            Some(at) => at == now || (self.stalled && !self.has_recovered(at, now)),
             None => false,
         };
         let changed = verdict != self.stalled;
         self.stalled = verdict;
         changed.then_some(verdict)
+    }
+
+    fn has_recovered(&self, last_slow: Instant, now: Instant) -> bool {
+        now.saturating_duration_since(last_slow) >= self.limits.recovery
     }
 }
 

@@ -79,19 +79,10 @@ impl History {
         };
         let catalog = Catalog::read(repository, &name).await?;
         let flag = format!("--{}branch", choice.flag_prefix);
-        let find = |text: &str| {
-            let id = u64::from_str_radix(text, 16).ok();
-            let id = id.filter(|id| {
-                catalog
-                    .segments
-                    .iter()
-                    .any(|stored| stored.segment.id == *id)
-            });
-            id.ok_or_else(|| {
-                Error::Unreachable(format!("{flag} {text:?} is no branch of history {name}"))
-            })
-        };
-        let planner = Planner::new(&catalog, choice.branch.map(find).transpose()?);
+        let branch = choice
+            .branch
+            .map(|text| find_branch(&catalog, &name, &flag, text));
+        let planner = Planner::new(&catalog, branch.transpose()?);
         let others = planner
             .branches()
             .iter()
@@ -222,6 +213,17 @@ impl History {
         times.sort_unstable();
         Ok(times)
     }
+}
+
+fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<u64> {
+    let id = u64::from_str_radix(text, 16).ok();
+    let id = id.filter(|id| {
+        catalog
+            .segments
+            .iter()
+            .any(|stored| stored.segment.id == *id)
+    });
+    id.ok_or_else(|| Error::Unreachable(format!("{flag} {text:?} is no branch of history {name}")))
 }
 
 /// Returns the small tables in the newest full backup of `planner`, or none if there is none. Reads only

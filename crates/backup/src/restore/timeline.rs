@@ -10,7 +10,7 @@ use crate::chunk::Entry;
 use crate::dates::time;
 use crate::error::{Error, Result};
 use crate::restore::planner::{Link, Planner};
-use crate::segment::Kind;
+use crate::segment::{Kind, Segment};
 use crate::stored::{CLOCKS_DIFFER, StoredSegment};
 
 /// Reads the times in a segment: revisions, with seconds since 1970.
@@ -47,11 +47,8 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
     for full in planner.chains(Link::Exact).map(|chain| chain.full) {
         let revision = full.segment.revision;
         let at = segments.partition_point(|other| other.segment.revision < revision);
-        let has_it = |next: &&Arc<StoredSegment>| {
-            next.segment.revision == revision
-                || next.segment.kind == Kind::Delta && next.segment.since < revision
-        };
-        if !segments.get(at).is_some_and(has_it) {
+        let next = segments.get(at);
+        if !next.is_some_and(|next| has_revision(&next.segment, revision)) {
             segments.insert(at, full);
         }
     }
@@ -87,6 +84,10 @@ fn steps(planner: &Planner) -> Vec<Step<'_>> {
         }
     }
     steps
+}
+
+fn has_revision(segment: &Segment, revision: i64) -> bool {
+    segment.revision == revision || segment.kind == Kind::Delta && segment.since < revision
 }
 
 /// Returns the last revision that was written up to a time, and a warning if the answer may be wrong.

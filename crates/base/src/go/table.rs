@@ -20,38 +20,41 @@ pub fn size(bytes: u64) -> String {
 
 /// Draws a box around a table, with the header centred and the cells to the right.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
-    let width = |text: &str| text.chars().count();
     let widths: Vec<usize> = header
         .iter()
         .enumerate()
         .map(|(column, title)| {
             let cells = rows.iter().filter_map(|row| row.get(column));
-            let widest = cells.map(|cell| width(cell)).max();
-            widest.unwrap_or(0).max(width(title))
+            let widest = cells.map(|cell| cell.chars().count()).max();
+            widest.unwrap_or(0).max(title.chars().count())
         })
         .collect();
-    let rule = |left: &str, middle: &str, right: &str| {
-        let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-        format!("{left}{}{right}\n", lines.join(middle))
-    };
-    let line = |cells: Vec<String>| format!("│{}│\n", cells.join("│"));
 
     let titles = header
         .iter()
         .zip(&widths)
         .map(|(title, width)| format!(" {title:^width$} "));
-    let mut text = rule("┌", "┬", "┐") + &line(titles.collect());
+    let mut text = draw_rule(&widths, "┌", "┬", "┐") + &draw_row(titles.collect());
     if !rows.is_empty() {
-        text += &rule("├", "┼", "┤");
+        text += &draw_rule(&widths, "├", "┼", "┤");
     }
     for row in rows {
         let cells = row
             .iter()
             .zip(&widths)
             .map(|(cell, width)| format!(" {cell:>width$} "));
-        text += &line(cells.collect());
+        text += &draw_row(cells.collect());
     }
-    text + &rule("└", "┴", "┘")
+    text + &draw_rule(&widths, "└", "┴", "┘")
+}
+
+fn draw_rule(widths: &[usize], left: &str, middle: &str, right: &str) -> String {
+    let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
+    format!("{left}{}{right}\n", lines.join(middle))
+}
+
+fn draw_row(cells: Vec<String>) -> String {
+    format!("│{}│\n", cells.join("│"))
 }
 
 #[cfg(test)]

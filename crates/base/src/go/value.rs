@@ -23,12 +23,11 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     if rest.is_empty() {
         return Err(invalid());
     }
-    let in_number = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut total: i128 = 0;
     while !rest.is_empty() {
-        let end = rest.find(|letter| !in_number(letter));
+        let end = rest.find(|letter| !is_in_number(letter));
         let (number, after) = rest.split_at(end.unwrap_or(rest.len()));
-        let end = after.find(in_number);
+        let end = after.find(is_in_number);
         let (unit, after) = after.split_at(end.unwrap_or(after.len()));
         if !number.contains(|letter: char| letter.is_ascii_digit()) {
             return Err(invalid());
@@ -44,6 +43,10 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     }
     let signed = if text.starts_with('-') { -total } else { total };
     i64::try_from(signed).map_err(|_| invalid())
+}
+
+fn is_in_number(letter: char) -> bool {
+    letter.is_ascii_digit() || letter == '.'
 }
 
 fn unit_nanos(unit: &str) -> Option<i128> {

@@ -73,23 +73,24 @@ impl Decoder {
 /// counts as malformed, because no length or index is that large.
 fn integer(block: &mut &[u8], prefix: u32) -> Option<usize> {
     let full = (1 << prefix) - 1;
-    let mut next = || {
-        let (byte, rest) = block.split_first()?;
-        *block = rest;
-        Some(usize::from(*byte))
-    };
-    let mut number = next()? & full;
+    let mut number = take_byte(block)? & full;
     if number < full {
         return Some(number);
     }
     for shift in [0, 7, 14, 21] {
-        let byte = next()?;
+        let byte = take_byte(block)?;
         number += (byte & 0x7f) << shift;
         if byte < 0x80 {
             return Some(number);
         }
     }
     None
+}
+
+fn take_byte(block: &mut &[u8]) -> Option<usize> {
+    let (byte, rest) = block.split_first()?;
+    *block = rest;
+    Some(usize::from(*byte))
 }
 
 fn string(block: &mut &[u8]) -> Option<Vec<u8>> {

@@ -108,8 +108,7 @@ impl Encoder {
             if let Some(age) = self.sent.iter().position(|sent| *sent == place) {
                 return integer(0x80, 7, FIRST_OWN + age, out);
             }
-            let size = |(name, value): &(&str, &str)| name.len() + value.len() + FIELD_BYTES;
-            if REPEATED.iter().map(size).sum::<usize>() <= self.size {
+            if REPEATED.iter().map(field_size).sum::<usize>() <= self.size {
                 self.sent.insert(0, place);
                 out.push(0x40);
                 string(name.as_bytes(), out);
@@ -120,6 +119,10 @@ impl Encoder {
         string(name.as_bytes(), out);
         string(value, out);
     }
+}
+
+fn field_size((name, value): &(&str, &str)) -> usize {
+    name.len() + value.len() + FIELD_BYTES
 }
 
 /// Writes a number into the last `prefix` bits of a byte, and the bytes after it.

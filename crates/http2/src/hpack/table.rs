@@ -71,13 +71,13 @@ const FIXED: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-static FIXED_FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
-    let field = |(name, value): &(&str, &str)| {
-        let name = (Name::parse(name.as_bytes()), name.len());
-        Field::new(name, value.as_bytes().to_vec())
-    };
-    FIXED.iter().map(field).collect()
-});
+static FIXED_FIELDS: LazyLock<Vec<Field>> =
+    LazyLock::new(|| FIXED.iter().map(parse_field).collect());
+
+fn parse_field((name, value): &(&str, &str)) -> Field {
+    let name = (Name::parse(name.as_bytes()), name.len());
+    Field::new(name, value.as_bytes().to_vec())
+}
 
 /// A client's table.
 #[derive(Debug)]

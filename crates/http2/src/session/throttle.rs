@@ -61,10 +61,12 @@ impl<H: Handler> Session<H> {
                 places.into_iter().for_each(|it| self.streams.queue(it));
             }
             Some(at) if !lacks_memory && at.elapsed() >= NARROW_MIN => {
-                let waits = |stream: &Stream<H>| {
-                    matches!(stream.request, Request::Arriving(_)) && !stream.is_widened
-                };
-                if self.unread() > 0 || self.streams.all().any(|(_, stream)| waits(stream)) {
+                if self.unread() > 0
+                    || self
+                        .streams
+                        .all()
+                        .any(|(_, stream)| Self::waits_for_window(stream))
+                {
                     self.throttled_at = Some(Instant::now());
                 } else {
                     self.set_windows(STREAM_WINDOW)
@@ -72,6 +74,10 @@ impl<H: Handler> Session<H> {
             }
             _ => {}
         }
+    }
+
+    fn waits_for_window(stream: &Stream<H>) -> bool {
+        matches!(stream.request, Request::Arriving(_)) && !stream.is_widened
     }
 
     fn set_windows(&mut self, window: u32) {

@@ -147,7 +147,6 @@ impl Sled {
             let deadline = Instant::now() + UNLOCK_TIME;
             loop {
                 let opened = config.open::<LEAF_FANOUT>();
-                let is_locked = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
                 if !opened.as_ref().is_err_and(is_locked) || Instant::now() >= deadline {
                     return opened;
                 }
@@ -239,6 +238,10 @@ impl Sled {
         *state = Some(self.open_handles()?);
         Ok(())
     }
+}
+
+fn is_locked(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::WouldBlock
 }
 
 impl Backend for Sled {

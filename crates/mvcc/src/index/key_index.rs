@@ -44,18 +44,24 @@ pub(crate) struct KeyState {
 impl KeyState {
     /// Returns the length of the value in the encoded pair, which also has this key and lease.
     pub(crate) fn value_length(&self, key: &[u8], lease: i64) -> u64 {
-        // A field has a byte for its tag, and a number or a length. One that is 0 or empty has neither.
-        let head = |number: u64| match number {
-            0 => 0,
-            _ => 1 + encoded_len_varint(number) as u64,
-        };
         let numbers = [self.created, self.modified.main, self.version, lease];
-        let numbers: u64 = numbers.map(|it| head(it.cast_unsigned())).iter().sum();
+        let numbers: u64 = numbers
+            .map(|it| head_bytes(it.cast_unsigned()))
+            .iter()
+            .sum();
         let key = key.len() as u64;
-        let field = u64::from(self.length).saturating_sub(head(key) + key + numbers);
+        let field = u64::from(self.length).saturating_sub(head_bytes(key) + key + numbers);
         let mut lengths = (2..=6).filter_map(|head| field.checked_sub(head));
-        let length = lengths.find(|value| head(*value) + value == field);
+        let length = lengths.find(|value| head_bytes(*value) + value == field);
         length.unwrap_or(0)
+    }
+}
+
+/// A field has a byte for its tag, and a number or a length. One that is 0 or empty has neither.
+fn head_bytes(number: u64) -> u64 {
+    match number {
+        0 => 0,
+        _ => 1 + encoded_len_varint(number) as u64,
     }
 }
 
@@ -215,11 +221,10 @@ impl History {
     /// Returns the index of the first generation that a compaction at `at` keeps. Also returns the
     /// position of the first kept revision in it, if one is at or below `at`.
     fn first_kept(&self, at: i64) -> (usize, Option<usize>) {
-        let is_kept = |generation: &Generation| generation.last().is_some_and(|t| t.main >= at);
         let index = self
             .ended
             .iter()
-            .position(is_kept)
+            .position(|generation| generation.last().is_some_and(|t| t.main >= at))
             .unwrap_or(self.ended.len());
         (
             index,
@@ -371,25 +376,26 @@ impl KeyIndex {
             KeyIndex::Head(head) => head.main.get(),
             KeyIndex::History(history) => {
                 let first = history.open.changes.first().map(Change::revision);
-                let tombstone = || history.ended.last().and_then(Generation::last);
-                first.or_else(tombstone).unwrap_or_default().main
+                first
+                    .or_else(|| history.ended.last().and_then(Generation::last))
+                    .unwrap_or_default()
+                    .main
             }
         }
     }
 
     /// Estimates the memory that the index takes for this entry and its `key`.
     pub(crate) fn memory_bytes(&self, key: &[u8]) -> usize {
-        // The allocator's header and rounding.
-        let block = |bytes: usize| (bytes + 8).next_multiple_of(16);
         // Inner nodes and the unused places of leaves add about a quarter.
-        let in_tree = (size_of::<(Box<[u8]>, KeyIndex)>() + block(key.len())) * 5 / 4;
+        let in_tree = (size_of::<(Box<[u8]>, KeyIndex)>() + allocated_bytes(key.len())) * 5 / 4;
         let KeyIndex::History(history) = self else {
             return in_tree;
         };
         let generations = history.ended.iter().chain([&history.open]);
-        let changes = generations.map(|it| block(it.changes.capacity() * size_of::<Change>()));
+        let changes =
+            generations.map(|it| allocated_bytes(it.changes.capacity() * size_of::<Change>()));
         let ended = history.ended.capacity() * size_of::<Generation>();
-        in_tree + block(size_of::<History>()) + ended + changes.sum::<usize>()
+        in_tree + allocated_bytes(size_of::<History>()) + ended + changes.sum::<usize>()
     }
 
     /// Returns the size of all revisions of the key, without tombstones.
@@ -484,6 +490,11 @@ impl KeyIndex {
             KeyIndex::History(history) => history.ended.is_empty() && history.open.is_empty(),
         }
     }
+}
+
+/// Adds the allocator's header and rounding.
+fn allocated_bytes(bytes: usize) -> usize {
+    (bytes + 8).next_multiple_of(16)
 }
 
 #[cfg(test)]

@@ -281,18 +281,17 @@ impl Node {
     }
 
     fn tally(&self) -> Tally {
-        let sum = |sum: Tally, other: Tally| sum.and(other);
         match self {
             Node::Leaf(entries) => {
                 let tallies = entries.iter().map(|(_, entry)| Tally {
                     live: i64::from(entry.exists()),
                     changed: entry.stable_since(),
                 });
-                tallies.fold(Tally::default(), sum)
+                tallies.fold(Tally::default(), Tally::and)
             }
             Node::Inner(children) => {
                 let tallies = children.iter().map(|child| child.tally);
-                tallies.fold(Tally::default(), sum)
+                tallies.fold(Tally::default(), Tally::and)
             }
         }
     }
@@ -411,17 +410,16 @@ impl Child {
     /// Moves the end of a full node to a new one. If `changed`, the key of the last change, is the last
     /// one, keys probably come in order. Then the first node stays almost full.
     fn split(&mut self, changed: &[u8]) -> Child {
-        let at = |is_last: bool| if is_last { FILL } else { WIDTH / 2 };
         let (first, node) = match &mut self.node {
             Node::Leaf(entries) => {
                 let is_last = entries.last().is_some_and(|(key, _)| **key == *changed);
-                let end = entries.split_off(at(is_last));
+                let end = entries.split_off(split_point(is_last));
                 trim(entries);
                 (end[0].0.clone(), Node::Leaf(end))
             }
             Node::Inner(children) => {
                 let is_last = child_of(children, changed) == children.len() - 1;
-                let end = children.split_off(at(is_last));
+                let end = children.split_off(split_point(is_last));
                 trim(children);
                 (end[0].first.clone(), Node::Inner(end))
             }
@@ -444,6 +442,10 @@ impl Child {
         }
         self.tally = self.tally.and(next.tally);
     }
+}
+
+fn split_point(is_last: bool) -> usize {
+    if is_last { FILL } else { WIDTH / 2 }
 }
 
 impl Count {

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use kvd_api::folders::prefix_end;
 
 use super::{Index, IndexContent, KeyRange, Previous, SLICE};
-use crate::index::key_index::KeyIndex;
 use crate::index::key_tree::Key;
 use crate::index::usage::Usage;
 
@@ -164,7 +163,8 @@ impl Index {
 
     /// Returns the counted prefixes of `key` with their usage, longest first.
     pub(crate) fn usages_over(&self, mut key: &[u8]) -> Vec<(Bytes, Usage)> {
-        let (state, mut usages) = (self.state.read(), Vec::new());
+        let state = self.state.read();
+        let mut usages = Vec::new();
         while let Some((prefix, meter)) = state.meters.longest_prefix(key) {
             usages.extend(meter.usage().map(|usage| (prefix.clone(), usage)));
             key = &key[..prefix.len() - 1];
@@ -175,7 +175,7 @@ impl Index {
     /// Returns the version of `key` at `revision`, or 0 if it did not exist.
     pub(crate) fn version_at(&self, key: &[u8], revision: i64) -> i64 {
         let state = self.state.read();
-        let version = |entry: &KeyIndex| Some(entry.get(revision)?.version);
-        state.keys.get(key).and_then(version).unwrap_or(0)
+        let key_state = state.keys.get(key).and_then(|entry| entry.get(revision));
+        key_state.map_or(0, |key_state| key_state.version)
     }
 }

@@ -17,10 +17,12 @@ pub struct RevisionFilter {
 impl RevisionFilter {
     /// Returns true if a pair with these revisions passes.
     pub fn passes(&self, created: i64, modified: i64) -> bool {
-        let is_within =
-            |revision, (min, max)| (min == 0 || revision >= min) && (max == 0 || revision <= max);
         is_within(created, self.created) && is_within(modified, self.modified)
     }
+}
+
+fn is_within(revision: i64, (min, max): (i64, i64)) -> bool {
+    (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
 
 /// A visit of a range that is under way.
@@ -38,13 +40,11 @@ pub(super) struct Walk<'a> {
 
 impl<'a> Walk<'a> {
     pub(super) fn new(range: KeyRange<'a>, before: Revision, most: VisitLimits) -> Walk<'a> {
-        let bound =
-            |most: Option<usize>| most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX);
         Walk {
             range,
             before,
-            limit: bound(most.visited),
-            counted: bound(most.counted),
+            limit: to_bound(most.visited),
+            counted: to_bound(most.counted),
             count: 0,
             resume: None,
         }
@@ -95,4 +95,8 @@ impl<'a> Walk<'a> {
         let has_ended = self.resume.is_none() || (count >= limit && count >= self.counted);
         has_ended.then_some(count)
     }
+}
+
+fn to_bound(most: Option<usize>) -> i64 {
+    most.and_then(|it| it.try_into().ok()).unwrap_or(i64::MAX)
 }

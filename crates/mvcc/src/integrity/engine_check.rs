@@ -107,19 +107,22 @@ pub(crate) fn read_former(
 /// Returns the durable position, and false if an older release wrote it, with only the number and the size of
 /// the records.
 pub(crate) fn read_position(engine: &dyn Backend) -> Result<Option<(DurablePosition, bool)>> {
-    let read = |key| {
-        let sealed = engine.get(key)?;
-        sealed
-            .map(|sealed| schema::unseal(key, &sealed))
-            .transpose()
-    };
-    let Some(value) = read(schema::POSITION)?.or(read(schema::FORMER_POSITION)?) else {
+    let current = read_unsealed(engine, schema::POSITION)?;
+    let former = read_unsealed(engine, schema::FORMER_POSITION)?;
+    let Some(value) = current.or(former) else {
         return Ok(None);
     };
     let mut durable = schema::decode_position(&value)?;
-    let digests = read(schema::DIGEST)?.unwrap_or_default();
+    let digests = read_unsealed(engine, schema::DIGEST)?.unwrap_or_default();
     let has_digests = schema::decode_digests(&digests, &mut durable);
     Ok(Some((durable, has_digests)))
+}
+
+fn read_unsealed(engine: &dyn Backend, key: &[u8]) -> Result<Option<Bytes>> {
+    let sealed = engine.get(key)?;
+    sealed
+        .map(|sealed| schema::unseal(key, &sealed))
+        .transpose()
 }
 
 /// Checks that lookups find the pairs that a scan has found. A damaged inner page misleads only lookups.

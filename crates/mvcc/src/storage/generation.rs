@@ -204,8 +204,8 @@ impl Generation {
             .as_ref()
             .map(|it| it.entries)
             .unwrap_or_default();
-        let (keys, mut batch): (Vec<Bytes>, _) =
-            (self.pending.keys().cloned().collect(), Batch::default());
+        let keys: Vec<Bytes> = self.pending.keys().cloned().collect();
+        let mut batch = Batch::default();
         // A damaged entry spoils the digest, and the next check finds that.
         self.engine.get_each(&keys, &mut |place, sealed| {
             digest -= schema::digest(&keys[place], sealed);

@@ -22,20 +22,23 @@ pub type Pause<'a> = &'a mut dyn FnMut() -> bool;
 /// Reads all files below `path` from the disk into the page cache. Skips files that disappear, because
 /// engines and rewrites replace them.
 pub(crate) fn reload(path: &Path, pause: Pause<'_>) -> Result<()> {
-    let failed = |error: io::Error| match error.kind() {
-        ErrorKind::NotFound => Ok(()),
-        _ => Err(read_error(path, error)),
-    };
     if !path.is_dir() {
         return match read_file(path, pause) {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::Closed),
-            Err(error) => failed(error),
+            Err(error) => ignore_not_found(path, error),
         };
     }
     match fs::read_dir(path).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
         Ok(entries) => entries.iter().try_for_each(|it| reload(&it.path(), pause)),
-        Err(error) => failed(error),
+        Err(error) => ignore_not_found(path, error),
+    }
+}
+
+fn ignore_not_found(path: &Path, error: io::Error) -> Result<()> {
+    match error.kind() {
+        ErrorKind::NotFound => Ok(()),
+        _ => Err(read_error(path, error)),
     }
 }
 

@@ -289,8 +289,10 @@ impl Records {
                 let first = tail.first().map(|key| key.revision());
                 let is_stored = |place: &usize| first.is_none_or(|first| revisions[*place] < first);
                 let (stored, others) = places.split_at(places.partition_point(is_stored));
-                let in_tail = |place: &usize| Some((*place, tail.get(&revisions[*place].key())?));
-                recent.extend(others.iter().filter_map(in_tail));
+                recent.extend(others.iter().filter_map(|place| {
+                    let record = tail.get(&revisions[*place].key())?;
+                    Some((*place, record))
+                }));
                 stored
             };
             for (place, record) in recent {
@@ -374,8 +376,9 @@ impl Records {
     pub(crate) fn summaries(&self, from: Revision, to: Revision) -> Vec<Summary> {
         let stored =
             |it: &Segments, from| Ok::<_, Infallible>(it.summaries(from, to, ASKED_AT_ONCE));
-        let recent = |(key, pair): (RevKey, Bytes)| Summary::of(key, &pair);
-        let Ok(summaries) = self.page((from, to), ASKED_AT_ONCE, stored, recent);
+        let Ok(summaries) = self.page((from, to), ASKED_AT_ONCE, stored, |(key, pair)| {
+            Summary::of(key, &pair)
+        });
         summaries
     }
 

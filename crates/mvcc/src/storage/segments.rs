@@ -400,9 +400,8 @@ impl Segments {
         let start = list.segments.iter().position(|it| it.file.id == ids[0]);
         let start = start.expect("only one thread rewrites");
         let originals = &list.segments[start..start + ids.len()];
-        let live = |segments: &[Segment]| segments.iter().map(|it| it.live.count).sum::<u64>();
         // A compaction may have removed records since they were copied.
-        if live(originals) != live(copies) {
+        if count_live(originals) != count_live(copies) {
             for copy in copies.iter_mut() {
                 for place in 0..copy.slots.len() {
                     if find(originals, &copy.summary(place).key).is_none() {
@@ -411,8 +410,7 @@ impl Segments {
                 }
             }
         }
-        let digest = |segments: &[Segment]| segments.iter().map(|it| it.live).sum::<Digest>();
-        if digest(originals) != digest(copies) {
+        if sum_digests(originals) != sum_digests(copies) {
             return false;
         }
         debug_assert!(
@@ -432,6 +430,14 @@ impl Segments {
         let ids: Vec<u64> = self.sizes().iter().map(|size| size.id).collect();
         self.remove_files(&ids)
     }
+}
+
+fn count_live(segments: &[Segment]) -> u64 {
+    segments.iter().map(|it| it.live.count).sum()
+}
+
+fn sum_digests(segments: &[Segment]) -> Digest {
+    segments.iter().map(|it| it.live).sum()
 }
 
 impl List {

@@ -33,8 +33,8 @@ impl Writer {
 
     fn check_order(&self, records: &[(RevKey, Bytes)]) -> Result<()> {
         let newest = self.store().current_revision();
-        let is_newer = |(key, _): &(RevKey, Bytes)| key.revision().main > newest;
-        if records.iter().all(is_newer) && records.is_sorted_by(|(a, _), (b, _)| a < b) {
+        let are_newer = records.iter().all(|(key, _)| key.revision().main > newest);
+        if are_newer && records.is_sorted_by(|(a, _), (b, _)| a < b) {
             Ok(())
         } else {
             Err(Error::corrupt("copied records", "they are out of order"))

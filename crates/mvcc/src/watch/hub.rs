@@ -413,11 +413,10 @@ impl Hub {
     /// Checks the queue of every stream for waiting events.
     pub(crate) fn stats(&self) -> WatchStats {
         let pending: usize = self.each_outbox().map(|outbox| outbox.pending()).sum();
-        let read = |counter: &AtomicI64| counter.load(Ordering::Relaxed);
         WatchStats {
             streams: self.streams(),
-            watchers: read(&self.counters.watchers),
-            slow: read(&self.counters.slow),
+            watchers: self.counters.watchers.load(Ordering::Relaxed),
+            slow: self.counters.slow.load(Ordering::Relaxed),
             pending: i64::try_from(pending).unwrap_or(i64::MAX),
         }
     }

@@ -16,13 +16,12 @@ const APPEND_ENTRIES_MAX: u64 = 512;
 /// Returns openraft's settings. They name every value that differs from openraft's default, or
 /// matters too much to depend on it.
 pub(crate) fn config(options: &Options) -> Result<Config> {
-    let millis = |duration: Duration| duration.as_millis() as u64;
     let limits = Limits::new(options.heartbeat, options.election);
     let config = Config {
         cluster_name: format!("{:x}", options.cluster_id),
-        heartbeat_interval: millis(options.heartbeat),
-        election_timeout_min: millis(limits.shortest_wait()),
-        election_timeout_max: millis(limits.lease()),
+        heartbeat_interval: to_millis(options.heartbeat),
+        election_timeout_min: to_millis(limits.shortest_wait()),
+        election_timeout_max: to_millis(limits.lease()),
         enable_pre_vote: Some(options.pre_vote),
         max_payload_entries: APPEND_ENTRIES_MAX,
         // purge.rs decides when to take a snapshot and which entries to purge. A
@@ -34,7 +33,7 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
         // A restarted leader must win an election, because clients expect one leader a term without
         // interruption.
         enable_leader_restore: Some(false),
-        removed_leader_step_down: StepDownPolicy::After(millis(limits.round_trip_max())),
+        removed_leader_step_down: StepDownPolicy::After(to_millis(limits.round_trip_max())),
         // Node::open turns them on, unless the log is in doubt.
         enable_elect: false,
         // The transport passes a lost entry on only if the follower is in doubt; see doubt.rs.
@@ -47,4 +46,8 @@ pub(crate) fn config(options: &Options) -> Result<Config> {
     config
         .validate()
         .map_err(|error| Error::Unusable(format!("option election: {error}")))
+}
+
+fn to_millis(duration: Duration) -> u64 {
+    duration.as_millis() as u64
 }

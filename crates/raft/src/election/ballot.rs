@@ -69,19 +69,20 @@ impl Ballot {
     /// majority.
     fn decide(&self, count: &Count) -> Option<bool> {
         let sets = self.membership.get_joint_config();
-        let in_set = |set: &BTreeSet<u64>, voters: &BTreeSet<u64>| {
-            voters.iter().filter(|id| set.contains(id)).count()
-        };
         if sets
             .iter()
-            .all(|set| 2 * in_set(set, &count.agreeing) > set.len())
+            .all(|set| 2 * count_in_set(set, &count.agreeing) > set.len())
         {
             return Some(true);
         }
         sets.iter()
-            .any(|set| 2 * in_set(set, &count.abstaining) >= set.len())
+            .any(|set| 2 * count_in_set(set, &count.abstaining) >= set.len())
             .then_some(false)
     }
+}
+
+fn count_in_set(set: &BTreeSet<u64>, voters: &BTreeSet<u64>) -> usize {
+    voters.iter().filter(|id| set.contains(id)).count()
 }
 
 #[cfg(test)]

@@ -179,14 +179,15 @@ async fn replace(context: &NodeContext, leader: Vote, membership: &Arc<StoredMem
             sleep(wait).await;
         }
         wait = step * (others.len() as u32 + 1);
-        let is_lost = || is_gone(context, &leader);
-        if followed(context).is_none_or(|(vote, _)| vote != leader) || !is_lost().await {
+        if followed(context).is_none_or(|(vote, _)| vote != leader)
+            || !is_gone(context, &leader).await
+        {
             return;
         }
         // Both may change while the voters answer.
         if may_campaign(context, &leader)
             && ask_voters(context, &leader, membership, &others).await
-            && is_lost().await
+            && is_gone(context, &leader).await
             && may_campaign(context, &leader)
         {
             *context.failover.granted.lock() = Some((leader.leader_id.term + 1, Instant::now()));

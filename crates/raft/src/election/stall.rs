@@ -90,12 +90,12 @@ async fn up_to_date_voters(context: &NodeContext) -> Vec<u64> {
     let Some(progress) = metrics.replication.as_ref() else {
         return Vec::new();
     };
-    let has_it = |id: &u64| {
-        let matched = progress.get(id).copied().flatten();
-        matched.is_some_and(|matched| matched.index >= last)
-    };
     let voters = metrics.membership_config.voter_ids();
     voters
-        .filter(|id| *id != context.options.member_id && has_it(id))
+        .filter(|id| *id != context.options.member_id)
+        .filter(|id| {
+            let matched = progress.get(id).copied().flatten();
+            matched.is_some_and(|matched| matched.index >= last)
+        })
         .collect()
 }

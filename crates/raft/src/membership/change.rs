@@ -119,10 +119,6 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
         return Err(Error::Superseded);
     }
     let membership = stored.membership();
-    let member = |id: u64| {
-        let unknown = || Error::Membership(format!("member {id:x} does not exist"));
-        membership.get_node(&id).cloned().ok_or_else(unknown)
-    };
     let adds_voter = matches!(
         change,
         Change::Add(Member { voter: true, .. }) | Change::Promote(_)
@@ -145,7 +141,7 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
             append(context, basis, proposed).await
         }
         Change::Remove(id) => {
-            member(id)?;
+            find_node(membership, id)?;
             let proposed = rebuilt(membership, |voters, nodes| {
                 voters.remove(&id);
                 nodes.remove(&id);
@@ -155,7 +151,7 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
         // The node keeps its flag `learner`, which means nothing for a voter. openraft cannot change both in
         // one entry, and between two the list would show a majority that cannot elect.
         Change::Promote(id) if !next_vote_raises_quorum(membership) => {
-            member(id)?;
+            find_node(membership, id)?;
             let proposed = rebuilt(membership, |voters, _| {
                 voters.insert(id);
             })?;
@@ -164,18 +160,23 @@ async fn commit(context: &NodeContext, basis: &Basis, change: Change) -> Result<
         Change::Promote(id) => {
             let node = PeerNode {
                 learner: false,
-                ..member(id)?
+                ..find_node(membership, id)?
             };
             set_node(context, basis, id, node).await
         }
         Change::Update { id, peer_urls } => {
             let node = PeerNode {
                 peer_urls,
-                ..member(id)?
+                ..find_node(membership, id)?
             };
             set_node(context, basis, id, node).await
         }
     }
+}
+
+fn find_node(membership: &Membership, id: u64) -> Result<PeerNode> {
+    let node = membership.get_node(&id).cloned();
+    node.ok_or_else(|| Error::Membership(format!("member {id:x} does not exist")))
 }
 
 /// Gives a pending member its vote before the next voter comes. Two pending members and one of three voters

@@ -158,7 +158,6 @@ impl Batcher {
         let now = Instant::now();
         let commands_max = self.context.options.batch_commands_max;
         let bytes_max = self.context.options.batch_bytes_max;
-        let framed_len = |proposal: &Proposal| FRAME_HEADER_BYTES + proposal.command.len();
         let expected: usize = self.drained.iter().map(framed_len).sum();
         let mut builder = CommandsBuilder::with_capacity(expected.min(bytes_max));
         let mut deadline = now;
@@ -231,4 +230,8 @@ impl Batcher {
         }
         self.context.proposals_failed(&ids, ProposeFailure::Stopped);
     }
+}
+
+fn framed_len(proposal: &Proposal) -> usize {
+    FRAME_HEADER_BYTES + proposal.command.len()
 }

@@ -103,17 +103,16 @@ fn read_source(
     peer: &Peer,
 ) -> Result<(), Fault> {
     let mut pace = Pace::begin("sending a snapshot", peer.id, source.size_hint());
-    let send = |part| parts.blocking_send(part).is_ok();
     while let Some(chunk) = source.next_chunk()? {
         let bytes = chunk.len();
-        if !send(Part::Chunk(chunk)) {
+        if parts.blocking_send(Part::Chunk(chunk)).is_err() {
             return Ok(());
         }
         pace.advance(bytes);
         peer.events()
             .snapshot_sent_bytes(peer.id, pace.bytes(), pace.total());
     }
-    if send(Part::Crc(source.checksum())) {
+    if parts.blocking_send(Part::Crc(source.checksum())).is_ok() {
         pace.complete();
     }
     Ok(())

@@ -122,9 +122,8 @@ impl Receiver {
         let Some(Part::Header(header)) = parts.message().await?.and_then(|part| part.part) else {
             return Err(peer_malformed("a snapshot begins with its header"));
         };
-        let refuse = |error: codec::Malformed| peer_malformed(error.0);
-        let vote = codec::vote_in(header.vote).map_err(refuse)?;
-        let meta = codec::meta_in(header.position.unwrap_or_default()).map_err(refuse)?;
+        let vote = codec::vote_in(header.vote).map_err(refuse_malformed)?;
+        let meta = codec::meta_in(header.position.unwrap_or_default()).map_err(refuse_malformed)?;
         let download = match header.resumes_at {
             Some(_) => self.find(header.transfer_id).ok_or_else(discarded)?,
             None => {
@@ -205,6 +204,10 @@ impl Receiver {
     }
 }
 
+fn refuse_malformed(error: codec::Malformed) -> Status {
+    peer_malformed(error.0)
+}
+
 /// The receiver's side of a transfer.
 struct Download {
     id: u64,
@@ -281,9 +284,8 @@ impl Download {
 
 /// Keeps a transfer until it has had no stream for [`KEPT`], or its sender no longer leads in `term`.
 async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
-    let is_led = || (context.upgrade()).is_some_and(|it| it.log.vote_after(term).is_none());
     let mut last_used = Instant::now();
-    while is_led() && last_used.elapsed() < KEPT {
+    while is_current_term(&context, term) && last_used.elapsed() < KEPT {
         sleep(CHECK_INTERVAL).await;
         if Arc::strong_count(&download) > 1 {
             last_used = Instant::now();
@@ -293,6 +295,12 @@ async fn keep(download: Arc<Download>, context: Weak<NodeContext>, term: u64) {
     if Arc::strong_count(&download) == 1 {
         download.discard().await;
     }
+}
+
+fn is_current_term(context: &Weak<NodeContext>, term: u64) -> bool {
+    context
+        .upgrade()
+        .is_some_and(|it| it.log.vote_after(term).is_none())
 }
 
 async fn install(

@@ -77,21 +77,22 @@ pub(crate) fn membership_in(pb: pb::Membership) -> Read<Membership> {
         .into_iter()
         .map(|set| set.ids.into_iter().collect())
         .collect();
-    let node = |node: pb::Node| {
-        (
-            node.id,
-            PeerNode {
-                name: node.name,
-                peer_urls: node.peer_urls,
-                learner: node.learner,
-            },
-        )
-    };
-    let nodes: BTreeMap<u64, PeerNode> = pb.nodes.into_iter().map(node).collect();
+    let nodes: BTreeMap<u64, PeerNode> = pb.nodes.into_iter().map(node_in).collect();
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
     Membership::new(configs, nodes).map_err(|_| Malformed("membership"))
+}
+
+fn node_in(node: pb::Node) -> (u64, PeerNode) {
+    (
+        node.id,
+        PeerNode {
+            name: node.name,
+            peer_urls: node.peer_urls,
+            learner: node.learner,
+        },
+    )
 }
 
 pub(crate) fn entry_out(entry: Entry) -> pb::Entry {

@@ -68,14 +68,9 @@ impl Identity {
 
     /// Returns the sender's member ID if the request is meant for this member of this cluster.
     pub(crate) fn check(&self, metadata: &MetadataMap) -> Result<u64, Refusal> {
-        let read = |key| {
-            let text = metadata.get(key).and_then(|value| value.to_str().ok());
-            text.and_then(|text| u64::from_str_radix(text, 16).ok())
-                .ok_or(Refusal::Anonymous)
-        };
-        let theirs = read(CLUSTER)?;
-        let from = read(SENDER_HEADER)?;
-        let to = read(TO)?;
+        let theirs = read_id(metadata, CLUSTER)?;
+        let from = read_id(metadata, SENDER_HEADER)?;
+        let to = read_id(metadata, TO)?;
         if theirs != self.cluster_id {
             return Err(Refusal::OtherCluster {
                 from,
@@ -102,6 +97,12 @@ impl Identity {
         }
         Ok(from)
     }
+}
+
+fn read_id(metadata: &MetadataMap, key: &str) -> Result<u64, Refusal> {
+    let text = metadata.get(key).and_then(|value| value.to_str().ok());
+    text.and_then(|text| u64::from_str_radix(text, 16).ok())
+        .ok_or(Refusal::Anonymous)
 }
 
 /// Refuses a request of member `from` if it does not support the cluster's protocol level.

@@ -39,15 +39,16 @@ pub async fn addresses(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let ask = |host: String| async move {
-        let addresses = tokio::net::lookup_host((host.as_str(), 0)).await?;
-        Ok(addresses.collect())
-    };
-    let mut addresses = ADDRESSES.join(host, ask).await?;
+    let mut addresses = ADDRESSES.join(host, ask_resolver).await?;
     addresses
         .iter_mut()
         .for_each(|address| address.set_port(port));
     Ok(addresses)
+}
+
+async fn ask_resolver(host: String) -> io::Result<Vec<SocketAddr>> {
+    let addresses = tokio::net::lookup_host((host.as_str(), 0)).await?;
+    Ok(addresses.collect())
 }
 
 /// Look-ups of one kind that are in progress, and late answers.

@@ -116,11 +116,10 @@ impl Applier {
         let ApplierParts { auth, leases, .. } = &self.parts;
         let admitted = auth::admit(auth, leases, &request, command.caller);
         let (reads, is_brief) = self.plan(&request, is_awaited);
-        let apply = || self.request(request, admitted, entry, reads);
         let result = if is_brief {
-            apply()
+            self.request(request, admitted, entry, reads)
         } else {
-            kvd_raft::let_others_run(apply)
+            kvd_raft::let_others_run(|| self.request(request, admitted, entry, reads))
         };
         let result = match result {
             Ok(applied) => Ok(applied),
@@ -189,8 +188,9 @@ impl Applier {
                     // Many small commands add up.
                     if !self.work.is_brief(&self.parts.store) {
                         let mut rest = [(request_id, command)].into_iter().chain(commands);
-                        let apply = |(id, command)| self.command(entry, id, command);
-                        return kvd_raft::let_others_run(|| rest.try_for_each(apply));
+                        return kvd_raft::let_others_run(|| {
+                            rest.try_for_each(|(id, command)| self.command(entry, id, command))
+                        });
                     }
                     self.command(entry, request_id, command)?;
                 }

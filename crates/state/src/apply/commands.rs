@@ -128,7 +128,9 @@ macro_rules! commands {
             $entry: &Committed,
             $reads: Reads,
         ) -> Outcome<Applied> {
-            let ($writer, $store, $leases) = (&mut $state.writer, &$state.store, &*$state.leases);
+            let $writer = &mut $state.writer;
+            let $store = &$state.store;
+            let $leases = &*$state.leases;
             match request { $(Request::$command($message) => $apply,)* }
         }
     };

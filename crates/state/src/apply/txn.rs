@@ -149,17 +149,11 @@ fn read_at(
     } else {
         &request.failure
     };
-    let ranges = || {
-        branch.iter().filter_map(|op| match &op.request {
-            Some(Request::RequestRange(range)) => Some(range),
-            _ => None,
-        })
-    };
-    for request in ranges() {
+    for request in select_ranges(branch) {
         check_range(request, revision, store.compacted_revision())?;
     }
     let mut responses = Vec::with_capacity(branch.len());
-    for request in ranges() {
+    for request in select_ranges(branch) {
         responses.push(ResponseOp {
             response: Some(Response::ResponseRange(read(request)?)),
         });
@@ -168,6 +162,13 @@ fn read_at(
         header: Some(header(revision)),
         succeeded,
         responses,
+    })
+}
+
+fn select_ranges(branch: &[RequestOp]) -> impl Iterator<Item = &RangeRequest> {
+    branch.iter().filter_map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => Some(range),
+        _ => None,
     })
 }
 

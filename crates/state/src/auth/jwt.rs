@@ -122,11 +122,7 @@ impl Jwt {
             return None;
         }
         let claims: Value = decode(claims)?;
-        let time = |name| match claims.get(name) {
-            None => Some(None),
-            Some(value) => value.as_f64().map(Some),
-        };
-        let not_before = time("nbf")?;
+        let not_before = read_time(&claims, "nbf")?;
         if not_before.is_some_and(|begins| seconds_since_1970() < begins) {
             return None;
         }
@@ -134,8 +130,16 @@ impl Jwt {
             user: claims.get("username")?.as_str()?.into(),
             // As in etcd, which takes any number and drops its fraction.
             revision: claims.get("revision")?.as_f64()? as u64,
-            ends: time("exp")?,
+            ends: read_time(&claims, "exp")?,
         })
+    }
+}
+
+/// Returns `None` if the claim is not a number, and `Some(None)` if it is absent.
+fn read_time(claims: &Value, name: &str) -> Option<Option<f64>> {
+    match claims.get(name) {
+        None => Some(None),
+        Some(value) => value.as_f64().map(Some),
     }
 }
 

@@ -166,7 +166,6 @@ impl Keys {
     ///
     /// Errors: [`Error::Unknown`] without a private key.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>> {
-        let failed = |_| Error::Internal("a token cannot be signed".into());
         match self {
             Keys::Secret(key) => Ok(hmac::sign(key, message).as_ref().to_vec()),
             Keys::Pair { private: None, .. } => {
@@ -176,7 +175,9 @@ impl Keys {
             Keys::Pair {
                 private: Some(private),
                 ..
-            } => private.sign(message).map_err(failed),
+            } => private
+                .sign(message)
+                .map_err(|_| Error::Internal("a token cannot be signed".into())),
         }
     }
 

@@ -235,14 +235,15 @@ impl View {
     ///
     /// Errors: those of [`View::admin`].
     pub fn see_role(&self, caller: Option<&Caller>, role: &str) -> Verdict {
-        let has = |caller: &Caller| {
-            let user = self.users.get(&*caller.user);
-            user.is_some_and(|user| user.has_role(role))
-        };
         match self.admin(caller) {
-            Err(_) if caller.is_some_and(has) => Ok(()),
+            Err(_) if caller.is_some_and(|caller| self.has_role(caller, role)) => Ok(()),
             verdict => verdict,
         }
+    }
+
+    fn has_role(&self, caller: &Caller, role: &str) -> bool {
+        let user = self.users.get(&*caller.user);
+        user.is_some_and(|user| user.has_role(role))
     }
 
     /// Checks that the caller may read all keys of a range.

@@ -224,8 +224,10 @@ pub fn choose_own(own: &[Summary]) -> Result<Option<&str>> {
 /// Errors: [`Error::Config`], which names those flags.
 pub fn refuse_unreadable(histories: &[Summary], chosen: &str, choice: &str) -> Result<()> {
     // The restore itself reports a chosen history that cannot be read.
-    let is_chosen = |history: &&Summary| history.name == chosen && history.unreadable.is_none();
-    let Some(older) = histories.iter().find(is_chosen) else {
+    let older = histories
+        .iter()
+        .find(|history| history.name == chosen && history.unreadable.is_none());
+    let Some(older) = older else {
         return Ok(());
     };
     let later = histories

@@ -114,14 +114,13 @@ pub fn record(config: &Config) -> Result<()> {
 ///
 /// Errors: [`Error::Io`].
 pub async fn resolve_unrecorded(config: &mut Config, members: &[Member]) -> Result<()> {
-    let is_this = |member: &&Member| {
+    let voters = members.iter().filter(|member| !member.is_learner);
+    let (this, others): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| {
         member
             .peer_ur_ls
             .iter()
             .any(|url| config.peer_urls.contains(url))
-    };
-    let voters = members.iter().filter(|member| !member.is_learner);
-    let (this, others): (Vec<&Member>, Vec<&Member>) = voters.partition(is_this);
+    });
     // A copy of the data at another address must become a cluster of its own.
     if !config.force_new_cluster || armed_path(config).exists() || this.is_empty() {
         return Ok(());

@@ -277,16 +277,11 @@ fn refuse_removed(config: &Config) -> Result<()> {
 ///
 /// Errors: [`Error::Identity`].
 pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Result<()> {
-    let sorted = |urls: &[String]| {
-        let mut urls = urls.to_vec();
-        urls.sort();
-        urls
-    };
     let record = members.iter().find(|member| member.id == own_id);
-    let is_here = |member: &&MemberRecord| {
+    let here = members.iter().find(|member| {
         member.name == config.name && sorted(&member.peer_ur_ls) == sorted(&config.peer_urls)
-    };
-    let Some(other) = members.iter().find(is_here) else {
+    });
+    let Some(other) = here else {
         return Ok(());
     };
     match record {
@@ -303,6 +298,12 @@ pub fn check_place(config: &Config, own_id: u64, members: &[MemberRecord]) -> Re
         }
         _ => Ok(()),
     }
+}
+
+fn sorted(urls: &[String]) -> Vec<String> {
+    let mut urls = urls.to_vec();
+    urls.sort();
+    urls
 }
 
 /// Returns the identity of the member `name` of a new cluster.

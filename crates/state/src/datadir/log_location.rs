@@ -137,22 +137,13 @@ fn check_moved(
     before: &Path,
     applied: Option<u64>,
 ) -> Result<()> {
-    let end = |dir: &Path| {
-        let cluster = identity.cluster_id;
-        let member = identity.member_id;
-        let log = wal::inspect(dir, cluster, member, &mut |_, _, _| {}).ok()?;
-        Some((
-            log.vote.map_or(0, |vote| vote.term),
-            log.last.map_or(0, |last| last.index),
-        ))
-    };
     let here = config.wal_path();
     // Opening the log reports damage.
-    let Some(end_here) = end(&here) else {
+    let Some(end_here) = read_log_end(identity, &here) else {
         return Ok(());
     };
     // A log that cannot be read belongs to another member, or a member is running on it.
-    let newer = end(before).filter(|end| *end > end_here);
+    let newer = read_log_end(identity, before).filter(|end| *end > end_here);
     let what = match (newer, applied) {
         (Some(_), _) => format!(
             "this is an older copy of the member's write-ahead log. The newest one is in {}: {}",
@@ -174,6 +165,17 @@ fn check_moved(
             record_path(config).display()
         ),
     })
+}
+
+/// Returns the term of the vote and the last index, or `None` if the log cannot be read.
+fn read_log_end(identity: &Identity, dir: &Path) -> Option<(u64, u64)> {
+    let cluster = identity.cluster_id;
+    let member = identity.member_id;
+    let log = wal::inspect(dir, cluster, member, &mut |_, _, _| {}).ok()?;
+    Some((
+        log.vote.map_or(0, |vote| vote.term),
+        log.last.map_or(0, |last| last.index),
+    ))
 }
 
 /// Describes the way to start with the log in `dir`.

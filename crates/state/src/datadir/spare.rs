@@ -68,20 +68,23 @@ pub fn unreadable(member_dir: &Path) -> Option<PathBuf> {
 /// Returns the files that differ from their copies, each with its right content.
 pub fn damaged_files(member_dir: &Path) -> Vec<(PathBuf, String)> {
     let spare: Spare = sealed::load(&path(member_dir)).unwrap_or_default();
-    let is_damaged = |(name, text): &(String, String)| match fs::read(member_dir.join(name)) {
-        Ok(bytes) => bytes != text.as_bytes(),
-        // An operator may remove the origin, or the identity together with the data.
-        Err(_) => name == IDENTITY && member_dir.join("store").exists(),
-    };
     // Twice, because a read may fail once.
     let damaged = spare
         .files
         .into_iter()
-        .filter(is_damaged)
-        .filter(is_damaged);
+        .filter(|file| is_damaged(member_dir, file))
+        .filter(|file| is_damaged(member_dir, file));
     damaged
         .map(|(name, text)| (member_dir.join(name), text))
         .collect()
+}
+
+fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
+    match fs::read(member_dir.join(name)) {
+        Ok(bytes) => bytes != text.as_bytes(),
+        // An operator may remove the origin, or the identity together with the data.
+        Err(_) => name == IDENTITY && member_dir.join("store").exists(),
+    }
 }
 
 /// Returns the members that may have a copy of the store. It is empty for a member that is alone.

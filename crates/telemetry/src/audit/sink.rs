@@ -149,10 +149,9 @@ impl Writer {
 
     fn put(&mut self, batch: &[u8]) {
         self.check_file();
-        let lines = || batch.iter().filter(|byte| **byte == b'\n').count() as u64;
         if !(self.has_room)(&self.file, batch.len() as u64) {
             let reason = "its disk is nearly full; free some space, or set --audit-log-path";
-            return self.lose(lines(), reason);
+            return self.lose(count_lines(batch), reason);
         }
         let mut start = String::from(if self.is_cut { "\n" } else { "" });
         if self.lost > 0 {
@@ -165,7 +164,10 @@ impl Writer {
         let written = begun.and_then(|()| self.file.write_all(batch));
         self.is_cut = written.is_err();
         if let Err(error) = written {
-            self.lose(lines(), &format!("it cannot be written: {error}"));
+            self.lose(
+                count_lines(batch),
+                &format!("it cannot be written: {error}"),
+            );
         }
     }
 
@@ -202,6 +204,10 @@ impl Writer {
             }
         }
     }
+}
+
+fn count_lines(batch: &[u8]) -> u64 {
+    batch.iter().filter(|byte| **byte == b'\n').count() as u64
 }
 
 #[cfg(test)]

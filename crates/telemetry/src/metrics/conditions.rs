@@ -25,12 +25,11 @@ struct RecentBuckets {
 impl RecentBuckets {
     /// Returns the values of `all` since the last reading that is [`VALUES_MIN`] or more values old.
     fn of(&mut self, all: Vec<(f64, f64)>) -> Vec<(f64, f64)> {
-        let total = |buckets: &[(f64, f64)]| buckets.last().map_or(0.0, |(_, count)| *count);
-        if total(&all) < total(&self.newer) {
+        if count_values(&all) < count_values(&self.newer) {
             // The series of a removed member is gone.
             *self = RecentBuckets::default();
         }
-        if total(&all) - total(&self.newer) >= VALUES_MIN {
+        if count_values(&all) - count_values(&self.newer) >= VALUES_MIN {
             self.older = std::mem::replace(&mut self.newer, all.clone());
         }
         let before = self
@@ -43,6 +42,10 @@ impl RecentBuckets {
             .map(|((bound, count), before)| (bound, count - before))
             .collect()
     }
+}
+
+fn count_values(buckets: &[(f64, f64)]) -> f64 {
+    buckets.last().map_or(0.0, |(_, count)| *count)
 }
 
 /// Reads the recent part of the histograms that conditions rest on.

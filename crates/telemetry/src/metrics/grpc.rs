@@ -209,17 +209,19 @@ impl Families {
             (true, true) => "bidi_stream",
         };
         let labels = [kind, service, method];
-        let handled = |code| {
-            self.handled
-                .with_label_values(&[kind, service, method, code])
-        };
         Method {
             path: format!("/{service}/{method}"),
             is_stream: client || server,
             started: self.started.with_label_values(&labels),
             received: self.received.with_label_values(&labels),
             sent: self.sent.with_label_values(&labels),
-            handled: CODES.iter().map(|code| handled(*code)).collect(),
+            handled: CODES
+                .iter()
+                .map(|code| {
+                    self.handled
+                        .with_label_values(&[kind, service, method, *code])
+                })
+                .collect(),
             handling: self
                 .handling
                 .as_ref()

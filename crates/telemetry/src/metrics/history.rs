@@ -66,12 +66,10 @@ impl Metrics {
         let history = self.history.lock();
         let newest = history.sample_until(&reading);
         let samples = || history.samples.iter().chain(&newest);
-        // JSON has `null` for NaN.
-        let rounded = |value: f64| json!((value * 1e5).round() / 1e5);
         let ages = samples().map(|it| reading.taken.duration_since(it.taken).as_secs());
         let mut series = Map::from_iter([("age".to_owned(), ages.collect())]);
         for (index, (name, _)) in reading.measures.iter().enumerate() {
-            let values = samples().map(|it| rounded(it.values[index].into()));
+            let values = samples().map(|it| round_to_json(it.values[index].into()));
             series.insert((*name).to_owned(), values.collect());
         }
         series.into()
@@ -79,7 +77,6 @@ impl Metrics {
 
     fn reading(&self) -> MetricsSample {
         use Measure::{Counter, Gauge, Histogram};
-        let gauge = |gauge: &prometheus::IntGauge| Gauge(gauge.get() as f64);
         let requests = self.rpcs.values().map(|it| it.started()).sum::<u64>();
         let errors = self.rpcs.values().map(|it| it.failed()).sum::<u64>();
         let (cpu_seconds, resident_bytes) = process::usage();
@@ -89,15 +86,15 @@ impl Metrics {
             ("latency", Histogram(buckets(&self.request_duration))),
             ("puts", Counter(self.mvcc_put.get() as f64)),
             ("ranges", Counter(self.mvcc_range.get() as f64)),
-            ("proposals_pending", gauge(&self.proposals_pending)),
+            ("proposals_pending", read_gauge(&self.proposals_pending)),
             ("log_sync", Histogram(buckets(&self.wal_fsync))),
             ("store_commit", Histogram(buckets(&self.backend_commit))),
             ("round_trip", Histogram(buckets(&self.peer_round_trip))),
-            ("store_size", gauge(&self.mvcc_db_size)),
-            ("store_in_use", gauge(&self.mvcc_db_size_in_use)),
-            ("keys", gauge(&self.debugging_mvcc_keys)),
-            ("watchers", gauge(&self.debugging_mvcc_watcher)),
-            ("leases", gauge(&self.leases)),
+            ("store_size", read_gauge(&self.mvcc_db_size)),
+            ("store_in_use", read_gauge(&self.mvcc_db_size_in_use)),
+            ("keys", read_gauge(&self.debugging_mvcc_keys)),
+            ("watchers", read_gauge(&self.debugging_mvcc_watcher)),
+            ("leases", read_gauge(&self.leases)),
             ("cpu", Counter(cpu_seconds)),
             ("memory", Gauge(resident_bytes as f64)),
             (
@@ -110,6 +107,15 @@ impl Metrics {
             measures,
         }
     }
+}
+
+/// JSON has `null` for NaN.
+fn round_to_json(value: f64) -> Value {
+    json!((value * 1e5).round() / 1e5)
+}
+
+fn read_gauge(gauge: &prometheus::IntGauge) -> Measure {
+    Measure::Gauge(gauge.get() as f64)
 }
 
 impl History {

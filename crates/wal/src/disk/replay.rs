@@ -66,12 +66,15 @@ struct Cached {
 impl Replay {
     pub(super) fn new(base: &BTreeMap<PathBuf, Vec<u8>>) -> Replay {
         // The same numbers as in `with_files`.
-        let numbered = || base.iter().zip(0..);
         Replay {
-            names: numbered()
+            names: base
+                .iter()
+                .zip(0..)
                 .map(|((path, _), file)| (path.clone(), file))
                 .collect(),
-            files: numbered()
+            files: base
+                .iter()
+                .zip(0..)
                 .map(|((_, content), file)| (file, content.clone()))
                 .collect(),
             waiting_names: Vec::new(),
@@ -167,10 +170,9 @@ impl Replay {
             }
         }
         let files = &mut self.files;
-        let content = |file| files.get(&file).cloned().unwrap_or_default();
         self.names
             .into_iter()
-            .map(|(path, file)| (path, content(file)))
+            .map(|(path, file)| (path, files.get(&file).cloned().unwrap_or_default()))
             .collect()
     }
 }

@@ -20,15 +20,16 @@ pub(super) fn dead_bytes_allowed(live: u64, capacity: u64) -> u64 {
 /// all have more than `allowed` dead bytes, and otherwise one that is half dead.
 pub(super) fn emptiest(sizes: &[SegmentSize], allowed: u64) -> Option<usize> {
     let is_over = sizes.iter().map(|size| size.dead_bytes).sum::<u64>() > allowed;
-    let is_due = |size: &SegmentSize| {
-        if is_over {
-            size.dead_bytes > 0
-        } else {
-            size.dead_bytes >= size.live_bytes.max(FEW_BYTES)
-        }
-    };
-    let due = (0..sizes.len()).filter(|number| is_due(&sizes[*number]));
+    let due = (0..sizes.len()).filter(|number| is_due(&sizes[*number], is_over));
     due.min_by_key(|number| (sizes[*number].live_bytes << 16) / sizes[*number].dead_bytes)
+}
+
+fn is_due(size: &SegmentSize, is_over: bool) -> bool {
+    if is_over {
+        size.dead_bytes > 0
+    } else {
+        size.dead_bytes >= size.live_bytes.max(FEW_BYTES)
+    }
 }
 
 /// Returns the segment `number` with its neighbours that are small or half dead, as far as their live records

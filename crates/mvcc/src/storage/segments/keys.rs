@@ -125,10 +125,9 @@ impl Cursor<'_> {
     /// Decodes an entry. Returns true if its record is live, and `None` if it is malformed.
     fn decode(&mut self) -> Option<bool> {
         let mut rest = &self.frame[..];
-        let mut size = || usize::try_from(decode_varint(&mut rest).ok()?).ok();
-        let place = size()?;
-        let shared = size()?;
-        let length = size()?;
+        let place = decode_size(&mut rest)?;
+        let shared = decode_size(&mut rest)?;
+        let length = decode_size(&mut rest)?;
         self.key.truncate(shared);
         self.key.extend_from_slice(rest.split_off(..length)?);
         for number in &mut self.numbers {
@@ -154,6 +153,10 @@ impl Cursor<'_> {
             lease,
         }
     }
+}
+
+fn decode_size(rest: &mut &[u8]) -> Option<usize> {
+    usize::try_from(decode_varint(rest).ok()?).ok()
 }
 
 /// The greatest cursor has the smallest key, and of those the oldest segment.
@@ -186,7 +189,8 @@ impl Segments {
     ///
     /// Errors: [`Error::Corrupt`] if a footer is damaged.
     pub(crate) fn each_key(&self, mut each: impl FnMut(KeyChange<'_>)) -> Result<()> {
-        let (appender, list) = (self.appender.lock(), self.list.read());
+        let appender = self.appender.lock();
+        let list = self.list.read();
         let mut cursors = BinaryHeap::new();
         let mut missing = 0_u64;
         for segment in &list.segments {

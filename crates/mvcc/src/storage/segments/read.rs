@@ -150,7 +150,8 @@ impl Segments {
         revisions: &[Revision],
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
-        let (mut plan, list) = (Plan::default(), self.list.read());
+        let mut plan = Plan::default();
+        let list = self.list.read();
         let segments = &list.segments;
         let mut next = (0, 0);
         for (position, revision) in revisions.iter().enumerate() {
@@ -210,18 +211,21 @@ impl Segments {
 
     /// Returns the sum of the crcs of the live records with `from <= revision <= to`. Reads no file.
     pub(crate) fn sum(&self, from: Revision, to: Revision) -> u64 {
-        let sum = |segment: &Segment| {
-            if from <= segment.first && segment.last() <= to {
-                segment.live.sum
-            } else {
-                live(std::slice::from_ref(segment), from, to)
-                    .map(|(_, place)| u64::from(segment.summary(place).crc))
-                    .sum()
-            }
-        };
         let list = self.list.read();
         let segments = list.segments.iter().skip(seek(&list.segments, from).0);
-        segments.map(sum).fold(0, u64::wrapping_add)
+        segments
+            .map(|segment| sum_checksums(segment, from, to))
+            .fold(0, u64::wrapping_add)
+    }
+}
+
+fn sum_checksums(segment: &Segment, from: Revision, to: Revision) -> u64 {
+    if from <= segment.first && segment.last() <= to {
+        segment.live.sum
+    } else {
+        live(std::slice::from_ref(segment), from, to)
+            .map(|(_, place)| u64::from(segment.summary(place).crc))
+            .sum()
     }
 }
 

@@ -379,8 +379,10 @@ impl Segment {
         entry.put_u32(self.footer.slots_crc);
         debug_assert_eq!(entry.len(), ENTRY);
         if self.dead_bytes > 0 {
-            let add = |bits: u8, slot: &Slot| bits << 1 | u8::from(slot.is_dead());
-            let bytes = self.slots.chunks(8).map(|it| it.iter().rfold(0, add));
+            let bytes = self
+                .slots
+                .chunks(8)
+                .map(|it| it.iter().rfold(0, push_dead_bit));
             entry.extend(bytes);
         }
         Some((self.file.id, entry.into()))
@@ -498,4 +500,8 @@ impl Segment {
         }
         Ok(())
     }
+}
+
+fn push_dead_bit(bits: u8, slot: &Slot) -> u8 {
+    bits << 1 | u8::from(slot.is_dead())
 }

@@ -124,8 +124,7 @@ fn check_history(
     overdraft: Option<Overdraft>,
     forecast: &Forecast<'_>,
 ) -> Result<Option<Overdraft>, Level> {
-    let cost = |put: &Put<'_>| put.size + PAIR_OVERHEAD;
-    let written: u64 = forecast.puts.iter().map(cost).sum();
+    let written: u64 = forecast.puts.iter().map(estimate_cost).sum();
     let used = forecast.before.history_bytes;
     let Some(limit) = quota.history_bytes.filter(|limit| used + written > *limit) else {
         return Ok(None);
@@ -143,7 +142,7 @@ fn check_history(
         .saturating_sub(overdraft.bytes);
     let is_covered = |put: &Put<'_>| {
         let puts = writer.puts_after(put.key, overdraft.revision) + 1;
-        put.size_before.is_some() && put.size <= SMALL_PUT && puts * cost(put) <= left
+        put.size_before.is_some() && put.size <= SMALL_PUT && puts * estimate_cost(put) <= left
     };
     if forecast.puts.iter().all(is_covered) {
         Ok(Some(overdraft))
@@ -154,4 +153,8 @@ fn check_history(
             limit,
         })
     }
+}
+
+fn estimate_cost(put: &Put<'_>) -> u64 {
+    put.size + PAIR_OVERHEAD
 }

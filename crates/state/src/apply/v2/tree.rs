@@ -56,15 +56,18 @@ pub(super) fn find(view: &(impl View + ?Sized), path: &Bytes) -> Result<Option<V
 
 fn stored(encoded: &Bytes) -> Result<V2Node, Error> {
     let pair = decode(encoded)?;
-    let damaged = |problem: String| Error::Corrupt {
-        place: "a stored node of the v2 tree".to_owned(),
-        problem,
-    };
     let mut node =
         V2Node::decode(pair.value.clone()).map_err(|error| damaged(error.to_string()))?;
     node.key =
         keys::node_path(&pair.key).ok_or_else(|| damaged("its key holds no path".to_owned()))?;
     Ok(node)
+}
+
+fn damaged(problem: String) -> Error {
+    Error::Corrupt {
+        place: "a stored node of the v2 tree".to_owned(),
+        problem,
+    }
 }
 
 /// Returns the node at a clean path.

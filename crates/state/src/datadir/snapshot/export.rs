@@ -196,14 +196,12 @@ fn meta(content: &Content, mut pairs: Pairs) -> Result<Pairs> {
         wanted.map(|member| member.id).collect()
     };
     let conf_state = member::conf_state(ids(true), ids(false)).map_err(unwritable)?;
-    let mut put = |key: &'static str, value: Bytes| pairs.push((key.into(), value));
-    put("confState", conf_state.into());
-    put(
-        "consistent_index",
-        Bytes::copy_from_slice(&place.index.to_be_bytes()),
-    );
-    put("storageVersion", storage_version(content));
-    put("term", Bytes::copy_from_slice(&place.term.to_be_bytes()));
+    pairs.push(("confState".into(), conf_state.into()));
+    let index = Bytes::copy_from_slice(&place.index.to_be_bytes());
+    pairs.push(("consistent_index".into(), index));
+    pairs.push(("storageVersion".into(), storage_version(content)));
+    let term = Bytes::copy_from_slice(&place.term.to_be_bytes());
+    pairs.push(("term".into(), term));
     Ok(pairs)
 }
 
