@@ -122,6 +122,14 @@ impl Connection {
     pub(crate) fn failed(&self) {
         self.slot.failed(self.generation);
     }
+
+    /// Returns the error for a request that has lost this connection.
+    pub(crate) fn explain_loss(&self, reason: String) -> Error {
+        Error::ConnectionLost {
+            endpoint: self.endpoint().to_owned(),
+            reason,
+        }
+    }
 }
 
 impl Balancer {
@@ -226,10 +234,7 @@ impl Balancer {
         let check_others = || self.another_answers(&connection.slot);
         connection.liveness.silence(check, check_others).await;
         connection.failed();
-        Error::ConnectionLost {
-            endpoint: connection.endpoint().to_owned(),
-            reason: "the member does not answer, but another one does".to_owned(),
-        }
+        connection.explain_loss("the member does not answer, but another one does".to_owned())
     }
 
     /// Returns when an endpoint other than that of `silent` has answered a health check.

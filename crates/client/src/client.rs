@@ -514,26 +514,22 @@ impl Client {
             opened = timeout_at(deadline, stub.watch(request)) => opened,
             error = balancer.silence(&connection) => return Err(error),
         };
-        let lost = |reason: String| Error::ConnectionLost {
-            endpoint: connection.endpoint().to_owned(),
-            reason,
-        };
         match opened {
             Ok(Ok(response)) => Ok((response.into_inner(), connection, token)),
             Ok(Err(status)) if retry::never_answered(&status) => {
                 connection.failed();
-                Err(lost(root_cause(&status)))
+                Err(connection.explain_loss(root_cause(&status)))
             }
             Ok(Err(status)) => {
                 let error = retry::from_status(&status);
                 if self.is_outdated(&error, token.as_ref()).await {
-                    return Err(lost("the token is out of date".to_owned()));
+                    return Err(connection.explain_loss("the token is out of date".to_owned()));
                 }
                 Err(error)
             }
             Err(_) => {
                 connection.failed();
-                Err(lost("no answer to the watch".to_owned()))
+                Err(connection.explain_loss("no answer to the watch".to_owned()))
             }
         }
     }

@@ -150,25 +150,18 @@ impl Endpoint {
         is_secured: bool,
         keep_alive: Option<(Duration, Duration)>,
     ) -> Result<tonic::transport::Endpoint> {
-        let bad = |err: tonic::transport::Error| Error::BadEndpoint {
-            endpoint: self.text.clone(),
-            reason: root_cause(&err),
-        };
         let scheme = if is_secured { "https" } else { "http" };
         let origin: Uri = format!("{scheme}://{}", self.authority())
             .parse()
-            .map_err(|_| Error::BadEndpoint {
-                endpoint: self.text.clone(),
-                reason: "no name of a server".to_owned(),
-            })?;
+            .map_err(|_| self.refuse("no name of a server".to_owned()))?;
         let mut dialer = tonic::transport::Endpoint::from_shared(self.uri())
-            .map_err(bad)?
+            .map_err(|error| self.refuse(root_cause(&error)))?
             .origin(origin)
             // One large range fills the default 64 KiB window at once.
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(8 << 20)
             .user_agent(concat!("kvd-client/", env!("CARGO_PKG_VERSION")))
-            .map_err(bad)?;
+            .map_err(|error| self.refuse(root_cause(&error)))?;
         if let Some((interval, timeout)) = keep_alive {
             // etcd disconnects a client that pings more often than every 5 s; its own client
             // never pings more often than every 10 s.
@@ -177,6 +170,13 @@ impl Endpoint {
                 .keep_alive_timeout(timeout);
         }
         Ok(dialer)
+    }
+
+    fn refuse(&self, reason: String) -> Error {
+        Error::BadEndpoint {
+            endpoint: self.text.clone(),
+            reason,
+        }
     }
 }
 

@@ -147,20 +147,23 @@ impl Suggestion {
     /// Returns the line for `clap_complete`'s script, or `None` if the shell cannot insert the value.
     fn line(&self, shell: &str) -> Option<String> {
         let Suggestion { value, help } = self;
-        let described = |value: &str, separator: char, help: &str| match help {
-            "" => value.to_owned(),
-            _ => format!("{value}{separator}{help}"),
-        };
         match shell {
             // Users may have saved the script of an earlier release.
             "bash" => Some(bash::escape(value, None)),
             "zsh" => {
                 let value = value.replace('\\', r"\\").replace(':', r"\:");
-                Some(described(&value, ':', &help.replace('\\', r"\\")))
+                Some(append_help(&value, ':', &help.replace('\\', r"\\")))
             }
-            "fish" => Some(described(value, '\t', help)),
+            "fish" => Some(append_help(value, '\t', help)),
             "elvish" => Some(value.clone()),
-            _ => (value.chars().all(is_literal_in_shells)).then(|| described(value, '\t', help)),
+            _ => (value.chars().all(is_literal_in_shells)).then(|| append_help(value, '\t', help)),
         }
+    }
+}
+
+fn append_help(value: &str, separator: char, help: &str) -> String {
+    match help {
+        "" => value.to_owned(),
+        _ => format!("{value}{separator}{help}"),
     }
 }

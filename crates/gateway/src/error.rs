@@ -66,6 +66,14 @@ impl From<Status> for Error {
     }
 }
 
+/// Returns the error for a wrong argument of a request.
+pub(crate) fn refuse_argument(message: String) -> Error {
+    Error::Rpc {
+        code: Code::InvalidArgument,
+        message,
+    }
+}
+
 impl Error {
     /// The gRPC code in the body.
     pub(crate) fn code(&self) -> Code {

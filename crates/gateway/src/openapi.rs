@@ -53,7 +53,6 @@ fn is_alias(path: &str, rpc: &MethodDescriptor) -> bool {
 }
 
 fn operation(rpc: &MethodDescriptor) -> Value {
-    let content = |schema| json!({ "application/json": { "schema": schema } });
     let reply = reference(rpc.output().full_name());
     let (description, answer, failure) = if rpc.is_server_streaming() {
         let line = json!({ "result": reply, "error": reference("Error") });
@@ -65,7 +64,7 @@ fn operation(rpc: &MethodDescriptor) -> Value {
     } else {
         ("The reply.", reply, "#/components/responses/Error")
     };
-    let mut request = json!({ "content": content(reference(rpc.input().full_name())) });
+    let mut request = json!({ "content": describe_content(reference(rpc.input().full_name())) });
     if rpc.is_client_streaming() {
         request["description"] = "One request, or several in a row.".into();
     }
@@ -74,10 +73,14 @@ fn operation(rpc: &MethodDescriptor) -> Value {
         "tags": [rpc.parent_service().name()],
         "requestBody": request,
         "responses": {
-            "200": { "description": description, "content": content(answer) },
+            "200": { "description": description, "content": describe_content(answer) },
             "default": { "$ref": failure },
         },
     })
+}
+
+fn describe_content(schema: Value) -> Value {
+    json!({ "application/json": { "schema": schema } })
 }
 
 fn reference(name: &str) -> Value {

@@ -28,10 +28,9 @@ fn main() -> ExitCode {
         eprintln!("kvd has lost its settings: {error}; start it again to repair the damage");
         return EXIT_FAILURE.into();
     }
-    let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-    let arguments: Vec<String> = std::env::args_os().map(lossy).collect();
+    let arguments: Vec<String> = std::env::args_os().map(decode_lossily).collect();
     let environment: Environment = std::env::vars_os()
-        .map(|(name, value)| (lossy(name), lossy(value)))
+        .map(|(name, value)| (decode_lossily(name), decode_lossily(value)))
         .collect();
     match prepare(arguments.get(1..).unwrap_or_default(), &environment) {
         Ok(Command::ShortHelp) => print(help::SHORT),
@@ -40,6 +39,10 @@ fn main() -> ExitCode {
         Ok(Command::Run(settings, notes)) => start(&settings, &notes),
         Err(failure) => fail(&failure),
     }
+}
+
+fn decode_lossily(text: std::ffi::OsString) -> String {
+    text.to_string_lossy().into_owned()
 }
 
 /// Prints to standard output. A closed pipe is no failure.

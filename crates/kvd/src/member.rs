@@ -184,8 +184,10 @@ impl Member for ServedMember {
 
     fn hash_kv(&self, revision: i64) -> BoxFuture<'_, Result<HashKvResponse, String>> {
         Box::pin(async move {
-            let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision));
-            let hashed = self.member.scan(hash).await;
+            let hashed = self
+                .member
+                .scan(move |store| Ok(store.hash_kv(revision)))
+                .await;
             let hash = match hashed.map_err(text)? {
                 Ok(hash) => hash,
                 Err(kvd_mvcc::Error::Compacted { .. }) => return Err(COMPACTED.to_owned()),

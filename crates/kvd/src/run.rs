@@ -308,18 +308,19 @@ impl Run<'_> {
     }
 
     fn client_listeners(&self, listeners: &Listeners) -> Vec<ClientListener> {
-        let of = |listeners: &[Listener], http_only| {
-            let protocols = self.protocols(http_only);
-            listeners
-                .iter()
-                .map(|listener| ClientListener::of(listener, protocols))
-                .collect::<Vec<_>>()
-        };
         [
-            of(&listeners.client, false),
-            of(&listeners.client_http, true),
+            self.describe(&listeners.client, false),
+            self.describe(&listeners.client_http, true),
         ]
         .concat()
+    }
+
+    fn describe(&self, listeners: &[Listener], http_only: bool) -> Vec<ClientListener> {
+        let protocols = self.protocols(http_only);
+        listeners
+            .iter()
+            .map(|listener| ClientListener::of(listener, protocols))
+            .collect()
     }
 
     fn served_member(&self, server: &Server) -> Arc<ServedMember> {

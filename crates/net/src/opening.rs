@@ -45,7 +45,8 @@ impl Opening {
         };
         root_user::set_up(server.member(), password).await;
         server.ready().await;
-        root_user::warn_if_open(server.member());
+        let member = server.member();
+        root_user::warn_if_open(&member.auth, &member.upstream);
     }
 
     /// Reports whether `member` may be about to enable auth.

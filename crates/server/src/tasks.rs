@@ -36,12 +36,6 @@ pub(crate) fn start(
     monitor: &Arc<Monitor>,
 ) {
     let member = || Arc::clone(&features.member);
-    let until_damage = |search: BoxFuture<'static, Damage>| {
-        let supervisor = Arc::clone(supervisor);
-        search
-            .map(move |damage| supervisor.end(Ending::Damaged(damage)))
-            .boxed()
-    };
     for (name, task) in [
         (
             "raft status",
@@ -55,11 +49,14 @@ pub(crate) fn start(
         ("compaction check", corruption::compaction(member()).boxed()),
         (
             "scrub",
-            until_damage(damage::scrub::run(Arc::clone(monitor)).boxed()),
+            end_on_damage(supervisor, damage::scrub::run(Arc::clone(monitor)).boxed()),
         ),
         (
             "comparison",
-            until_damage(damage::compare::run(Arc::clone(monitor)).boxed()),
+            end_on_damage(
+                supervisor,
+                damage::compare::run(Arc::clone(monitor)).boxed(),
+            ),
         ),
         ("mending", damage::mend::run(Arc::clone(monitor)).boxed()),
         ("spare file", damage::keep_spare(member()).boxed()),
@@ -84,6 +81,16 @@ pub(crate) fn start(
     supervisor.start_feature("backup", move || {
         back_up_while_complete(Arc::clone(&features)).boxed()
     });
+}
+
+fn end_on_damage(
+    supervisor: &Arc<Supervisor>,
+    search: BoxFuture<'static, Damage>,
+) -> BoxFuture<'static, ()> {
+    let supervisor = Arc::clone(supervisor);
+    search
+        .map(move |damage| supervisor.end(Ending::Damaged(damage)))
+        .boxed()
 }
 
 /// Runs the backup, and aborts it whenever the store is an incomplete copy of a source cluster, or may be

@@ -43,11 +43,11 @@ pub fn prepare(
     arguments: &[String],
     environment: &Environment,
 ) -> std::result::Result<Command, Failure> {
-    let bare = |error| Failure {
+    let parsed = command_line(arguments).map_err(|error| Failure {
         error,
         notes: Vec::new(),
-    };
-    let mut given = match command_line(arguments).map_err(bare)? {
+    })?;
+    let mut given = match parsed {
         Parsed::ShortHelp => return Ok(Command::ShortHelp),
         Parsed::Help => return Ok(Command::Help),
         Parsed::Run(given) => given,

@@ -197,8 +197,7 @@ fn discovery(assignments: &mut Assignments, path: &str, map: &Mapping) -> Result
 
 fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> Result<()> {
     let named = find(flag);
-    let is_key = |flag: &&Flag| flag.group != Group::Legacy && !NOT_IN_FILE.contains(&flag.name);
-    let Some(flag) = named.filter(is_key) else {
+    let Some(flag) = named.filter(|flag| is_key(flag)) else {
         let says_something =
             !value.is_null() && truth(value) != Some(false) && value.as_str() != Some("");
         if named.is_none() && says_something {
@@ -221,6 +220,10 @@ fn set(assignments: &mut Assignments, key: &str, flag: &str, value: &Value) -> R
                 excerpt(&complaint)
             ))
         })
+}
+
+fn is_key(flag: &Flag) -> bool {
+    flag.group != Group::Legacy && !NOT_IN_FILE.contains(&flag.name)
 }
 
 /// Checks that an unknown key may be ignored.

@@ -105,12 +105,15 @@ fn was_cut_short(settings: &Settings, config: &Config) -> bool {
     // An error is reported when the member starts.
     let has_joined = matches!(identity, Ok(Some(identity)) if !identity.peers.is_empty());
     // If the directory is a mount point, it may hold other files.
-    let is_log = |file: std::fs::DirEntry| file.path().extension() == Some("wal".as_ref());
     let log = config.wal_path().read_dir();
     settings.discovery != Discovery::Off
         && !has_joined
         && !log_location::has_begun(config)
         && log.map_or(true, |files| !files.flatten().any(is_log))
+}
+
+fn is_log(file: std::fs::DirEntry) -> bool {
+    file.path().extension() == Some("wal".as_ref())
 }
 
 /// Returns if the cluster removed this member before any leader contacted it.

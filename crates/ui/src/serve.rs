@@ -134,8 +134,10 @@ pub fn router(port: &Port) -> Router {
 
 fn add(router: Router, name: &str, served: Served) -> Router {
     let served = Arc::new(served);
-    let answer = move |headers: HeaderMap| std::future::ready(served.answer(&headers));
-    router.route(&format!("/ui/{name}"), get(answer))
+    router.route(
+        &format!("/ui/{name}"),
+        get(move |headers: HeaderMap| std::future::ready(served.answer(&headers))),
+    )
 }
 
 /// Redirects to the page. The location is relative, so that it also works behind a proxy that adds

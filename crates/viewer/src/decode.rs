@@ -92,8 +92,11 @@ fn scalar(name: &str, fields: &Fields<'_>) -> Option<Value> {
 }
 
 fn is_text(bytes: &[u8]) -> bool {
-    let is_odd = |letter: char| letter.is_control() && !matches!(letter, '\n' | '\r' | '\t');
-    std::str::from_utf8(bytes).is_ok_and(|text| !text.contains(is_odd))
+    std::str::from_utf8(bytes).is_ok_and(|text| !text.contains(is_unprintable))
+}
+
+fn is_unprintable(letter: char) -> bool {
+    letter.is_control() && !matches!(letter, '\n' | '\r' | '\t')
 }
 
 pub(super) fn text(bytes: &[u8]) -> Value {

@@ -189,8 +189,10 @@ impl KeepAlive {
     fn start(&mut self) {
         if let Some((client, id, tell)) = self.waiting.take() {
             let task = tokio::spawn(async move {
-                let tell_answer = |answer| drop(tell.send_replace(Some(Ok(answer))));
-                let why = renew(client, id, None, tell_answer).await;
+                let why = renew(client, id, None, |answer| {
+                    tell.send_replace(Some(Ok(answer)));
+                })
+                .await;
                 tell.send_replace(Some(Err(why)));
             });
             self.task = Some(task.abort_handle());

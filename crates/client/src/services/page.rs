@@ -55,27 +55,23 @@ impl Client {
     ) -> Result<(StatusCode, Vec<u8>)> {
         let deadline = Instant::now() + self.request_timeout();
         let connection = self.balancer().connect(deadline).await?;
-        let lost = |reason: String| Error::ConnectionLost {
-            endpoint: connection.endpoint().to_owned(),
-            reason,
-        };
         let mut request = Request::builder().method(method).uri(path);
         if let Some(token) = token {
             request = request.header("authorization", token.as_encoded_bytes());
         }
         let request = request
             .body(Body::empty())
-            .map_err(|error| lost(error.to_string()))?;
+            .map_err(|error| connection.explain_loss(error.to_string()))?;
         let asking = async {
             let mut channel = connection.channel.clone();
             let ready = channel
                 .ready()
                 .await
-                .map_err(|error| lost(root_cause(&error)))?;
+                .map_err(|error| connection.explain_loss(root_cause(&error)))?;
             let answer = ready
                 .call(request)
                 .await
-                .map_err(|error| lost(root_cause(&error)))?;
+                .map_err(|error| connection.explain_loss(root_cause(&error)))?;
             let (head, body) = answer.into_parts();
             // A port for gRPC alone takes every request for a call, and refuses it with status 200.
             if head.headers.contains_key("grpc-status") {
@@ -84,7 +80,7 @@ impl Client {
             let body = Limited::new(body, BYTES_MAX)
                 .collect()
                 .await
-                .map_err(|error| lost(error.to_string()))?;
+                .map_err(|error| connection.explain_loss(error.to_string()))?;
             Ok((head.status, body.to_bytes().to_vec()))
         };
         match timeout_at(deadline, asking).await {

@@ -22,11 +22,10 @@ use kvd_api::folders::{FolderQuery, prefix_end};
 use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest, request_op};
 use serde_json::{Value, json};
-use tonic::Code;
 
 use super::{V1, answer};
 use crate::call::peer_of;
-use crate::error::{self, Error, Result};
+use crate::error::{self, Result, refuse_argument};
 use crate::form::Form;
 
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -106,13 +105,6 @@ fn read_number(form: &Form, name: &str, usual: usize) -> Result<usize> {
             .and_then(|text| text.parse::<u32>().ok())
             .map(|number| number as usize)
             .ok_or_else(|| refuse_argument(format!("{name} is no number: {text:?}"))),
-    }
-}
-
-fn refuse_argument(message: String) -> Error {
-    Error::Rpc {
-        code: Code::InvalidArgument,
-        message,
     }
 }
 

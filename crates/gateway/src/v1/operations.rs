@@ -18,7 +18,6 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderValue, Method};
-use kvd_api::error::passed_on;
 use kvd_api::pb::etcdserverpb::DefragmentRequest;
 use kvd_api::pb::kvdpb::relay_request::Task;
 use kvd_api::pb::kvdpb::{
@@ -29,10 +28,9 @@ use kvd_base::go::parse_duration;
 use prost::Message;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use tonic::Code;
 
 use super::{V1, uncached};
-use crate::error::{self, Error, JSON, Result};
+use crate::error::{self, Error, JSON, Result, refuse_argument};
 use crate::form::Form;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -77,15 +75,14 @@ pub(super) async fn defragment(State(v1): State<Arc<V1>>, request: Request) -> R
 ///
 /// Errors: the query cannot be read, or `member` is no ID.
 fn relayed(request: &Request, task: Task) -> Result<Option<RelayRequest>> {
-    let invalid = |reason| Error::from(passed_on(Code::InvalidArgument, reason));
     let mut form = Form::default();
     let query = request.uri().query().unwrap_or_default();
-    form.parse(query.as_bytes()).map_err(invalid)?;
+    form.parse(query.as_bytes()).map_err(refuse_argument)?;
     let Some(text) = form.get("member").map(|it| String::from_utf8_lossy(it)) else {
         return Ok(None);
     };
     let member_id = u64::from_str_radix(&text, 16)
-        .map_err(|_| invalid(format!("member is {text:?}: give an ID of /v1/members")))?;
+        .map_err(|_| refuse_argument(format!("member is {text:?}: give an ID of /v1/members")))?;
     let task = Some(task);
     Ok(Some(RelayRequest { member_id, task }))
 }
@@ -116,20 +113,21 @@ pub(super) async fn quotas(State(v1): State<Arc<V1>>, request: Request) -> Respo
             Some(deadline),
         )
         .await;
-    let page = |Quotas { quotas }| {
-        let lines = quotas.into_iter().map(|usage| {
-            let quota = usage.quota.unwrap_or_default();
-            json!({
-                "prefix": STANDARD.encode(&quota.prefix),
-                "warn_only": quota.warn_only,
-                "bytes": { "used": usage.bytes, "limit": quota.bytes },
-                "keys": { "used": usage.keys, "limit": quota.keys },
-                "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
-            })
-        });
-        super::answer(&json!({ "quotas": Value::from_iter(lines) }))
-    };
-    reply.map(page).into_response()
+    reply.map(answer_quotas).into_response()
+}
+
+fn answer_quotas(Quotas { quotas }: Quotas) -> Response {
+    let lines = quotas.into_iter().map(|usage| {
+        let quota = usage.quota.unwrap_or_default();
+        json!({
+            "prefix": STANDARD.encode(&quota.prefix),
+            "warn_only": quota.warn_only,
+            "bytes": { "used": usage.bytes, "limit": quota.bytes },
+            "keys": { "used": usage.keys, "limit": quota.keys },
+            "history_bytes": { "used": usage.history_bytes, "limit": quota.history_bytes },
+        })
+    });
+    super::answer(&json!({ "quotas": Value::from_iter(lines) }))
 }
 
 pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -137,15 +135,16 @@ pub(super) async fn check_follow(State(v1): State<Arc<V1>>, request: Request) ->
         Ok(options) => options.quiet_for_ms,
         Err(error) => return error.into_response(),
     };
-    let body = |CheckFollowResponse { conditions }| {
-        let conditions = conditions.iter().map(|it| Value::from_iter(it.fields()));
-        format!(
-            "{}\n",
-            json!({ "conditions": Value::from_iter(conditions) })
-        )
-    };
     let message = CheckFollowRequest { quiet_for_ms };
-    post(&v1, request, "CheckFollow", &message, body).await
+    post(&v1, request, "CheckFollow", &message, format_conditions).await
+}
+
+fn format_conditions(CheckFollowResponse { conditions }: CheckFollowResponse) -> String {
+    let conditions = conditions.iter().map(|it| Value::from_iter(it.fields()));
+    format!(
+        "{}\n",
+        json!({ "conditions": Value::from_iter(conditions) })
+    )
 }
 
 pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Response {
@@ -153,8 +152,11 @@ pub(super) async fn take_over(State(v1): State<Arc<V1>>, request: Request) -> Re
         Ok(options) => options,
         Err(error) => return error.into_response(),
     };
-    let body = |TakeOverResponse { revision }| format!("{{\"revision\":{revision}}}\n");
-    post(&v1, request, "TakeOver", &message, body).await
+    post(&v1, request, "TakeOver", &message, format_revision).await
+}
+
+fn format_revision(TakeOverResponse { revision }: TakeOverResponse) -> String {
+    format!("{{\"revision\":{revision}}}\n")
 }
 
 /// Reads the options in the query.
@@ -172,7 +174,7 @@ fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
         let millis = nanos.and_then(|nanos| Some(u64::try_from(nanos).ok()? / 1_000_000));
         millis.ok_or_else(|| {
             let reason = format!("quiet-for is {text:?}: give a duration such as 30s");
-            Error::from(passed_on(Code::InvalidArgument, reason))
+            refuse_argument(reason)
         })
     });
     Ok(TakeOverRequest {
@@ -183,13 +185,15 @@ fn cutover_options(request: &Request) -> Result<TakeOverRequest> {
 }
 
 pub(super) async fn give_back(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    let body = |report: Report| report.text;
-    post(&v1, request, "GiveBack", &ReportRequest {}, body).await
+    post(&v1, request, "GiveBack", &ReportRequest {}, take_text).await
 }
 
 pub(super) async fn finish(State(v1): State<Arc<V1>>, request: Request) -> Response {
-    let body = |report: Report| report.text;
-    post(&v1, request, "FinishFollow", &ReportRequest {}, body).await
+    post(&v1, request, "FinishFollow", &ReportRequest {}, take_text).await
+}
+
+fn take_text(report: Report) -> String {
+    report.text
 }
 
 async fn get(v1: &V1, request: Request, method: &str, content_type: HeaderValue) -> Response {

@@ -62,14 +62,15 @@ pub(super) fn event(event: &V2Event, no_value: bool) -> String {
         &event.action[..],
         "set" | "compareAndSwap" | "create" | "update"
     );
-    let node = |node: &Option<V2Node>| {
-        let node = node.as_ref().filter(|_| !(no_value && sets));
-        node.map(Node::from)
-    };
+    let has_nodes = !(no_value && sets);
     json(&Event {
         action: &event.action,
-        node: node(&event.node),
-        previous: node(&event.prev_node),
+        node: event.node.as_ref().filter(|_| has_nodes).map(Node::from),
+        previous: event
+            .prev_node
+            .as_ref()
+            .filter(|_| has_nodes)
+            .map(Node::from),
     }) + "\n"
 }
 

@@ -258,8 +258,10 @@ async fn long_reply(
     if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
         return Err(rpcs.refuse());
     }
-    let write = move || keeping(json::event(&event, no_value), reserved);
-    let text = run_long(&*rpcs, peer, bytes, write).await?;
+    let text = run_long(&*rpcs, peer, bytes, move || {
+        keeping(json::event(&event, no_value), reserved)
+    })
+    .await?;
     let length = HeaderValue::from(text.len());
     let pieces = rpcs.lend(peer, text);
     let mut response = with_headers(api, Body::from_stream(pieces), index);

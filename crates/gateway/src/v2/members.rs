@@ -207,14 +207,13 @@ fn internal() -> Response {
 /// Converts an error of the Cluster service. As in etcd, errors that are not about the request
 /// itself are only explained in the log.
 fn failed(status: Status) -> Response {
-    let is = |error: WireError| status.message() == error.message();
-    if is(WireError::PeerUrlsAlreadyExists) {
+    if status.message() == WireError::PeerUrlsAlreadyExists.message() {
         return error::of_members(StatusCode::CONFLICT, "membership: peerURL exists");
     }
-    if is(WireError::MemberIdAlreadyExist) {
+    if status.message() == WireError::MemberIdAlreadyExist.message() {
         return error::of_members(StatusCode::CONFLICT, "membership: ID exists");
     }
-    if is(WireError::MemberBadUrls) {
+    if status.message() == WireError::MemberBadUrls.message() {
         return error::of_members(StatusCode::BAD_REQUEST, status.message());
     }
     tracing::warn!(
@@ -260,14 +259,18 @@ async fn peer_urls(request: Request) -> Result<Vec<String>, Response> {
             &message,
         ));
     }
-    let bad = |message: String| error::of_members(StatusCode::BAD_REQUEST, &message);
     let body = Limited::new(body, BODY_BYTES_MAX)
         .collect()
         .await
-        .map_err(|error| bad(error.to_string()))?
+        .map_err(|error| refuse_body(error.to_string()))?
         .to_bytes();
-    let urls: Urls = serde_json::from_slice(&body).map_err(|error| bad(error.to_string()))?;
-    urls::canonical(&urls.peer_urls).map_err(|error| bad(error.to_string()))
+    let urls: Urls =
+        serde_json::from_slice(&body).map_err(|error| refuse_body(error.to_string()))?;
+    urls::canonical(&urls.peer_urls).map_err(|error| refuse_body(error.to_string()))
+}
+
+fn refuse_body(message: String) -> Response {
+    error::of_members(StatusCode::BAD_REQUEST, &message)
 }
 
 fn content_type(headers: &HeaderMap) -> String {

@@ -76,7 +76,8 @@ pub(crate) async fn control(request: Request, next: Next) -> Response {
             response.map(|inner| Body::new(Until { inner, end }))
         }
         () = &mut end => {
-            let (code, message) = (Code::Cancelled, "context canceled".to_owned());
+            let code = Code::Cancelled;
+            let message = "context canceled".to_owned();
             Error::Rpc { code, message }.into_response()
         }
     }

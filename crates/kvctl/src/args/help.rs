@@ -137,12 +137,15 @@ fn find<'c>(command: &'c Command, word: &str) -> Option<&'c Command> {
     let like = command
         .get_subcommands()
         .filter(|one| one.get_name().starts_with(word));
-    let is_ours = |name| DAILY.contains(&name) || name == "replace";
     let (ours, etcdctls): (Vec<_>, Vec<_>) = like.partition(|one| is_ours(one.get_name()));
     match (&etcdctls[..], &ours[..]) {
         ([only], _) | ([], [only]) => Some(only),
         _ => None,
     }
+}
+
+fn is_ours(name: &str) -> bool {
+    DAILY.contains(&name) || name == "replace"
 }
 
 fn takes_next_word(path: &[&Command], word: &str) -> bool {

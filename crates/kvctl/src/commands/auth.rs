@@ -267,10 +267,9 @@ fn span(
 ) -> Result<(Bytes, Bytes), Failure> {
     const FIRST: Bytes = Bytes::from_static(b"\0");
     let key = Bytes::from(bytes(&keys[0]));
-    let refuse = |why: &str| Err(Failure::bad_args(why));
     let exclusive = "--from-key and --prefix flags are mutually exclusive";
     match (keys.get(1), prefix, from_key) {
-        (_, true, true) if key.is_empty() => refuse(exclusive),
+        (_, true, true) if key.is_empty() => Err(Failure::bad_args(exclusive)),
         (_, prefix, from_key) if key.is_empty() => {
             let end = if prefix || from_key {
                 FIRST
@@ -279,12 +278,16 @@ fn span(
             };
             Ok((FIRST, end))
         }
-        (None, true, true) => refuse(exclusive),
+        (None, true, true) => Err(Failure::bad_args(exclusive)),
         (None, true, false) => Ok((key.clone(), prefix_end(&key))),
         (None, false, true) => Ok((key, FIRST)),
         (None, false, false) => Ok((key, Bytes::new())),
-        (Some(_), true, _) => refuse("unexpected endkey argument with --prefix flag"),
-        (Some(_), false, true) => refuse("unexpected endkey argument with --from-key flag"),
+        (Some(_), true, _) => Err(Failure::bad_args(
+            "unexpected endkey argument with --prefix flag",
+        )),
+        (Some(_), false, true) => Err(Failure::bad_args(
+            "unexpected endkey argument with --from-key flag",
+        )),
         (Some(end), false, false) => Ok((key, bytes(end).into())),
     }
 }

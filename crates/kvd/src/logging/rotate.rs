@@ -134,12 +134,15 @@ impl Old {
                 DateTime::<Utc>::from(now).format(TIME).to_string()
             };
             let name = format!("{before}{time}{behind}");
-            let is_free = |name: &str| !self.path.with_file_name(name).exists();
             // If it is taken, the next millisecond has another name.
-            if is_free(&name) && is_free(&format!("{name}{COMPRESSED}")) {
+            if self.is_free(&name) && self.is_free(&format!("{name}{COMPRESSED}")) {
                 return self.path.with_file_name(name);
             }
         }
+    }
+
+    fn is_free(&self, name: &str) -> bool {
+        !self.path.with_file_name(name).exists()
     }
 
     /// Returns the old files with their times, newest first.

@@ -103,10 +103,6 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
             "couldn't find local name {name:?} in the initial cluster configuration"
         )));
     };
-    let named = |urls: Vec<&String>| {
-        let named: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
-        named.join(",")
-    };
     let missing: Vec<&String> = listed_urls
         .iter()
         .filter(|url| !urls.contains(url))
@@ -114,7 +110,7 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
     if !missing.is_empty() {
         return Err(Failure::new(format!(
             "--initial-cluster has {} but missing from --initial-advertise-peer-urls={}",
-            named(missing),
+            join_entries(name, missing),
             urls.join(",")
         )));
     }
@@ -127,7 +123,7 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
         return Err(Failure::new(format!(
             "--initial-advertise-peer-urls has {} but missing from --initial-cluster={}",
             missing.join(","),
-            named(urls.iter().collect())
+            join_entries(name, urls.iter().collect())
         )));
     }
     let mut all: Vec<&String> = cluster.values().flatten().collect();
@@ -143,6 +139,11 @@ fn verify(name: &str, urls: &[String], cluster: &Cluster) -> Outcome {
         )));
     }
     Ok(())
+}
+
+fn join_entries(name: &str, urls: Vec<&String>) -> String {
+    let entries: Vec<String> = urls.iter().map(|url| format!("{name}={url}")).collect();
+    entries.join(",")
 }
 
 #[cfg(test)]

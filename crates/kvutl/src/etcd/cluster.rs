@@ -68,10 +68,11 @@ struct Downgrade {
 impl Cluster {
     /// Reads the members and versions from a database.
     pub(super) fn load(database: &Reader) -> Outcome<Cluster> {
-        let text = |value: Bytes| String::from_utf8_lossy(&value).into_owned();
         let mut cluster = Cluster {
-            version: database.get(b"cluster", b"clusterVersion")?.map(text),
-            storage_version: database.get(b"meta", b"storageVersion")?.map(text),
+            version: database
+                .get(b"cluster", b"clusterVersion")?
+                .map(decode_text),
+            storage_version: database.get(b"meta", b"storageVersion")?.map(decode_text),
             ..Cluster::default()
         };
         if let Some(job) = database.get(b"cluster", b"downgrade")? {
@@ -138,6 +139,10 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn decode_text(value: Bytes) -> String {
+    String::from_utf8_lossy(&value).into_owned()
 }
 
 fn read<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Outcome<T> {

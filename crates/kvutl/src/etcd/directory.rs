@@ -148,12 +148,7 @@ fn lock(database: &Path, timeout: Duration) -> Outcome<File> {
 
 impl Database {
     fn open(path: PathBuf) -> Outcome<Database> {
-        let read = || -> Outcome<(u64, u64, Cluster)> {
-            let reader = Reader::open(File::open(&path)?)?;
-            let index = number(&reader, b"consistent_index")?;
-            Ok((index, number(&reader, b"term")?, Cluster::load(&reader)?))
-        };
-        let (index, term, cluster) = read().map_err(|failure| {
+        let (index, term, cluster) = read_database(&path).map_err(|failure| {
             Failure::new(format!(
                 "{}: {failure}. If the file is damaged, use the data directory of another member \
                  of the etcd cluster, or a snapshot",
@@ -167,6 +162,13 @@ impl Database {
             cluster,
         })
     }
+}
+
+/// Returns the applied index, its term and the cluster.
+fn read_database(path: &Path) -> Outcome<(u64, u64, Cluster)> {
+    let reader = Reader::open(File::open(path)?)?;
+    let index = number(&reader, b"consistent_index")?;
+    Ok((index, number(&reader, b"term")?, Cluster::load(&reader)?))
 }
 
 /// Reads a number from a database's bucket `meta`. Returns 0 if the key does not exist.

@@ -239,26 +239,29 @@ impl Reader {
 
     fn record(&mut self, record: Record) -> Result<(), String> {
         let log = &mut self.log;
-        let unreadable = |error: prost::DecodeError| error.to_string();
         match record.kind {
             METADATA => {
-                let metadata = Metadata::decode(record.data).map_err(unreadable)?;
+                let metadata = Metadata::decode(record.data).map_err(|error| error.to_string())?;
                 let ids = (metadata.member_id, metadata.cluster_id);
                 if *log.metadata.get_or_insert(ids) != ids {
                     return Err("this part of the log is of another member".to_owned());
                 }
             }
             ENTRY => {
-                let entry = Entry::decode(record.data).map_err(unreadable)?;
+                let entry = Entry::decode(record.data).map_err(|error| error.to_string())?;
                 possible(entry.index)?;
                 // A new leader may replace entries that were not committed.
                 log.entries.split_off(&entry.index);
                 (log.last, log.last_term) = (entry.index, entry.term);
                 log.entries.insert(entry.index, entry);
             }
-            STATE => log.commit = HardState::decode(record.data).map_err(unreadable)?.commit,
+            STATE => {
+                let state = HardState::decode(record.data).map_err(|error| error.to_string())?;
+                log.commit = state.commit;
+            }
             SNAPSHOT => {
-                let snapshot = SnapshotRecord::decode(record.data).map_err(unreadable)?;
+                let snapshot =
+                    SnapshotRecord::decode(record.data).map_err(|error| error.to_string())?;
                 let index = possible(snapshot.index)?;
                 // A snapshot of the member itself covers entries that it has, and terms never
                 // decrease. Any other snapshot came from a leader and replaces the entries.

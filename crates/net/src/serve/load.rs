@@ -92,10 +92,9 @@ impl Load {
 
     /// Begins a sample of the process. Returns its CPU time since the last one began.
     fn begin_sample(&self) -> Duration {
-        let nanoseconds = |duration: Duration| duration.as_nanos() as u64;
         self.sampled_at
-            .store(nanoseconds(self.start.elapsed()), Ordering::Relaxed);
-        let now = nanoseconds(cpu_time(ClockId::ProcessCPUTime));
+            .store(self.start.elapsed().as_nanos() as u64, Ordering::Relaxed);
+        let now = cpu_time(ClockId::ProcessCPUTime).as_nanos() as u64;
         Duration::from_nanos(now.saturating_sub(self.cpu_time.swap(now, Ordering::Relaxed)))
     }
 }

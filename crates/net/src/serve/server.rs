@@ -265,9 +265,6 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
         let context = Arc::clone(&self.context);
         let serve = async move {
             // A stream is registered with the runtime that serves it.
-            let log_loss = |error: io::Error| {
-                debug!(%error, "connection lost before it was served");
-            };
             match accepted {
                 Accepted::Tcp(stream, address) => {
                     let stream = prepare(stream).and_then(tokio::net::TcpStream::from_std);
@@ -289,6 +286,10 @@ impl<G: Serve, H: Serve> Dispatcher<G, H> {
         };
         self.runtimes.serve(self.connections.track_future(serve));
     }
+}
+
+fn log_loss(error: io::Error) {
+    debug!(%error, "connection lost before it was served");
 }
 
 /// Sets the options of an accepted connection.

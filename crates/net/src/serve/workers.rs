@@ -148,11 +148,11 @@ impl Runtimes {
 
     /// Returns the place for a connection that is at `current`.
     fn place(&self, current: ThreadKind) -> ThreadKind {
-        let is_ready = |consensus_runtime| {
-            current == ThreadKind::Consensus || waits_for_work(consensus_runtime)
-        };
         match &self.consensus_runtime {
-            Some(consensus_runtime) if self.load.is_low() && is_ready(consensus_runtime) => {
+            Some(consensus_runtime)
+                if self.load.is_low()
+                    && (current == ThreadKind::Consensus || waits_for_work(consensus_runtime)) =>
+            {
                 ThreadKind::Consensus
             }
             _ => ThreadKind::Own,

@@ -104,7 +104,8 @@ impl Live {
         client: Client,
         closing: Closing,
     ) -> Result<Accepted, Box<Rejected>> {
-        let (generation, material) = (self.generation(), self.material());
+        let generation = self.generation();
+        let material = self.material();
         let Some(mut config) = material.server.clone() else {
             // A TLS listener always has a certificate, so this does not happen.
             let error = io::Error::other("there is no certificate");
@@ -138,8 +139,7 @@ impl Live {
         let reject = |certificate: &Certificate, error| {
             Box::new(Rejected::of_certificate(certificate, &server_name, error))
         };
-        let leaf = certificates.first().map(|der| Certificate::read(der));
-        let Some(Ok(certificate)) = leaf else {
+        let Some(Ok(certificate)) = certificates.first().map(|der| Certificate::read(der)) else {
             let error = "x509: malformed certificate".to_owned();
             return Err(reject(&Certificate::default(), error));
         };

@@ -97,7 +97,6 @@ fn generate(
     hosts: &[String],
     years: u32,
 ) -> Result<(), Error> {
-    let failed = |error: rcgen::Error| unusable(format!("cannot generate a certificate: {error}"));
     let now = SystemTime::now();
     // If the end is out of range, the latest possible time is used.
     let end = YEAR
@@ -120,27 +119,32 @@ fn generate(
     for host in hosts {
         params.subject_alt_names.push(match host.parse::<IpAddr>() {
             Ok(address) => SanType::IpAddress(address),
-            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(failed)?),
+            Err(_) => SanType::DnsName(host.as_str().try_into().map_err(explain_generation)?),
         });
     }
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    let certificate = params.self_signed(&key).map_err(failed)?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(explain_generation)?;
+    let certificate = params.self_signed(&key).map_err(explain_generation)?;
     warn!(
         "certificate-validity-bound-not-after" = %humantime::format_rfc3339_seconds(end),
         "automatically generate certificates"
     );
-    let writing = |path: &Path| {
-        let path = path.to_owned();
-        move |source| Error::Write { path, source }
-    };
-    create_dir(dir).map_err(writing(dir))?;
+    create_dir(dir).map_err(explain_write(dir))?;
     kvd_base::directory::replace(cert_path, 0o644, certificate.pem().as_bytes())
-        .map_err(writing(cert_path))?;
+        .map_err(explain_write(cert_path))?;
     info!(path = %cert_path.display(), "created cert file");
     kvd_base::directory::replace(key_path, 0o600, key.serialize_pem().as_bytes())
-        .map_err(writing(key_path))?;
+        .map_err(explain_write(key_path))?;
     info!(path = %key_path.display(), "created key file");
-    kvd_base::directory::sync(dir).map_err(writing(dir))
+    kvd_base::directory::sync(dir).map_err(explain_write(dir))
+}
+
+fn explain_generation(error: rcgen::Error) -> Error {
+    unusable(format!("cannot generate a certificate: {error}"))
+}
+
+fn explain_write(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    let path = path.to_owned();
+    move |source| Error::Write { path, source }
 }
 
 fn create_dir(dir: &Path) -> io::Result<()> {

@@ -258,21 +258,13 @@ impl Live {
     fn sweep(&self, all: bool, grace: Duration) {
         let material = self.material.load_full();
         let now = unix_seconds();
-        let verify = |open: &Open| match &open.end {
-            End::Client => match &material.client_verifier {
-                Some(verifier) => verifier.verify_again(&open.chain),
-                None => Ok(()),
-            },
-            End::Member(name) => match material.dialling() {
-                Ok(dialling) => verify_again(&dialling.trust, &open.chain, name),
-                Err(why) => Err(rustls::Error::General(why)),
-            },
-        };
         let grace = |open: &Open| match open.end {
             End::Client => Duration::ZERO,
             End::Member(_) => grace,
         };
-        let invalid = self.registry.sweep(all, now, verify, grace);
+        let invalid = self
+            .registry
+            .sweep(all, now, |open| verify_open(&material, open), grace);
         for (open, error) in &invalid {
             if matches!(open.end, End::Member(_)) {
                 // New requests use a new connection. Open ones may finish on the old one.
@@ -290,5 +282,18 @@ impl Live {
                 "closing a connection: its certificate is no longer accepted"
             );
         }
+    }
+}
+
+fn verify_open(material: &Material, open: &Open) -> Result<(), rustls::Error> {
+    match &open.end {
+        End::Client => match &material.client_verifier {
+            Some(verifier) => verifier.verify_again(&open.chain),
+            None => Ok(()),
+        },
+        End::Member(name) => match material.dialling() {
+            Ok(dialling) => verify_again(&dialling.trust, &open.chain, name),
+            Err(why) => Err(rustls::Error::General(why)),
+        },
     }
 }

@@ -62,31 +62,41 @@ impl Rules {
     fn check(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
         let certificate = read_certificate(leaf)?;
         if !self.revoked.is_empty() {
-            let is_revoked = |certificate: &Certificate| self.revoked.contains(&certificate.serial);
-            let mut revoked = is_revoked(&certificate).then(|| certificate.serial.clone());
+            let mut revoked = self
+                .is_revoked(&certificate)
+                .then(|| certificate.serial.clone());
             for other in others {
                 let other = read_certificate(other)?;
-                revoked = revoked.or_else(|| is_revoked(&other).then_some(other.serial));
+                revoked = revoked.or_else(|| self.is_revoked(&other).then_some(other.serial));
             }
             if let Some(serial) = revoked {
                 return Err(refuse(Refusal::Revoked(hexadecimal(&serial))));
             }
         }
-        let is_named = |allowed: &String| Some(allowed) == certificate.common_name.as_ref();
-        if !self.allowed_cns.is_empty() && !self.allowed_cns.iter().any(is_named) {
+        let common_name = certificate.common_name.as_ref();
+        if !self.allowed_cns.is_empty()
+            && !common_name.is_some_and(|name| self.allowed_cns.contains(name))
+        {
             return Err(refuse(Refusal::Names));
         }
-        if !self.allowed_hostnames.is_empty() {
-            let has = |name: &String| {
-                ServerName::try_from(name.as_str())
-                    .is_ok_and(|name| names::verify(leaf, &name).is_ok())
-            };
-            if !self.allowed_hostnames.iter().any(has) {
-                return Err(refuse(Refusal::Names));
-            }
+        if !self.allowed_hostnames.is_empty()
+            && !self
+                .allowed_hostnames
+                .iter()
+                .any(|name| has_name(leaf, name))
+        {
+            return Err(refuse(Refusal::Names));
         }
         Ok(())
     }
+
+    fn is_revoked(&self, certificate: &Certificate) -> bool {
+        self.revoked.contains(&certificate.serial)
+    }
+}
+
+fn has_name(leaf: &CertificateDer<'_>, name: &str) -> bool {
+    ServerName::try_from(name).is_ok_and(|name| names::verify(leaf, &name).is_ok())
 }
 
 fn read_certificate(der: &CertificateDer<'_>) -> Result<Certificate, Error> {

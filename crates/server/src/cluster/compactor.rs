@@ -14,6 +14,8 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::replica::context::MemberContext;
+use crate::replica::raft_view::RaftView;
+use crate::replica::upstream::UpstreamLink;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Time between two looks of compaction by revision. etcd: `revInterval`.
@@ -84,7 +86,7 @@ async fn periodic(member: &MemberContext, period: Duration) {
     loop {
         schedule.note(member.store.current_revision());
         tokio::time::sleep(Schedule::tick(period)).await;
-        if !compacts(member) {
+        if !compacts(&member.raft, &member.upstream) {
             continue;
         }
         let Some(revision) = schedule.due(Instant::now()) else {
@@ -101,7 +103,7 @@ async fn by_revision(member: &MemberContext, keep: i64) {
     loop {
         tokio::time::sleep(REVISION_INTERVAL).await;
         let revision = member.store.current_revision().saturating_sub(keep);
-        if !compacts(member) || revision <= 0 || revision == last {
+        if !compacts(&member.raft, &member.upstream) || revision <= 0 || revision == last {
             continue;
         }
         if compact(member, revision).await {
@@ -111,8 +113,8 @@ async fn by_revision(member: &MemberContext, keep: i64) {
 }
 
 /// Returns true if this member compacts. A cluster that does not own its data is compacted as the owner is.
-fn compacts(member: &MemberContext) -> bool {
-    member.raft.is_leader() && member.upstream.is_data_ours()
+fn compacts(raft: &RaftView, upstream: &UpstreamLink) -> bool {
+    raft.is_leader() && upstream.is_data_ours()
 }
 
 /// Compacts up to `revision`. Returns true if that succeeded, now or before.

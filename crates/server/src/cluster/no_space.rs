@@ -13,6 +13,7 @@ use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
+use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_telemetry::metrics::recent_private_bytes;
 
@@ -114,7 +115,7 @@ impl Monitor {
             self.index_bytes = process_bytes;
         } else if self.index_due.is_none_or(|due| Instant::now() >= due) {
             let is_behind = member.can_be_spared() && member.store.is_compacting();
-            let bytes = self.measure_index(member).await?;
+            let bytes = self.measure_index(&member.store, bytes_max).await?;
             if bytes > bytes_max && self.index_bytes <= bytes_max {
                 // A follower that replays old entries has keys that later compactions remove.
                 let compacted = member.store.compacted_revision();
@@ -146,8 +147,7 @@ impl Monitor {
     ///
     /// A compaction keeps the keys that its own revision has deleted, and the next one needs a write. So
     /// until then they are excused as far as it takes to get the margin.
-    async fn measure_index(&mut self, member: &MemberContext) -> Result<u64> {
-        let store = &member.store;
+    async fn measure_index(&mut self, store: &Store, bytes_max: u64) -> Result<u64> {
         let started = Instant::now();
         let compacted = store.compacted_revision();
         let is_compacted = !store.is_compacting();
@@ -155,8 +155,7 @@ impl Monitor {
         self.index_due = Some(Instant::now() + started.elapsed() * INDEX_PAUSE);
         let bytes = existing + deleted;
         if is_compacted && store.current_revision() == compacted {
-            let excess =
-                bytes.saturating_sub(member.config.index_bytes_max() / 100 * EXCUSED_PERCENT);
+            let excess = bytes.saturating_sub(bytes_max / 100 * EXCUSED_PERCENT);
             self.excused = (compacted, excess);
         }
         Ok(match self.excused {
@@ -193,12 +192,11 @@ impl Monitor {
 
     /// Returns the member ID of an alarm that this member may disarm.
     fn needless_alarm(&self, member: &MemberContext) -> Option<u64> {
-        let is_in_charge = |id: &u64| {
+        let alarms = member.alarms.list(AlarmType::Nospace);
+        let mut ids = alarms.iter().map(|it| it.member_id).filter(|id| {
             *id == member.member_id
                 || (member.raft.is_leader() && apply::is_removed(&member.store, *id))
-        };
-        let alarms = member.alarms.list(AlarmType::Nospace);
-        let mut ids = alarms.iter().map(|it| it.member_id).filter(is_in_charge);
+        });
         ids.find(|id| {
             member.config.disarms_no_space
                 && apply::shortage(&member.store, *id).is_some_and(|it| self.has_room(member, it))

@@ -15,11 +15,12 @@ use kvd_api::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserG
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_base::secret::Secret;
 use kvd_state::apply;
-use kvd_state::auth::{ROOT_ROLE, ROOT_USER};
+use kvd_state::auth::{Auth, ROOT_ROLE, ROOT_USER};
 
 use crate::admission::ClientId;
 use crate::error::{Error, Result};
 use crate::replica::context::MemberContext;
+use crate::replica::upstream::UpstreamLink;
 
 /// Time between two tries of a step.
 const RETRY: Duration = Duration::from_millis(200);
@@ -106,17 +107,17 @@ fn next_step(member: &MemberContext) -> Result<Option<Step>> {
 }
 
 /// Warns if auth is disabled although a root password was given.
-pub fn warn_if_open(member: &MemberContext) {
-    if member.auth.is_enabled() {
+pub fn warn_if_open(auth: &Auth, upstream: &UpstreamLink) {
+    if auth.is_enabled() {
         return;
     }
-    if !member.upstream.is_data_ours() {
+    if !upstream.is_data_ours() {
         return tracing::warn!(
             "ETCD_ROOT_PASSWORD is ignored with --follow: users come from the source cluster, and this \
              cluster is open to everyone if that one is; see `kvctl auth status`"
         );
     }
-    let user = match member.auth.view().user(ROOT_USER) {
+    let user = match auth.view().user(ROOT_USER) {
         Some(_) => "kvctl user passwd root",
         None => "kvctl user add root",
     };

@@ -43,15 +43,13 @@ impl Integrity for PeerPort {
             reads_has_keys,
         } = request.into_inner();
         self.member.check_address(address.as_ref())?;
-        let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(revision)?);
-        let hashed = self.member.scan(hash).await;
-        let refused = |outcome: HashOutcome| HashKvPeerReply {
-            outcome: outcome.into(),
-            ..HashKvPeerReply::default()
-        };
+        let hashed = self
+            .member
+            .scan(move |store| Ok(store.hash_kv(revision)?))
+            .await;
         Ok(Response::new(match hashed {
             Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
-                refused(HashOutcome::HashCompacted)
+                refuse(HashOutcome::HashCompacted)
             }
             Ok(hash) => HashKvPeerReply {
                 outcome: HashOutcome::HashMade.into(),
@@ -63,12 +61,19 @@ impl Integrity for PeerPort {
                 has_kept_replaced_key: self.member.store.has_kept_replaced_key(),
             },
             Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => {
-                refused(HashOutcome::HashCompacted)
+                refuse(HashOutcome::HashCompacted)
             }
             Err(Error::Store(kvd_mvcc::Error::FutureRevision { .. })) => {
-                refused(HashOutcome::HashFuture)
+                refuse(HashOutcome::HashFuture)
             }
             Err(error) => return Err(error.into()),
         }))
+    }
+}
+
+fn refuse(outcome: HashOutcome) -> HashKvPeerReply {
+    HashKvPeerReply {
+        outcome: outcome.into(),
+        ..HashKvPeerReply::default()
     }
 }

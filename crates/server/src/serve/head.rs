@@ -6,8 +6,8 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_api::error::unsupported_encoding;
-use kvd_state::auth::{Credentials, Rule};
-use kvd_telemetry::metrics::Method;
+use kvd_state::auth::{Auth, Credentials, Rule};
+use kvd_telemetry::metrics::{Method, Metrics};
 use kvd_telemetry::traces::Tracer;
 use prometheus::IntCounter;
 use tokio::time::Instant;
@@ -17,6 +17,7 @@ use tonic::codec::CompressionEncoding;
 use crate::admission::ClientId;
 use crate::features::{Features, migration};
 use crate::replica::context::MemberContext;
+use crate::replica::raft_view::RaftView;
 use crate::services::leader_check;
 
 /// The member that answers the calls.
@@ -75,7 +76,7 @@ pub(super) struct Head {
 
 impl Head {
     /// Reads the headers of a call to `rpc`.
-    pub(super) fn new(member: &MemberContext, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
+    pub(super) fn new(metrics: &Metrics, rpc: &Arc<Rpc>, headers: &HeaderMap) -> Head {
         let version = headers
             .get("client-api-version")
             .and_then(|version| version.to_str().ok());
@@ -95,7 +96,7 @@ impl Head {
             encoding,
             unsupported,
             traceparent: headers.get("traceparent").cloned(),
-            requests: member.metrics.client_requests(rpc.path, version),
+            requests: metrics.client_requests(rpc.path, version),
         }
     }
 
@@ -107,16 +108,14 @@ impl Head {
 
     /// Returns the name under which a call takes its turns before it is admitted. A user that is not known
     /// here at once counts by its connection.
-    pub(super) fn client(&self, member: &MemberContext, peer: &PeerInfo) -> ClientId {
-        let auth = &member.auth;
+    pub(super) fn client(&self, auth: &Auth, raft: &RaftView, peer: &PeerInfo) -> ClientId {
         let caller = (self.token.is_some() && auth.is_enabled())
             .then(|| {
                 let credentials = Credentials {
                     token: self.token.clone(),
                     common_name: None,
                 };
-                auth.identify(&credentials, member.raft.applied_index())
-                    .ok()?
+                auth.identify(&credentials, raft.applied_index()).ok()?
             })
             .flatten();
         ClientId::new(caller.as_ref().map(|caller| &*caller.user), peer)

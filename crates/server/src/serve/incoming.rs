@@ -57,7 +57,7 @@ pub(super) fn messages(
         rest: Bytes::new(),
         budget: Arc::clone(&member.budget),
         lender: member.budget.loans.to(peer),
-        client: head.client(member, peer),
+        client: head.client(&member.auth, &member.raft, peer),
         limit: member.config.message_bytes_max(),
         has_encoding: head.encoding.is_some(),
         work: 0,

@@ -53,18 +53,11 @@ impl ClientPort {
     /// Errors: [`Error::Internal`] if the built-in descriptors cannot be decoded.
     pub fn new(features: &Arc<Features>, tracer: Option<Tracer>) -> Result<ClientPort> {
         let member = &features.member;
-        let reflection = || {
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(DESCRIPTORS)
-                .register_encoded_file_descriptor_set(OTHER_DESCRIPTORS)
-        };
-        let unreadable = |error: tonic_reflection::server::Error| {
-            Error::Internal(format!("the service descriptors cannot be read: {error}"))
-        };
+        let v1 = configure_reflection().build_v1();
         let mut others = Routes::builder();
-        others
-            .add_service(reflection().build_v1().map_err(unreadable)?)
-            .add_service(reflection().build_v1alpha().map_err(unreadable)?);
+        others.add_service(v1.map_err(explain_unreadable)?);
+        let v1alpha = configure_reflection().build_v1alpha();
+        others.add_service(v1alpha.map_err(explain_unreadable)?);
         Ok(ClientPort(Arc::new(Port {
             host: Arc::new(Host {
                 member: Arc::clone(member),
@@ -139,7 +132,7 @@ impl ClientPort {
         let (rpc, handler) = self.0.rpcs.unary.get(path)?;
         Some(Route {
             host: Arc::clone(&self.0.host),
-            head: Head::new(&self.0.host.member, rpc, headers),
+            head: Head::new(&self.0.host.member.metrics, rpc, headers),
             handler: Arc::clone(handler),
         })
     }
@@ -153,11 +146,21 @@ impl ClientPort {
         let (rpc, handler) = self.0.rpcs.streams.get(path)?;
         let opening = Opening {
             host: Arc::clone(&self.0.host),
-            head: Head::new(&self.0.host.member, rpc, headers),
+            head: Head::new(&self.0.host.member.metrics, rpc, headers),
             peer,
         };
         Some((opening, handler))
     }
+}
+
+fn configure_reflection() -> tonic_reflection::server::Builder<'static> {
+    tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(DESCRIPTORS)
+        .register_encoded_file_descriptor_set(OTHER_DESCRIPTORS)
+}
+
+fn explain_unreadable(error: tonic_reflection::server::Error) -> Error {
+    Error::Internal(format!("the service descriptors cannot be read: {error}"))
 }
 
 impl UnaryCalls {

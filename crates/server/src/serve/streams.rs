@@ -127,7 +127,7 @@ where
         let member = &opening.host.member;
         let head = &opening.head;
         let encoding = head.encoding;
-        let client = head.client(member, &opening.peer);
+        let client = head.client(&member.auth, &member.raft, &opening.peer);
         let lender = member.budget.loans.to(&opening.peer);
         let keeps_share = head.rpc.path == RANGE_STREAM;
         let requests = opening.decode(incoming::messages(member, head, &opening.peer, body));

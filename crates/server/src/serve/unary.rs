@@ -124,8 +124,10 @@ where
             answer.map_err(Into::into).and_then(Encode::encode)
         })))
     });
-    let describe = |message| T::decode(message).map(|it| it.about()).unwrap_or_default();
-    Handler { start, describe }
+    Handler {
+        start,
+        describe: |message| T::decode(message).map(|it| it.about()).unwrap_or_default(),
+    }
 }
 
 /// The calls to an RPC that have the same headers.

@@ -168,7 +168,8 @@ pub(crate) async fn authenticate(
 /// The error does not show if the name or the password is wrong. Differs from etcd, which has a
 /// separate error for a user without a password.
 async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
-    let (member, client) = (&call.member, call.client());
+    let member = &call.member;
+    let client = call.client();
     member.check_reachable()?;
     member.read_barrier().await?;
     let AuthenticateRequest { name, password } = request;

@@ -26,13 +26,8 @@ impl Version {
     fn parse(text: &str) -> Option<Version> {
         let numbers = text.split(['-', '+']).next()?;
         let mut parts = numbers.split('.');
-        let mut number = || {
-            let part = parts.next()?;
-            let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-            is_number.then(|| part.parse::<u64>().ok()).flatten()
-        };
-        let major = number()?;
-        let minor = number()?;
+        let major = parse_number(parts.next()?)?;
+        let minor = parse_number(parts.next()?)?;
         match parts.next() {
             Some(patch) if patch.parse::<u64>().is_err() => return None,
             // Only a version with three numbers may have a suffix.
@@ -41,6 +36,11 @@ impl Version {
         }
         parts.next().is_none().then_some(Version { major, minor })
     }
+}
+
+fn parse_number(part: &str) -> Option<u64> {
+    let is_number = !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    is_number.then(|| part.parse::<u64>().ok()).flatten()
 }
 
 /// Answers Downgrade.

@@ -183,8 +183,10 @@ pub(crate) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<Answer<DeleteRangeResponse>> {
     let form = validate::delete_range(&request);
-    let previous = || apply::previous_pairs(&request.key, &request.range_end);
-    let reads = request.prev_kv.then(previous).into_iter().collect();
+    let previous = request
+        .prev_kv
+        .then(|| apply::previous_pairs(&request.key, &request.range_end));
+    let reads = previous.into_iter().collect();
     let request = command::Request::DeleteRange(request);
     let (applied, deferred, share) = write(&call, request, form, reads).await?;
     let Applied::DeleteRange(mut response) = applied else {

@@ -11,7 +11,6 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::pb::kvdcommandpb::command;
 use kvd_state::apply::{Applied, Reply};
-use kvd_state::auth::View;
 
 use super::call::Call;
 use crate::admission::ClientId;
@@ -25,11 +24,12 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     let client = call.client();
     let Call { member, caller, .. } = call;
     if request.action != AlarmAction::Get as i32 {
-        let check = |view: &View| {
-            view.admin(caller.as_ref())?;
-            view.fresh(caller.as_ref())
-        };
-        member.authorize(check).await?;
+        member
+            .authorize(|view| {
+                view.admin(caller.as_ref())?;
+                view.fresh(caller.as_ref())
+            })
+            .await?;
     }
     if AlarmAction::try_from(request.action).is_err() {
         return Ok(AlarmResponse {
@@ -60,8 +60,7 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
 pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
     let member = &call.member;
     let started = Instant::now();
-    let hash = |store: &kvd_mvcc::Store| Ok(store.hash()?);
-    let hash = member.scan(hash).await?;
+    let hash = member.scan(|store| Ok(store.hash()?)).await?;
     let metric = &member.metrics.mvcc_hash;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashResponse {
@@ -74,8 +73,9 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse> {
 pub(crate) async fn hash_kv(call: Call, request: HashKvRequest) -> Result<HashKvResponse> {
     let member = &call.member;
     let started = Instant::now();
-    let hash = move |store: &kvd_mvcc::Store| Ok(store.hash_kv(request.revision)?);
-    let hashed = member.scan(hash).await?;
+    let hashed = member
+        .scan(move |store| Ok(store.hash_kv(request.revision)?))
+        .await?;
     let metric = &member.metrics.mvcc_hash_rev;
     metric.observe(started.elapsed().as_secs_f64());
     Ok(HashKvResponse {

@@ -328,12 +328,11 @@ impl Session {
             let reason = "kvd: the member is above its --memory-limit: cancel some watchers";
             return Err((Code::ResourceExhausted, reason.to_owned()));
         }
-        let filters = |filter| request.filters.contains(&(filter as i32));
         let mut options = WatchOptions {
             start_revision: request.start_revision,
             id: request.watch_id,
-            no_put: filters(FilterType::Noput),
-            no_delete: filters(FilterType::Nodelete),
+            no_put: request.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
             // The smallest key there is.
             key: request.key.clone(),
             range_end: request.range_end.clone(),

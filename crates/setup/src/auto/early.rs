@@ -44,18 +44,13 @@ impl BootstrapServer {
             connections,
         } = *ports;
         let cloned = listeners.try_clone().context("serving early")?;
-        let options = |tls: Secure| Options {
-            protocols: Protocols::HttpOnly,
-            tls: Some(tls),
-            ..Options::default()
-        };
         let start = |listeners: Vec<Listener>, router, options, limit: &limits::Connections| {
             serve::start_routers(listeners, &Services::alike(router), options, workers, limit)
                 .context("serving early")
         };
-        let of_peers = options(security.of_peers()).for_peers();
-        let of_clients = options(security.of_clients());
-        let of_metrics = options(security.of_metrics()).for_metrics();
+        let of_peers = make_options(security.of_peers()).for_peers();
+        let of_clients = make_options(security.of_clients());
+        let of_metrics = make_options(security.of_metrics()).for_metrics();
         let mut client_listeners = cloned.client;
         client_listeners.extend(cloned.client_http);
         Ok(BootstrapServer {
@@ -72,5 +67,13 @@ impl BootstrapServer {
         for serving in self.serving {
             serving.stop(Duration::from_millis(500)).await;
         }
+    }
+}
+
+fn make_options(tls: Secure) -> Options {
+    Options {
+        protocols: Protocols::HttpOnly,
+        tls: Some(tls),
+        ..Options::default()
     }
 }

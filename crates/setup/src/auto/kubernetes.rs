@@ -97,12 +97,12 @@ impl DesiredSource for StatefulSet {
 
 /// Returns host and port of the API from the variables that each pod has.
 fn server() -> Result<(String, u16), String> {
-    let outside = || "this process does not run in a Kubernetes pod".to_owned();
-    let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| outside())?;
+    const OUTSIDE: &str = "this process does not run in a Kubernetes pod";
+    let host = std::env::var("KUBERNETES_SERVICE_HOST").map_err(|_| OUTSIDE)?;
     let port = std::env::var("KUBERNETES_SERVICE_PORT")
-        .map_err(|_| outside())?
+        .map_err(|_| OUTSIDE)?
         .parse()
-        .map_err(|_| outside())?;
+        .map_err(|_| OUTSIDE)?;
     Ok((host, port))
 }
 

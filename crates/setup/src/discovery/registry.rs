@@ -29,7 +29,6 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 ///
 /// Errors: another attempt would not help. Texts are etcd's where etcd has one.
 pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Members> {
-    let refused = |why: String| anyhow!("failed to join discovery cluster ({why})");
     let urls: Vec<String> = settings
         .advertise_peer_urls
         .iter()
@@ -38,21 +37,25 @@ pub async fn join(settings: &Settings, registry: &Registry) -> anyhow::Result<Me
     let id = kvd_state::datadir::identity::member_id(&urls, registry.token.expose());
     let folder = format!("/_etcd/registry/{}", registry.token.expose());
     let registration = Registration {
-        client: client(registry).map_err(refused)?,
+        client: client(registry).map_err(explain_failure)?,
         size_key: format!("{folder}/_config/size"),
         members_key: format!("{folder}/members"),
         own_key: format!("{folder}/members/{id:x}"),
         own_urls: urls::join_members(&settings.initial_cluster),
     };
-    let cluster = registration.run().await.map_err(refused)?;
+    let cluster = registration.run().await.map_err(explain_failure)?;
     info!(cluster, "discovery joined cluster successfully");
     let members = urls::parse_members(&cluster)
-        .map_err(|_| refused("discovery: invalid peer URL".to_owned()))?;
+        .map_err(|_| explain_failure("discovery: invalid peer URL".to_owned()))?;
     let mut seen = std::collections::BTreeSet::new();
     if !members.values().flatten().all(|url| seen.insert(url)) {
         bail!("discovery cluster {cluster} has duplicate url");
     }
     Ok(members)
+}
+
+fn explain_failure(why: String) -> anyhow::Error {
+    anyhow!("failed to join discovery cluster ({why})")
 }
 
 fn client(registry: &Registry) -> Result<Client, String> {

@@ -60,10 +60,9 @@ pub async fn members(
     records: &impl Records,
     resolver: &impl Resolve,
 ) -> anyhow::Result<Members> {
-    let failed = |why: String| anyhow!("error setting up initial cluster: {why}");
     let own_places = own_places(&settings.advertise_peer_urls, resolver)
         .await
-        .map_err(failed)?;
+        .map_err(explain_failure)?;
     let suffix = match domain.name.as_str() {
         "" => String::new(),
         name => format!("-{name}"),
@@ -91,10 +90,11 @@ pub async fn members(
         }
     }
     if entries.is_empty() {
-        return Err(failed(failures.join("\n")));
+        return Err(explain_failure(failures.join("\n")));
     }
     let cluster = entries.join(",");
-    let members = urls::parse_members(&cluster).map_err(|error| failed(error.to_string()))?;
+    let members =
+        urls::parse_members(&cluster).map_err(|error| explain_failure(error.to_string()))?;
     if !members.contains_key(&settings.member.name) {
         bail!(
             "error setting up initial cluster: cannot find local etcd member {:?} in SRV records: no \
@@ -105,6 +105,10 @@ pub async fn members(
         );
     }
     Ok(members)
+}
+
+fn explain_failure(why: String) -> anyhow::Error {
+    anyhow!("error setting up initial cluster: {why}")
 }
 
 /// Adds the dot that makes a name absolute for the resolver.

@@ -105,9 +105,8 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
     let Some(own_urls) = settings.initial_cluster.get(&settings.member.name) else {
         return Ok(());
     };
-    let texts = |urls: &[Url]| -> Vec<String> { urls.iter().map(Url::to_string).collect() };
     let token = &settings.member.initial_cluster_token;
-    let id = identity::member_id(&texts(own_urls), token);
+    let id = identity::member_id(&urls::texts(own_urls), token);
     // A registry does not know all members before this one has registered.
     let own_cluster = match settings.discovery {
         Discovery::Registry(_) => None,
@@ -115,7 +114,7 @@ pub async fn has_been_bootstrapped(settings: &Settings, dialer: &dyn Dialer) -> 
             let all = settings
                 .initial_cluster
                 .iter()
-                .map(|(name, urls)| (name.clone(), texts(urls)));
+                .map(|(name, urls)| (name.clone(), urls::texts(urls)));
             identity::first_cluster_id(&all.collect(), token)
         }
     };

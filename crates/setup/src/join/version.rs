@@ -78,8 +78,7 @@ fn window(version: &str, is_downgrading: bool) -> (Version, Version) {
 
 fn parse(text: &str) -> Option<Version> {
     let mut parts = text.split('.');
-    let mut number = || parts.next()?.parse().ok();
-    Some((number()?, number()?))
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -21,16 +21,11 @@ impl Addresses {
     ///
     /// Errors: a URL that cannot be bound or advertised, in etcd's words.
     pub(super) fn read(read: &Reader<'_>, from_file: bool) -> Result<Addresses> {
-        let listen = |flag| -> Result<Vec<Url>> {
-            let urls = read.urls(flag)?;
-            check_bind(&urls)?;
-            Ok(urls)
-        };
         let addresses = Addresses {
-            listen_peer: listen("listen-peer-urls")?,
-            listen_client: listen("listen-client-urls")?,
-            listen_http: listen("listen-client-http-urls")?,
-            listen_metrics: listen("listen-metrics-urls")?,
+            listen_peer: read_listen_urls(read, "listen-peer-urls")?,
+            listen_client: read_listen_urls(read, "listen-client-urls")?,
+            listen_http: read_listen_urls(read, "listen-client-http-urls")?,
+            listen_metrics: read_listen_urls(read, "listen-metrics-urls")?,
             advertise_peer: read.urls("initial-advertise-peer-urls")?,
             advertise_client: read.urls("advertise-client-urls")?,
         };
@@ -70,6 +65,12 @@ impl Addresses {
             None => Ok(()),
         }
     }
+}
+
+fn read_listen_urls(read: &Reader<'_>, flag: &str) -> Result<Vec<Url>> {
+    let urls = read.urls(flag)?;
+    check_bind(&urls)?;
+    Ok(urls)
 }
 
 /// Checks that each URL has an address of this host: an IP, `localhost` or a unix socket.

@@ -88,20 +88,17 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
         let why = format!("--autopilot-bootstrap-expect must be from 1 to {EXPECT_MAX}");
         return Err(unusable(why));
     }
-    let small = |flag: &str| {
-        u32::try_from(read.uint(flag)).map_err(|_| unusable(format!("--{flag} is too large")))
-    };
     let cleanup = if read.bool("autopilot-cleanup-dead-members") {
         Some(Cleanup {
             threshold: read.duration("autopilot-dead-member-threshold")?,
-            min_quorum: small("autopilot-min-quorum")?,
+            min_quorum: read_u32(read, "autopilot-min-quorum")?,
         })
     } else {
         None
     };
-    let expect = small("autopilot-bootstrap-expect")?;
+    let expect = read_u32(read, "autopilot-bootstrap-expect")?;
     let first_ordinal = if read.given.is_set("autopilot-first-ordinal") {
-        small("autopilot-first-ordinal")?
+        read_u32(read, "autopilot-first-ordinal")?
     } else {
         first_listed(&read.text("name"), &discovery, expect)
     };
@@ -114,6 +111,10 @@ pub(super) fn read(read: &Reader<'_>, advertise_peer: &[Url]) -> Result<Option<A
         cleanup,
         desired: desired(read)?,
     }))
+}
+
+fn read_u32(read: &Reader<'_>, flag: &str) -> Result<u32> {
+    u32::try_from(read.uint(flag)).map_err(|_| unusable(format!("--{flag} is too large")))
 }
 
 /// Returns the lowest number of the members that `--discovery-dns` names, such as 1 for `host-1,host-2`.
@@ -188,9 +189,9 @@ fn at(url: &str) -> Result<DesiredFrom> {
         });
         (authority, path, has_port && !authority.contains(['@', '?']))
     });
-    let is_plain = |c: char| c.is_ascii_graphic() && c != '#';
+    let is_plain = url.chars().all(|c| c.is_ascii_graphic() && c != '#');
     match parts {
-        Some((authority, path, true)) if url.chars().all(is_plain) => Ok(DesiredFrom::Url {
+        Some((authority, path, true)) if is_plain => Ok(DesiredFrom::Url {
             authority: authority.to_owned(),
             path: Secret::new(if path.is_empty() { "/" } else { path }),
         }),

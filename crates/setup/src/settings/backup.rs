@@ -7,7 +7,7 @@ use kvd_server::Config;
 use kvd_server::features::backup::{Recovery, Settings};
 
 use super::reader::Reader;
-use crate::error::{Result, unusable};
+use crate::error::{Error, Result, unusable};
 use crate::flags::value;
 
 /// Reads the flags. Returns `None` without `--backup-to`.
@@ -17,10 +17,9 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
     let Some(url) = read.non_empty("backup-to") else {
         return Ok(None);
     };
-    let wrong = |error: kvd_backup::Error| unusable(format!("--backup-to: {error}"));
-    let to = Location::parse(&url).map_err(wrong)?;
-    let keys = Keyring::read(read.path("backup-key-file")).map_err(wrong)?;
-    let repository = Repository::new(to.open().map_err(wrong)?, keys);
+    let to = Location::parse(&url).map_err(refuse_destination)?;
+    let keys = Keyring::read(read.path("backup-key-file")).map_err(refuse_destination)?;
+    let repository = Repository::new(to.open().map_err(refuse_destination)?, keys);
     Ok(Some(Settings {
         to,
         repository,
@@ -30,6 +29,10 @@ pub(super) fn read(read: &Reader<'_>) -> Result<Option<Settings>> {
         verify_interval: read.positive_duration("backup-verify-interval")?,
         rate: read.uint("backup-rate-limit"),
     }))
+}
+
+fn refuse_destination(error: kvd_backup::Error) -> Error {
+    unusable(format!("--backup-to: {error}"))
 }
 
 /// Reads `--backup-owner`, which becomes the name of a folder.

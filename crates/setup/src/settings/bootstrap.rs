@@ -126,12 +126,14 @@ pub(crate) async fn same_places(
     right: &[Url],
     resolver: &impl Resolve,
 ) -> std::result::Result<(), String> {
-    let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect::<Vec<_>>();
     if left.len() != right.len() {
-        return Err(format!("len({:?}) != len({:?})", texts(left), texts(right)));
+        return Err(format!(
+            "len({:?}) != len({:?})",
+            urls::texts(left),
+            urls::texts(right)
+        ));
     }
-    let sorted = |urls: &[Url]| urls.iter().cloned().collect::<BTreeSet<_>>();
-    if sorted(left) == sorted(right) {
+    if BTreeSet::from_iter(left) == BTreeSet::from_iter(right) {
         return Ok(());
     }
     let deadline = Instant::now() + DEADLINE;

@@ -82,8 +82,10 @@ pub(super) fn read(given: &mut Assignments) -> Result<LogSettings> {
 }
 
 fn rotation(json: &str, outputs: &[LogOutput]) -> Result<Rotation> {
-    let is_file = |output: &&LogOutput| matches!(output, LogOutput::File(_));
-    if outputs.iter().filter(is_file).count() != 1 {
+    let files = outputs
+        .iter()
+        .filter(|output| matches!(output, LogOutput::File(_)));
+    if files.count() != 1 {
         return Err(unusable(
             "--log-outputs requires a single file path when --log-rotate-config-json is defined",
         ));

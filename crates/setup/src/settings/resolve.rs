@@ -3,7 +3,7 @@
 //! Source: etcd `server/etcdmain/config.go`, `server/embed/config.go` (`Validate`,
 //! `UpdateDefaultClusterFromName`).
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -241,29 +241,30 @@ fn find_members(settings: &mut Settings, given: &Assignments) -> Result<()> {
 
 /// Replaces `localhost` in default advertised URLs if the member listens on all addresses.
 fn advertise_default_host(settings: &mut Settings, given: &mut Assignments) {
-    let open = |name| !given.is_set(name);
-    let peer = find_wildcard_port(&settings.listen_peer_urls)
-        .filter(|_| open("initial-advertise-peer-urls") && open("initial-cluster"));
-    let client =
-        find_wildcard_port(&settings.listen_client_urls).filter(|_| open("advertise-client-urls"));
+    let peer = find_wildcard_port(&settings.listen_peer_urls).filter(|_| {
+        !given.is_set("initial-advertise-peer-urls") && !given.is_set("initial-cluster")
+    });
+    let client = find_wildcard_port(&settings.listen_client_urls)
+        .filter(|_| !given.is_set("advertise-client-urls"));
     if peer.is_none() && client.is_none() {
         return;
     }
     let Some(host) = default_host() else {
         return;
     };
-    let url = |port: String| {
-        let address = SocketAddr::new(host, port.parse().ok()?);
-        Url::parse(&format!("http://{address}")).ok()
-    };
-    if let Some(url) = peer.and_then(url) {
+    if let Some(url) = peer.and_then(|port| make_url(host, &port)) {
         settings.advertise_peer_urls = vec![url];
     }
-    if let Some(url) = client.and_then(url) {
+    if let Some(url) = client.and_then(|port| make_url(host, &port)) {
         settings.advertise_client_urls = vec![url];
     }
     let host = host.to_string();
     given.note(move || info!(host, "detected default host for advertise"));
+}
+
+fn make_url(host: IpAddr, port: &str) -> Option<Url> {
+    let address = SocketAddr::new(host, port.parse().ok()?);
+    Url::parse(&format!("http://{address}")).ok()
 }
 
 fn find_wildcard_port(urls: &[Url]) -> Option<String> {

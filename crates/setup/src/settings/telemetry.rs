@@ -40,31 +40,28 @@ pub(crate) fn apply(
     given: &mut Assignments,
     environment: &Environment,
 ) {
-    let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-    // The variable for traces wins over the one for all signals.
-    let first = |names: [&'static str; 2]| {
-        let mut values = names.into_iter();
-        values.find_map(|name| Some((name, variable(name)?)))
-    };
-    if let Some(list) = variable(ATTRIBUTES) {
+    if let Some(list) = read_variable(environment, ATTRIBUTES) {
         match pairs(list) {
             Some(attributes) => traces.attributes = attributes,
             None => ignore(given, ATTRIBUTES, "it is no list such as a=1,b=2"),
         }
     }
-    if let Some((name, list)) = first(HEADERS) {
+    if let Some((name, list)) = read_first(environment, HEADERS) {
         match pairs(list).and_then(headers) {
             Some(headers) => traces.headers = headers,
             None => ignore(given, name, "it is no list of headers such as a=1,b=2"),
         }
     }
-    let is_grpc = first(PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
-    let endpoint = first(ENDPOINT).map(|(name, url)| (name, address(url).filter(|_| is_grpc)));
-    let service = variable(SERVICE_NAME).cloned().or_else(|| {
-        let attributes = traces.attributes.iter().rev();
-        let mut names = attributes.filter(|(name, _)| name == "service.name");
-        names.next().map(|(_, value)| value.clone())
-    });
+    let is_grpc = read_first(environment, PROTOCOL).is_none_or(|(_, protocol)| protocol == "grpc");
+    let endpoint = read_first(environment, ENDPOINT)
+        .map(|(name, url)| (name, address(url).filter(|_| is_grpc)));
+    let service = read_variable(environment, SERVICE_NAME)
+        .cloned()
+        .or_else(|| {
+            let attributes = traces.attributes.iter().rev();
+            let mut names = attributes.filter(|(name, _)| name == "service.name");
+            names.next().map(|(_, value)| value.clone())
+        });
     if !given.is_set("distributed-tracing-address") {
         match endpoint {
             Some((_, Some(address))) => traces.address = address,
@@ -80,6 +77,20 @@ pub(crate) fn apply(
     {
         traces.service_name = service;
     }
+}
+
+fn read_variable<'a>(environment: &'a Environment, name: &str) -> Option<&'a String> {
+    environment.get(name).filter(|value| !value.is_empty())
+}
+
+/// The variable for traces wins over the one for all signals.
+fn read_first<'a>(
+    environment: &'a Environment,
+    names: [&'static str; 2],
+) -> Option<(&'static str, &'a String)> {
+    names
+        .into_iter()
+        .find_map(|name| Some((name, read_variable(environment, name)?)))
 }
 
 fn ignore(given: &mut Assignments, variable: &'static str, reason: &'static str) {

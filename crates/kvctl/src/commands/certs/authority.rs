@@ -84,10 +84,9 @@ impl Authority {
     pub(super) fn open(dir: &Path) -> Result<Authority, Failure> {
         let dir = std::path::absolute(dir).map_err(failed(dir))?;
         let hint = "Name the directory with the CA's certificate and key with --dir.\n";
-        let with_hint = |failure: Failure| failure.with_details(hint);
         let file = path(&dir, CA, "crt");
-        read_certificate(&file, 0).map_err(with_hint)?;
-        let key = read_key(&path(&dir, CA, "key")).map_err(with_hint)?;
+        read_certificate(&file, 0).map_err(|failure| failure.with_details(hint))?;
+        let key = read_key(&path(&dir, CA, "key")).map_err(|failure| failure.with_details(hint))?;
         let position = CertificateDer::pem_file_iter(&file)
             .map_err(failed(&file))?
             .position(|der| der.is_ok_and(|der| has_key(&der, &key)))
@@ -348,22 +347,23 @@ fn read_or_make_key(file: &Path) -> Result<KeyPair, Failure> {
 fn write(file: &Path, text: &str, mode: u32) -> Outcome {
     let target = fs::canonicalize(file);
     let file = target.as_deref().unwrap_or(file);
+    replace_file(file, text, mode).map_err(failed(file))
+}
+
+fn replace_file(file: &Path, text: &str, mode: u32) -> io::Result<()> {
     let dir = file.parent().unwrap_or(file);
-    let replace = || -> io::Result<()> {
-        let mut new = tempfile::NamedTempFile::new_in(dir)?;
-        new.write_all(text.as_bytes())?;
-        if let Ok(old) = fs::metadata(file) {
-            let kept = fchown(&new, Some(old.uid()), Some(old.gid()));
-            // Only root may give a file away. The owner does not matter if all may read it.
-            if mode & 0o004 == 0 {
-                kept?;
-            }
+    let mut new = tempfile::NamedTempFile::new_in(dir)?;
+    new.write_all(text.as_bytes())?;
+    if let Ok(old) = fs::metadata(file) {
+        let kept = fchown(&new, Some(old.uid()), Some(old.gid()));
+        // Only root may give a file away. The owner does not matter if all may read it.
+        if mode & 0o004 == 0 {
+            kept?;
         }
-        new.as_file()
-            .set_permissions(Permissions::from_mode(mode))?;
-        new.as_file().sync_all()?;
-        new.persist(file)?;
-        kvd_base::directory::sync(dir)
-    };
-    replace().map_err(failed(file))
+    }
+    new.as_file()
+        .set_permissions(Permissions::from_mode(mode))?;
+    new.as_file().sync_all()?;
+    new.persist(file)?;
+    kvd_base::directory::sync(dir)
 }

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use kvd_base::go::format_duration;
 use kvd_base::go::number;
+use kvd_client::pb::ResponseHeader;
 use kvd_client::{DowngradeAction, Error};
 
 use super::endpoint::targets;
@@ -73,16 +74,14 @@ pub(crate) async fn move_leader(
     let word = word.to_string_lossy();
     let session = Session::open(globals, to).await?;
     let target = member::member_id(&session.client, &word).await?;
-    let moved = |from: u64, header| {
-        let line = format!("Leadership transferred from {from:x} to {target:x}");
-        Done::without_fields(line, header)
-    };
     // With an ID, an endpoint must lead, as in etcdctl.
     if number::parse_uint(&word, 16) != Ok(target) {
         let contacts = roster::contacts(&session.client).await?;
         if let Some(leader) = contacts.iter().find(|contact| contact.is_leader()) {
             leader.move_leader(&session.client, target).await?;
-            return session.printer.done(to, &moved(leader.member.id, None));
+            return session
+                .printer
+                .done(to, &report_move(leader.member.id, target, None));
         }
     }
     let endpoints: Vec<String> = session.client.endpoints().map(str::to_owned).collect();
@@ -94,12 +93,19 @@ pub(crate) async fn move_leader(
         }
         let leader = session.client.only(endpoint)?;
         let answer = leader.move_leader(target).await?;
-        return session.printer.done(to, &moved(member, answer.header));
+        return session
+            .printer
+            .done(to, &report_move(member, target, answer.header));
     }
     let endpoints = endpoints.join(" ");
     Err(Failure::bad_args(format!(
         "no leader endpoint given at [{endpoints}]"
     )))
+}
+
+fn report_move(from: u64, target: u64, header: Option<ResponseHeader>) -> Done {
+    let line = format!("Leadership transferred from {from:x} to {target:x}");
+    Done::without_fields(line, header)
 }
 
 pub(crate) async fn downgrade(

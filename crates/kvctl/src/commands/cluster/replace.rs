@@ -89,7 +89,6 @@ fn other_endpoints(
     old: &Member,
     peer_urls: &[String],
 ) -> Result<Vec<String>, Failure> {
-    let refuse = |why: String| Err(Failure::error(format!("{why}; nothing was changed")));
     if old.name.is_empty() {
         return refuse(format!(
             "member {:x} was never started: start it, or remove it",
@@ -97,13 +96,13 @@ fn other_endpoints(
         ));
     }
     let others = || contacts.iter().filter(|it| it.member.id != old.id);
-    let uses_url = |it: &&Contact| {
+    let url_holder = others().find(|it| {
         it.member
             .peer_ur_ls
             .iter()
             .any(|url| peer_urls.contains(url))
-    };
-    if let Some(other) = others().find(uses_url) {
+    });
+    if let Some(other) = url_holder {
         return refuse(format!("{} has that peer URL", other.name()));
     }
     let voters = || others().filter(|it| !it.lacks_vote);
@@ -127,6 +126,10 @@ fn other_endpoints(
     } else {
         Ok(endpoints)
     }
+}
+
+fn refuse<T>(why: String) -> Result<T, Failure> {
+    Err(Failure::error(format!("{why}; nothing was changed")))
 }
 
 /// Makes a change of the members, again while the cluster refuses it for the moment.

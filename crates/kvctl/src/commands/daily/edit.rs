@@ -23,12 +23,14 @@ enum Format {
 impl Format {
     /// Returns the format of a value. Words and numbers alone count as text.
     fn of(value: &[u8]) -> Format {
-        let is_json = |json: serde_json::Value| json.is_object() || json.is_array();
-        if serde_json::from_slice(value).is_ok_and(is_json) {
+        if serde_json::from_slice::<serde_json::Value>(value)
+            .is_ok_and(|json| json.is_object() || json.is_array())
+        {
             return Format::Json;
         }
-        let is_yaml = |yaml: serde_yaml_ng::Value| yaml.is_mapping() || yaml.is_sequence();
-        if serde_yaml_ng::from_slice(value).is_ok_and(is_yaml) {
+        if serde_yaml_ng::from_slice::<serde_yaml_ng::Value>(value)
+            .is_ok_and(|yaml| yaml.is_mapping() || yaml.is_sequence())
+        {
             Format::Yaml
         } else {
             Format::Other

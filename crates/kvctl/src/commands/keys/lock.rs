@@ -120,7 +120,6 @@ async fn show(
 
 async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString]) -> Outcome {
     use std::os::unix::ffi::OsStringExt as _;
-    let failed = |why: child::ChildError| Failure::new(why.code, why.text);
     let key = mutex.key().cloned().unwrap_or_default();
     let revision = mutex.header().map_or(0, |header| header.revision);
     let mut process = child::command(command);
@@ -129,11 +128,11 @@ async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString])
         .env("ETCD_LOCK_REV", revision.to_string());
     let mut running = match process.spawn() {
         Ok(running) => running,
-        Err(err) => return child::check_status(Err(err), command).map_err(failed),
+        Err(err) => return child::check_status(Err(err), command).map_err(to_failure),
     };
     loop {
         tokio::select! {
-            status = running.wait() => return child::check_status(status, command).map_err(failed),
+            status = running.wait() => return child::check_status(status, command).map_err(to_failure),
             signal = signals.next() => if signal == EndSignal::Terminate {
                 let id = running.id().and_then(|id| i32::try_from(id).ok());
                 if let Some(pid) = id.and_then(Pid::from_raw) {
@@ -144,4 +143,8 @@ async fn execute(mutex: &Mutex<'_>, signals: &mut Signals, command: &[OsString])
             }
         }
     }
+}
+
+fn to_failure(why: child::ChildError) -> Failure {
+    Failure::new(why.code, why.text)
 }

@@ -39,17 +39,9 @@ impl Destination {
     /// Errors: the path is a folder, a disk or a socket.
     pub(super) fn of(path: &Path) -> Result<Destination, String> {
         let refused = |why: &str| Err(format!("{} is {why}: name a file", path.display()));
-        let file = || {
-            let mut part = path.as_os_str().to_owned();
-            part.push(directory::PART);
-            Destination::File {
-                path: path.to_owned(),
-                part: part.into(),
-            }
-        };
         // If the path cannot be examined, opening it tells why.
         let Ok(metadata) = blocking::metadata(path) else {
-            return Ok(file());
+            return Ok(Destination::for_file(path));
         };
         let kind = metadata.file_type();
         if kind.is_fifo() {
@@ -65,7 +57,16 @@ impl Destination {
         } else if kind.is_char_device() {
             Ok(Destination::Device(path.to_owned()))
         } else {
-            Ok(file())
+            Ok(Destination::for_file(path))
+        }
+    }
+
+    fn for_file(path: &Path) -> Destination {
+        let mut part = path.as_os_str().to_owned();
+        part.push(directory::PART);
+        Destination::File {
+            path: path.to_owned(),
+            part: part.into(),
         }
     }
 

@@ -12,16 +12,17 @@ use crate::failure::Failure;
 
 /// Reads the whole file, which takes a while for a large one.
 pub(super) fn status(path: &str) -> Result<SnapshotStatus, Failure> {
-    let read = || {
-        let file = SnapshotFile::open(Path::new(path))?;
-        if file.has_hash() {
-            file.verify_hash()?;
-        }
-        file.status()
-    };
-    read().map_err(|error| match error {
+    read_status(Path::new(path)).map_err(|error| match error {
         Error::File { source, .. } => Failure::error(format!("stat {path}: {}", os_error(&source))),
         Error::Snapshot(message) => Failure::error(message),
         _ => Failure::error(format!("{path}: {error}")),
     })
+}
+
+fn read_status(path: &Path) -> Result<SnapshotStatus, Error> {
+    let file = SnapshotFile::open(path)?;
+    if file.has_hash() {
+        file.verify_hash()?;
+    }
+    file.status()
 }

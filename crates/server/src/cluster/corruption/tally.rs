@@ -28,12 +28,12 @@ pub(super) enum Refusal {
 
 /// Returns the peers whose data differs from `own` at its revision.
 pub(super) fn differing(own_hash: &HashKv, peers: &[PeerHash]) -> Vec<u64> {
-    let differs = |peer: &&PeerHash| {
+    let others = peers.iter().filter(|peer| {
         peer.answer.as_ref().is_ok_and(|hash| {
             hash.compact_revision == own_hash.compact_revision && hash.hash != own_hash.hash
         })
-    };
-    peers.iter().filter(differs).map(|peer| peer.id).collect()
+    });
+    others.map(|peer| peer.id).collect()
 }
 
 /// Returns a peer whose data must be wrong, with the reason: it is ahead of the leader or has

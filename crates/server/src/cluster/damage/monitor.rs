@@ -7,6 +7,7 @@ use kvd_api::health::{Condition, TIE_REMEDY};
 use kvd_base::amounts::counted;
 use kvd_base::clock::unix_seconds;
 use kvd_base::tasks;
+use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::datadir::damage::Checks;
 use kvd_state::datadir::spare::{self, Peer};
@@ -124,7 +125,8 @@ impl Monitor {
 
     /// The cause leaves out the failed check, which may name users.
     fn damage(&self) -> Condition {
-        let (name, checks) = (&self.member.config.name, self.checks.lock());
+        let name = &self.member.config.name;
+        let checks = self.checks.lock();
         let Some((found, kind)) = checks.last_finding else {
             return Condition::good("damage");
         };
@@ -160,7 +162,8 @@ impl Reporter for Monitor {
         }
         if let Some(interval) = self.member.config.scrub_interval {
             conditions.push(self.scrub(interval));
-            conditions.extend((!peers(&self.member).is_empty()).then(|| self.comparison()));
+            let has_peers = !peers(&self.member.store, self.member.member_id).is_empty();
+            conditions.extend(has_peers.then(|| self.comparison()));
         }
         conditions
     }
@@ -188,7 +191,7 @@ pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
     let mut status = member.raft.subscribe();
     let mut saved = None;
     loop {
-        let peers = peers(&member);
+        let peers = peers(&member.store, member.member_id);
         if has_joined(&member) {
             if saved.as_ref() != Some(&peers) {
                 let saving = Arc::clone(&member);
@@ -212,7 +215,10 @@ pub(crate) async fn keep_spare(member: Arc<MemberContext>) {
 /// Errors: [`Error::Io`](crate::Error::Io).
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     if has_joined(member) {
-        spare::update(&member.config.member_dir(), peers(member))
+        spare::update(
+            &member.config.member_dir(),
+            peers(&member.store, member.member_id),
+        )
     } else {
         Ok(())
     }
@@ -223,9 +229,9 @@ fn has_joined(member: &MemberContext) -> bool {
     apply::member(&member.store, member.member_id).is_ok_and(|record| record.is_some())
 }
 
-fn peers(member: &MemberContext) -> Vec<Peer> {
-    let members = apply::members(&member.store).unwrap_or_default();
-    let others = members.into_iter().filter(|it| it.id != member.member_id);
+fn peers(store: &Store, own_id: u64) -> Vec<Peer> {
+    let members = apply::members(store).unwrap_or_default();
+    let others = members.into_iter().filter(|it| it.id != own_id);
     others
         .map(|it| Peer {
             id: it.id,

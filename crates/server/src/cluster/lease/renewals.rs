@@ -84,13 +84,12 @@ async fn ask_to_note(member: &Arc<MemberContext>, term: u64, ids: Vec<i64>) -> N
     if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
         return Noted::No;
     }
-    let request = |to| LeaseNoteRequest {
-        address: Some(member.address(to)),
-        term,
-        ids: ids.clone(),
-    };
     let question = ask_others(member, |mut client, to| {
-        let request = request(to);
+        let request = LeaseNoteRequest {
+            address: Some(member.address(to)),
+            term,
+            ids: ids.clone(),
+        };
         async move { client.note(request).await }
     });
     question.quorum(|reply| reply.noted).await.0

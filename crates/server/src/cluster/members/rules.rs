@@ -28,8 +28,9 @@ impl View<'_> {
 
     /// Counts the voters to which this member has been connected for a while, itself included.
     fn healthy(&self, now: Instant) -> usize {
-        let is_healthy = |id| id == self.local_id || self.connected_for(id, now);
-        self.voters().filter(|voter| is_healthy(voter.id)).count()
+        self.voters()
+            .filter(|voter| voter.id == self.local_id || self.connected_for(voter.id, now))
+            .count()
     }
 
     fn connected_for(&self, id: u64, now: Instant) -> bool {
@@ -65,8 +66,11 @@ impl View<'_> {
     }
 
     fn check_removal(&self, id: u64, now: Instant) -> Result<(), WireError> {
-        let is_learner = |member: &Member| member.id == id && member.is_learner;
-        if self.members.iter().any(is_learner) {
+        if self
+            .members
+            .iter()
+            .any(|member| member.id == id && member.is_learner)
+        {
             return Ok(());
         }
         if !self.enough_started(Some(id), 0, 0) {
@@ -102,12 +106,6 @@ impl View<'_> {
         is_removed: impl Fn(u64) -> bool,
         learners_max: usize,
     ) -> Result<(), WireError> {
-        let member = |id| self.members.iter().find(|member| member.id == id);
-        let is_used = |urls: &[String], but: u64| {
-            let others = self.members.iter().filter(|member| member.id != but);
-            let mut used = others.flat_map(|member| &member.peer_ur_ls);
-            used.any(|url| urls.contains(url))
-        };
         let id = match change {
             Change::Add(member) => member.id,
             Change::Promote(id) | Change::Remove(id) | Change::Update { id, .. } => *id,
@@ -115,11 +113,11 @@ impl View<'_> {
         if is_removed(id) {
             return Err(WireError::MemberNotFound);
         }
-        match (change, member(id)) {
+        match (change, self.find(id)) {
             (Change::Add(_), Some(_)) => Err(WireError::MemberIdAlreadyExist),
             (Change::Add(member), None) => {
                 let learners = self.members.iter().filter(|member| member.is_learner);
-                if is_used(&member.peer_urls, id) {
+                if self.is_any_url_used(&member.peer_urls, id) {
                     return Err(WireError::PeerUrlsAlreadyExists);
                 }
                 if !member.voter && learners.count() >= learners_max {
@@ -132,11 +130,21 @@ impl View<'_> {
             (Change::Promote(_), Some(member)) if !member.is_learner => {
                 Err(WireError::MemberNotLearner)
             }
-            (Change::Update { peer_urls, .. }, Some(_)) if is_used(peer_urls, id) => {
+            (Change::Update { peer_urls, .. }, Some(_)) if self.is_any_url_used(peer_urls, id) => {
                 Err(WireError::PeerUrlsAlreadyExists)
             }
             _ => Ok(()),
         }
+    }
+
+    fn find(&self, id: u64) -> Option<&Member> {
+        self.members.iter().find(|member| member.id == id)
+    }
+
+    fn is_any_url_used(&self, urls: &[String], but: u64) -> bool {
+        let others = self.members.iter().filter(|member| member.id != but);
+        let mut used = others.flat_map(|member| &member.peer_ur_ls);
+        used.any(|url| urls.contains(url))
     }
 }
 

@@ -87,7 +87,6 @@ pub async fn join(autopilot: &Autopilot, request: &JoinRequest) -> JoinReply {
 fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
     let member = &autopilot.member;
     let settings = autopilot.settings();
-    let refuse = |reason: String| Some(JoinReply::Refused { reason });
     if !settings.enabled {
         return refuse(
             "the leader does not run with --initial-cluster-state auto: add this member with \
@@ -118,6 +117,10 @@ fn refused(autopilot: &Autopilot, request: &JoinRequest) -> Option<JoinReply> {
         });
     }
     None
+}
+
+fn refuse(reason: String) -> Option<JoinReply> {
+    Some(JoinReply::Refused { reason })
 }
 
 /// Looks at the members once and makes at most one change. Returns `None` if another change must

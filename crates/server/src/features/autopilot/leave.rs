@@ -38,14 +38,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
     let Some(desired) = reading.count else {
         return false;
     };
-    let goes = || match view(autopilot, &member.status()) {
-        Ok(view) => plan::goes_for_good(&view, name, desired, first),
-        Err(error) => {
-            tracing::error!(%error, "the member records cannot be read");
-            false
-        }
-    };
-    if !goes() {
+    if !goes_for_good(autopilot, name, desired, first) {
         tracing::info!(
             desired_replicas = desired,
             name,
@@ -75,7 +68,7 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
                 tracing::info!(%error, "this member cannot leave the cluster yet; trying again");
                 sleep(PAUSE).await;
                 // Another member may have left instead.
-                if !goes() {
+                if !goes_for_good(autopilot, name, desired, first) {
                     tracing::info!(
                         name,
                         "this member stops and stays in the cluster, because another one has left"
@@ -83,6 +76,16 @@ async fn leave_if_unwanted(autopilot: &Autopilot) -> bool {
                     return false;
                 }
             }
+        }
+    }
+}
+
+fn goes_for_good(autopilot: &Autopilot, name: &str, desired: u32, first: u32) -> bool {
+    match view(autopilot, &autopilot.member.status()) {
+        Ok(view) => plan::goes_for_good(&view, name, desired, first),
+        Err(error) => {
+            tracing::error!(%error, "the member records cannot be read");
+            false
         }
     }
 }

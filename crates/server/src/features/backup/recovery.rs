@@ -67,8 +67,7 @@ impl Recovery {
         let member_dir = config.member_dir();
         let staging = config.data_dir.join(STAGING);
         let wal_dir = config.wal_path();
-        let absolute = |path: &Path| std::path::absolute(path).map_err(io_at(path));
-        let staged_wal = match absolute(&wal_dir)?.strip_prefix(absolute(&member_dir)?) {
+        let staged_wal = match make_absolute(&wal_dir)?.strip_prefix(make_absolute(&member_dir)?) {
             Ok(inside) => staging.join("member").join(inside),
             Err(_) => wal_dir.join(WAL_STAGING),
         };
@@ -195,8 +194,10 @@ impl Recovery {
         let opened = History::open(&repository, choice).await;
         let history = opened.map_err(|error| with_unreadable(error, &histories))?;
         if self.history.is_none() {
-            let is_other = |other: &&Summary| other.name != history.name && other.revision > 1;
-            for older in histories.iter().filter(is_other) {
+            for older in histories
+                .iter()
+                .filter(|other| other.name != history.name && other.revision > 1)
+            {
                 tracing::warn!(
                     chosen = history.name,
                     passed_over = %older,
@@ -219,6 +220,10 @@ impl Recovery {
         let highest = histories.iter().map(|history| history.revision).max();
         Ok((history, highest.unwrap_or(0)))
     }
+}
+
+fn make_absolute(path: &Path) -> Result<PathBuf> {
+    std::path::absolute(path).map_err(io_at(path))
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
@@ -279,16 +284,11 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
     let members: Vec<Member> = records
         .filter_map(|(_, record)| Member::decode(record.clone()).ok())
         .collect();
-    let is_this = |member: &Member| {
-        member
-            .peer_ur_ls
-            .iter()
-            .any(|url| config.peer_urls.contains(url))
-    };
     let was_restored = succession::ancestors(tables)
         .values()
         .any(|flags| Fork::parse(flags).is_none());
-    if members.len() < 2 || !members.iter().any(is_this) || !was_restored {
+    if members.len() < 2 || !members.iter().any(|member| is_local(member, config)) || !was_restored
+    {
         return Ok(());
     }
     Err(Error::Config(format!(
@@ -298,6 +298,13 @@ fn refuse_one_of_several(config: &Config, history: &str, tables: &Tables) -> Res
         members.len(),
         kvd_api::health::replace_command(&config.name, 0)
     )))
+}
+
+fn is_local(member: &Member, config: &Config) -> bool {
+    member
+        .peer_ur_ls
+        .iter()
+        .any(|url| config.peer_urls.contains(url))
 }
 
 /// Checks that the member has no data, and removes what an interrupted restore has left.

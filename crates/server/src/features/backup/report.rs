@@ -65,7 +65,6 @@ impl Backup {
             return json!({ "enabled": false });
         };
         let state = self.state();
-        let unless_zero = |seconds: i64| Some(seconds).filter(|seconds| *seconds > 0);
         let failure = self.status.failure().map(|failure| {
             json!({ "action": failure.action, "error": failure.text, "time": failure.seconds })
         });
@@ -88,12 +87,12 @@ impl Backup {
             "age_seconds": self.age(&state),
             "is_checked": is_checked,
             "is_complete": is_checked && !self.member.store.has_changed(state.revision, state.index),
-            "newest": unless_zero(state.uploaded).map(|time| json!({
+            "newest": omit_zero(state.uploaded).map(|time| json!({
                 "time": time,
                 "revision": state.revision,
                 "member": format!("{:x}", state.member),
             })),
-            "full_copy": unless_zero(state.full_uploaded).map(|time| json!({
+            "full_copy": omit_zero(state.full_uploaded).map(|time| json!({
                 "time": time,
                 "revision": state.full_revision,
                 "bytes": state.full_bytes,
@@ -102,7 +101,7 @@ impl Backup {
             "ranges": Value::from_iter(ranges.iter().map(span)),
             "gaps": Value::from_iter(ranges.windows(2).map(|pair| span(&gap(pair)))),
             "problem": problem,
-            "proof": unless_zero(state.proved).map(|time| json!({
+            "proof": omit_zero(state.proved).map(|time| json!({
                 "time": time,
                 "revision": state.proved_revision,
                 "ok": state.proof_failure.is_empty(),
@@ -163,4 +162,8 @@ impl Backup {
             .backup_proof_ok
             .set((state.proved > 0 && state.proof_failure.is_empty()).into());
     }
+}
+
+fn omit_zero(seconds: i64) -> Option<i64> {
+    Some(seconds).filter(|seconds| *seconds > 0)
 }

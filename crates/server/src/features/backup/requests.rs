@@ -74,22 +74,24 @@ impl Backup {
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let stopped = || {
-            Error::Unknown(match self.settings {
-                Some(_) => "the backup does not run: it runs only while this cluster owns its data"
-                    .to_owned(),
-                None => "this member has no continuous backup: start all members with --backup-to"
-                    .to_owned(),
-            })
-        };
-        let uploader = self.uploader().ok_or_else(stopped)?;
+        let uploader = self.uploader().ok_or_else(|| self.explain_stop())?;
         let runtime = uploader.runtime.clone();
         let stop = uploader.stop.clone();
         let done = runtime
             .spawn(stop.run_until_cancelled_owned(work(uploader)))
             .await;
-        let done = done.ok().flatten().ok_or_else(stopped)?;
+        let done = done.ok().flatten().ok_or_else(|| self.explain_stop())?;
         done.inspect_err(|_| self.status.request_audit())
+    }
+
+    fn explain_stop(&self) -> Error {
+        Error::Unknown(match self.settings {
+            Some(_) => {
+                "the backup does not run: it runs only while this cluster owns its data".to_owned()
+            }
+            None => "this member has no continuous backup: start all members with --backup-to"
+                .to_owned(),
+        })
     }
 }
 

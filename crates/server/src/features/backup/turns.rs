@@ -38,8 +38,7 @@ impl Uploader {
     pub(super) fn before(&self, state: &BackupState) -> Option<Vec<u64>> {
         let status = self.member.status();
         let mut order = status.voters.clone();
-        let is_leader = |id: &u64| status.leader == Some(*id);
-        order.sort_by_key(|id| (is_leader(id), *id != state.member, *id));
+        order.sort_by_key(|id| (status.leader == Some(*id), *id != state.member, *id));
         let place = order.iter().position(|id| *id == self.member.member_id)?;
         order.truncate(place);
         Some(order)

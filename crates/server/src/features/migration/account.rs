@@ -102,14 +102,12 @@ pub(crate) fn check_change(source: &SourceCluster, request: &Request) -> Result<
         return Ok(());
     };
     let user = account.user.expose();
-    let is_stored = |password| {
-        account
-            .stored_password()
-            .is_some_and(|it| it.expose() == password)
-    };
     let remedy = match request {
         Request::AuthUserChangePassword(change)
-            if change.name == user && !is_stored(change.password.as_str()) =>
+            if change.name == user
+                && account
+                    .stored_password()
+                    .is_none_or(|it| it.expose() != change.password.as_str()) =>
         {
             "write the new password into --follow-password-file on all members first"
         }

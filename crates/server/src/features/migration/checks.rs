@@ -137,8 +137,9 @@ async fn run_essential(
                 "make it reachable, or use --old-cluster-lost if it is gone for good"
             };
             let causes = [vec![error.to_string()], source.identity.skipped_endpoints()].concat();
-            let silent = || Condition::bad("old_cluster", causes.join("; "), remedy);
-            sink(diverged(migration, "old_cluster").unwrap_or_else(silent)).map(|()| None)
+            let condition = diverged(migration, "old_cluster")
+                .unwrap_or_else(|| Condition::bad("old_cluster", causes.join("; "), remedy));
+            sink(condition).map(|()| None)
         }
     }
 }

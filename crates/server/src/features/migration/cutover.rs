@@ -320,13 +320,8 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
             "the source cluster's fence cannot be lifted: start the members with --follow again",
         ));
     };
-    let has_changed = || {
-        failed(
-            "this cluster has accepted changes since it took over, which the source cluster lacks",
-        )
-    };
     if state.changed {
-        return Err(has_changed());
+        return Err(refuse_after_changes());
     }
     check_can_continue(migration, source, &state).await?;
     let state = FollowState {
@@ -334,7 +329,7 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
         ..state
     };
     if !advance_phase(migration, state, Phase::Lifting).await? {
-        return Err(has_changed());
+        return Err(refuse_after_changes());
     }
     let mut states = migration.following.subscribe();
     let lifted = states.wait_for(|state| state.phase() != Phase::Lifting);
@@ -346,6 +341,10 @@ pub async fn give_back(migration: &Migration) -> Result<()> {
     }
 }
 
+fn refuse_after_changes() -> Error {
+    failed("this cluster has accepted changes since it took over, which the source cluster lacks")
+}
+
 /// Refuses a source cluster that could not continue where this one is. Renews all leases there, because the
 /// cutover has promised each its whole TTL.
 async fn check_can_continue(
@@ -353,12 +352,12 @@ async fn check_can_continue(
     source: &SourceCluster,
     state: &FollowState,
 ) -> Result<()> {
-    let refuse = |reason: String| failed(format!("{reason}. This cluster continues"));
     let answer = source.nearest_member().await;
-    let (client, header) =
-        answer.map_err(|error| refuse(format!("the source cluster does not answer: {error}")))?;
+    let (client, header) = answer.map_err(|error| {
+        refuse_give_back(format!("the source cluster does not answer: {error}"))
+    })?;
     if header.cluster_id != state.cluster_id || header.revision < state.revision {
-        return Err(refuse(
+        return Err(refuse_give_back(
             "the source cluster lacks revisions of this one".to_owned(),
         ));
     }
@@ -372,16 +371,20 @@ async fn check_can_continue(
     });
     let renewing = renewals.buffer_unordered(LEASES_AT_ONCE).try_collect();
     let ended: Vec<Option<i64>> = renewing.await.map_err(|error| {
-        refuse(format!(
+        refuse_give_back(format!(
             "the source cluster does not renew the leases: {error}"
         ))
     })?;
     let ended = ended.into_iter().flatten().collect();
     match direct_leases::find_promised(migration, ended).await? {
-        Some(id) => Err(refuse(format!(
+        Some(id) => Err(refuse_give_back(format!(
             "the lease {id:016x} was renewed here, but has run out at the source cluster, which would delete \
              its keys"
         ))),
         None => Ok(()),
     }
+}
+
+fn refuse_give_back(reason: String) -> Error {
+    failed(format!("{reason}. This cluster continues"))
 }

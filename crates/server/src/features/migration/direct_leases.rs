@@ -118,10 +118,7 @@ pub(crate) async fn renewed_since(
     let mut ids: Vec<i64> = listed.iter().map(|it| it.id).collect();
     ids.retain(|id| migration.member.leases.contains(*id));
     let mut samples = sample(client, ids).await?;
-    let age = |it: &Sample| {
-        (it.answer.granted_ttl - it.answer.ttl) as f64 + it.asked_at.elapsed().as_secs_f64()
-    };
-    samples.retain(|it| it.answer.ttl > 0 && age(it) < since.elapsed().as_secs_f64());
+    samples.retain(|it| it.answer.ttl > 0 && estimate_age(it) < since.elapsed().as_secs_f64());
     if !samples.is_empty() {
         let standings = ask_renewals(migration).await?;
         let held = migration.notes.held_leases.lock();
@@ -129,10 +126,15 @@ pub(crate) async fn renewed_since(
             let forwarded = forwarded_age(&standings, it.answer.id);
             // A forwarded renewal must not hide a known holder.
             held.contains_key(&it.answer.id)
-                || forwarded.is_none_or(|other| other > age(it) + ERROR)
+                || forwarded.is_none_or(|other| other > estimate_age(it) + ERROR)
         });
     }
     Ok(samples)
+}
+
+/// Returns the seconds since the lease was last renewed at the source cluster.
+fn estimate_age(sample: &Sample) -> f64 {
+    (sample.answer.granted_ttl - sample.answer.ttl) as f64 + sample.asked_at.elapsed().as_secs_f64()
 }
 
 /// Returns one of the leases `ids` that a member has renewed less than its TTL ago, if there is one.
@@ -186,12 +188,12 @@ async fn describe(client: &Client, standings: &[Standing], id: i64) -> Result<St
         "{} is renewed at the source cluster",
         name(client, id).await?
     );
-    let is_unknown = |it: &&Standing| {
+    let unknown = standings.iter().find(|it| {
         !it.answer
             .as_ref()
             .is_ok_and(|it| it.protocol_level >= LEVEL)
-    };
-    Ok(match standings.iter().find(is_unknown) {
+    });
+    Ok(match unknown {
         None => format!("{lease}, and not through this one"),
         Some(it) => format!(
             "{lease}, or through member {}, which does not answer or needs an update",

@@ -74,17 +74,18 @@ impl Ledger {
 
     /// Counts the writes after the revision `first` up to `last`, and the direct ones among them.
     pub(crate) fn count(&self, first: i64, last: i64) -> (i64, i64) {
-        let count = |revisions: &VecDeque<i64>| -> i64 {
-            revisions
-                .iter()
-                .map(|it| i64::from((first + 1..=last).contains(it)))
-                .sum()
-        };
         (
-            (last - first - count(&self.expiries)).max(0),
-            count(&self.direct),
+            (last - first - count_between(&self.expiries, first, last)).max(0),
+            count_between(&self.direct, first, last),
         )
     }
+}
+
+fn count_between(revisions: &VecDeque<i64>, first: i64, last: i64) -> i64 {
+    revisions
+        .iter()
+        .map(|it| i64::from((first + 1..=last).contains(it)))
+        .sum()
 }
 
 fn remember(revisions: &mut VecDeque<i64>, revision: i64) {

@@ -125,15 +125,6 @@ pub(crate) async fn check_events(
 
 /// Returns true if `events` lead to the pairs that `store` has at `revision`.
 fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
-    let read = |key: &[u8], revision| -> Result<Option<KeyValue>> {
-        let options = RangeOptions {
-            revision,
-            ..RangeOptions::default()
-        };
-        let pair = store.range(key, b"", &options)?.kvs.pop();
-        let pair = pair.map(KeyValue::decode).transpose();
-        pair.map_err(|error| Error::Internal(error.to_string()))
-    };
     // The last event of a key decides.
     let mut outcomes = BTreeMap::new();
     for event in events {
@@ -144,12 +135,23 @@ fn fit(store: &Store, revision: i64, events: &[Event]) -> Result<bool> {
     }
     let knows_before = outcomes.len() == events.len() && store.compacted_revision() < revision;
     for (key, pair) in outcomes.into_iter().take(COMPARED_KEYS_MAX) {
-        let deletes_nothing = pair.is_none() && knows_before && read(key, revision - 1)?.is_none();
-        if deletes_nothing || read(key, revision)?.as_ref() != pair {
+        let deletes_nothing =
+            pair.is_none() && knows_before && read_pair(store, key, revision - 1)?.is_none();
+        if deletes_nothing || read_pair(store, key, revision)?.as_ref() != pair {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+fn read_pair(store: &Store, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
+    let options = RangeOptions {
+        revision,
+        ..RangeOptions::default()
+    };
+    let pair = store.range(key, b"", &options)?.kvs.pop();
+    let pair = pair.map(KeyValue::decode).transpose();
+    pair.map_err(|error| Error::Internal(error.to_string()))
 }
 
 /// Records a divergence. Returns the error for the request that has found it.

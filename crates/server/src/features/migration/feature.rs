@@ -84,10 +84,8 @@ impl Migration {
         if self.following.state().is_finished {
             return String::new();
         }
-        let (lost_writes, obstacle) = (
-            guard::lost_writes(self).unwrap_or_default(),
-            self.notes.obstacle.lock().clone(),
-        );
+        let lost_writes = guard::lost_writes(self).unwrap_or_default();
+        let obstacle = self.notes.obstacle.lock().clone();
         let locked = (self.owns_data() && users::is_locked(self)).then(|| {
             format!(
                 "clients are refused until the users and roles are copied, which needs an account with the \

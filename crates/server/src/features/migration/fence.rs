@@ -126,11 +126,10 @@ pub(crate) async fn raise(migration: &Migration, client: &Client, number: u64) -
 /// Lifts the fences of all cutovers before `number`.
 pub(crate) async fn lift(migration: &Migration, client: &Client, number: u64) -> Result<()> {
     let active = client.alarm_list().await.map_err(source_error)?;
-    let is_over = |alarm: &&AlarmMember| {
-        is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER
-    };
-    for alarm in active.alarms.iter().filter(is_over) {
-        client.alarm_disarm(alarm).await.map_err(source_error)?;
+    for alarm in &active.alarms {
+        if is_own(migration, alarm) && alarm.member_id & NUMBER < number & NUMBER {
+            client.alarm_disarm(alarm).await.map_err(source_error)?;
+        }
     }
     Ok(())
 }

@@ -206,8 +206,10 @@ impl Migration {
 pub(crate) async fn choose_cluster(unverified: &[Client]) -> Result<u64> {
     let answers = tasks::join_all(unverified.iter().map(header_of)).await;
     let ids: Vec<u64> = answers.iter().flatten().map(|it| it.cluster_id).collect();
-    let votes = |id: &&u64| ids.iter().filter(|other| other == id).count();
-    if let Some(id) = ids.iter().min_by_key(|id| Reverse(votes(id))) {
+    let most_common = ids
+        .iter()
+        .min_by_key(|id| Reverse(ids.iter().filter(|other| other == id).count()));
+    if let Some(id) = most_common {
         return Ok(*id);
     }
     if tasks::join_all(unverified.iter().map(has_no_copy))

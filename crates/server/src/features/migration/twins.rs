@@ -38,8 +38,10 @@ pub(crate) enum Kin {
 
 /// Compares `endpoint` with the others. `clients` has a client of each endpoint.
 pub(crate) async fn identify(clients: &[Client], endpoint: &str) -> Kin {
-    let is_own = |client: &Client| client.endpoints().any(|it| it == endpoint);
-    let Some(own) = clients.iter().position(is_own) else {
+    let own = clients
+        .iter()
+        .position(|client| client.endpoints().any(|it| it == endpoint));
+    let Some(own) = own else {
         return Kin::Source;
     };
     let mut votes = vec![None; clients.len()];

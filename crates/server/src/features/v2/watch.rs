@@ -122,8 +122,10 @@ impl Watch {
             let keys = std::mem::take(&mut self.kept);
             let wish = self.wish.clone();
             let at = self.at;
-            let next = move |store: &Store| next_kept(store, &wish, at, keys);
-            let (event, rest) = match off_thread(&self.member.store, next).await {
+            let reading = off_thread(&self.member.store, move |store| {
+                next_kept(store, &wish, at, keys)
+            });
+            let (event, rest) = match reading.await {
                 // The client was so slow that its next events are gone.
                 Err(Error::Store(kvd_mvcc::Error::Compacted { .. })) => return Ok(None),
                 next => next?,

@@ -234,9 +234,9 @@ impl Differences {
             Ok::<_, Failure>(change)
         });
         self.changes = reads.buffered(READS_AT_ONCE).try_collect().await?;
-        let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| kv.value.clone());
-        self.changes
-            .retain(|change| value(&change.before) != value(&change.after));
+        self.changes.retain(|change| {
+            change.before.as_ref().map(|kv| &kv.value) != change.after.as_ref().map(|kv| &kv.value)
+        });
         Ok(self)
     }
 }
@@ -280,11 +280,10 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     };
     for change in &difference.changes {
         if json {
-            let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| as_json(&kv.value));
             let mut line = json!({ "key": as_json(&change.key), "change": name(change) });
             if with_values {
-                line["before"] = json!(value(&change.before));
-                line["after"] = json!(value(&change.after));
+                line["before"] = json!(change.before.as_ref().map(|kv| as_json(&kv.value)));
+                line["after"] = json!(change.after.as_ref().map(|kv| as_json(&kv.value)));
             }
             writeln!(to.out, "{line}")?;
             continue;

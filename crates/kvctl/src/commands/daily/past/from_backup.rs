@@ -248,13 +248,8 @@ impl Backup {
 async fn pairs(
     history: &History,
     plan: Plan,
-    (first, end): &(Bytes, Bytes),
+    bounds: &(Bytes, Bytes),
 ) -> kvd_backup::Result<BTreeMap<Bytes, KeyValue>> {
-    let is_wanted = |key: &Bytes| match &end[..] {
-        [] => key == first,
-        [0] => key >= first,
-        _ => key >= first && key < end,
-    };
     let mut replay = Replay::new(&plan);
     let mut pairs = BTreeMap::new();
     let mut pages = Pages::new(&history.repository, &history.name, plan.segments);
@@ -266,12 +261,20 @@ async fn pairs(
             })?;
             if is_deletion(&revision) {
                 pairs.remove(&kv.key);
-            } else if is_wanted(&kv.key) {
+            } else if is_within(&kv.key, bounds) {
                 pairs.insert(kv.key.clone(), kv);
             }
         }
     }
     Ok(pairs)
+}
+
+fn is_within(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
+    match &end[..] {
+        [] => key == first,
+        [0] => key >= first,
+        _ => key >= first && key < end,
+    }
 }
 
 /// Answers a range request from the backup in `--from-backup`, at the time `at` or else at the request's

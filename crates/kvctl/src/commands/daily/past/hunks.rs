@@ -92,9 +92,10 @@ fn around(value: &[u8], part: &Range<usize>) -> String {
             .find(|at| text.is_char_boundary(*at))
             .unwrap_or(value.len());
     }
-    let dots = |is_cut| if is_cut { "…" } else { "" };
     let text = excerpt_of(&value[start..end], HUNK_CHARACTERS);
-    format!("{}{text}{}", dots(start > 0), dots(end < value.len()))
+    let opening = if start > 0 { "…" } else { "" };
+    let closing = if end < value.len() { "…" } else { "" };
+    format!("{opening}{text}{closing}")
 }
 
 #[cfg(test)]

@@ -257,8 +257,9 @@ async fn write(client: &Client, changes: &[Change]) -> Outcome {
         }));
         let done = format!("{written} of {} keys were written", changes.len());
         let answer = client.txn(txn.and_then(part.iter().map(undo))).await;
-        let stopped = |error| Failure::from(error).with_more(&format!("Before that, {done}.\n"));
-        if !answer.map_err(stopped)?.succeeded {
+        let answer = answer
+            .map_err(|error| Failure::from(error).with_more(&format!("Before that, {done}.\n")))?;
+        if !answer.succeeded {
             return Err(Failure::error(format!(
                 "a key was changed meanwhile; {done}: run it again"
             )));

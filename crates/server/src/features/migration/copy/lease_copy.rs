@@ -116,8 +116,11 @@ pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize
         .iter()
         .map(|it| it.id)
         .collect();
-    let is_known = |it: &&LeaseRecord| it.ttl > ENDED_TTL;
-    let known: HashSet<i64> = stored.iter().filter(is_known).map(|it| it.id).collect();
+    let known: HashSet<i64> = stored
+        .iter()
+        .filter(|it| it.ttl > ENDED_TTL)
+        .map(|it| it.id)
+        .collect();
     let mut granted = records(client, listed.difference(&known).copied().collect()).await?;
     granted.retain(|it| it.ttl > ENDED_TTL || !stored.contains(it));
     grant(migration, &granted).await?;

@@ -180,11 +180,12 @@ fn keys(store: &Store) -> Result<HashSet<Bytes>> {
         ..RangeOptions::default()
     };
     let pairs = store.range(b"\0", b"\0", &options)?.kvs;
-    let name = |pair: Bytes| {
-        let pair = KeyValue::decode(pair).map_err(|error| Error::Internal(error.to_string()))?;
-        Ok(pair.key)
-    };
-    pairs.into_iter().map(name).collect()
+    pairs.into_iter().map(decode_key).collect()
+}
+
+fn decode_key(pair: Bytes) -> Result<Bytes> {
+    let pair = KeyValue::decode(pair).map_err(|error| Error::Internal(error.to_string()))?;
+    Ok(pair.key)
 }
 
 /// Sends batches to the log.

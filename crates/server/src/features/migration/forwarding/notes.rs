@@ -110,8 +110,11 @@ impl Notes {
     /// Forgets the old forwarded writes, and returns the others.
     fn recent_forwarded(&self) -> MutexGuard<'_, VecDeque<(Instant, i64)>> {
         let mut forwarded = self.forwarded.lock();
-        let is_old = |(time, _): &(Instant, i64)| time.elapsed() > FORWARDED_AGE_MAX;
-        while forwarded.len() >= FORWARDED_MAX || forwarded.front().is_some_and(is_old) {
+        while forwarded.len() >= FORWARDED_MAX
+            || forwarded
+                .front()
+                .is_some_and(|(time, _)| time.elapsed() > FORWARDED_AGE_MAX)
+        {
             forwarded.pop_front();
         }
         forwarded
@@ -136,7 +139,8 @@ impl Notes {
 
     /// Forgets old renewals, and more of them if room is short.
     pub(crate) fn sweep_renewals(&self) {
-        let (mut renewals, now) = (self.renewals.lock(), Instant::now());
+        let mut renewals = self.renewals.lock();
+        let now = Instant::now();
         let age_max = if renewals.len() > RENEWALS_MAX / 2 {
             FORWARDED_AGE_MAX
         } else {
