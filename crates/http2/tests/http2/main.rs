@@ -1,0 +1,7 @@
+//! Whole connections, as clients see them.
+#![allow(clippy::unwrap_used)]
+
+mod clients;
+mod forgiving;
+mod model;
+mod support;
