@@ -180,10 +180,7 @@ impl Fault {
             (0..cluster.machines.len()).filter(|it| *it == self.victim || self.kind.hits_all())
         {
             let machine = &mut cluster.machines[one];
-            machine.may_find_damage |= matches!(
-                effect,
-                Effect::Store(StoreFault::ReadFailsOnce | StoreFault::ReadsFail, _)
-            );
+            machine.may_find_damage |= matches!(effect, Effect::Store(StoreFault::ReadsFail, _));
             match self.kind {
                 _ if !machine.is_on() => {}
                 Kind::Kill => machine.kill(&cluster.world)?,

@@ -92,10 +92,11 @@ pub struct Machine {
     pub disk: SimDisk,
     /// Allows the process to end by itself, because its disk fails.
     pub may_end: bool,
-    /// True from damage to its log until the member has repaired it.
+    /// True once its log was damaged. That log is not compared with the others.
     pub is_damaged: bool,
-    /// Allows the member to find damage, because its files were damaged or unreadable.
+    /// Allows the member to find damage, because its files were damaged, or unreadable for more than one read.
     pub may_find_damage: bool,
+    /// The entries that a fault may have taken from its log.
     pub tear: Tear,
     /// The cluster that it joins. `None` for a founder.
     pub join: Option<Join>,
@@ -320,6 +321,13 @@ impl Machine {
     /// Returns the last status of consensus in this process.
     pub fn status(&self) -> Option<Status> {
         lock(&self.process.as_ref()?.report.status).clone()
+    }
+
+    /// Forgets the tear once the member runs on a good disk without doubt, so that it excuses no later one.
+    pub fn forget_mended_tear(&mut self) {
+        if !self.may_end && self.status().is_some_and(|it| it.doubt.is_none()) {
+            self.tear = Tear::None;
+        }
     }
 
     /// Returns the health conditions, or `None` if the member does not serve. It must not be paused.

@@ -59,7 +59,7 @@ pub fn reached() -> String {
 }
 
 /// Prints the number of `summaries` that have each of the `events` and each path.
-pub fn report(events: Vec<String>, summaries: &[String]) {
+pub fn report(events: &[String], summaries: &[String]) {
     println!("of {} seeds, so many have reached:", summaries.len());
     let names = events
         .iter()
@@ -73,10 +73,14 @@ pub fn report(events: Vec<String>, summaries: &[String]) {
         SWAPPED_MAJORITY,
         STANDBY,
     ]) {
-        let mark = format!("[{name}]");
-        let count = summaries.iter().filter(|it| it.contains(&mark)).count();
-        println!("{count:6} {name}");
+        println!("{:6} {name}", count(name, summaries));
     }
+}
+
+/// Returns the number of `summaries` that have the event or path `name`.
+pub fn count(name: &str, summaries: &[String]) -> usize {
+    let mark = format!("[{name}]");
+    summaries.iter().filter(|it| it.contains(&mark)).count()
 }
 
 /// Reads the logs of the members, and prints the lines that `KVD_SIM_LOG` selects.

@@ -53,13 +53,13 @@ pub fn all(test: &str, usual_count: u64) -> Result<()> {
         (first, Some(count)) => (0..count).map(|each| first.unwrap_or(1) + each).collect(),
         (None, None) => (1..=usual_count).collect(),
     };
-    run_seeds(test, &seeds).map(drop)
+    run_seeds(test, &seeds, |_| Ok(()))
 }
 
 /// Runs the ignored `test` with the `fixed` seeds, or those of the environment, and reports what they have
 /// reached.
 ///
-/// Errors: a seed has failed.
+/// Errors: a seed has failed, or the `fixed` seeds have missed a kind of event.
 pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
     let seeds = match (variable("KVD_SEED")?, variable("KVD_SIM_FRESH")?) {
         (Some(seed), None) => vec![seed],
@@ -69,12 +69,26 @@ pub fn fixed_or_fresh(test: &str, fixed: &[u64]) -> Result<()> {
         }
         (None, None) => fixed.to_vec(),
     };
-    paths::report(swarm::event_names(), &run_seeds(test, &seeds)?);
-    Ok(())
+    run_seeds(test, &seeds, |summaries| {
+        let mut events = swarm::event_names();
+        paths::report(&events, summaries);
+        events.retain(|name| paths::count(name, summaries) == 0);
+        ensure!(
+            seeds != fixed || events.is_empty(),
+            "no seed has {events:?}"
+        );
+        Ok(())
+    })
 }
 
-/// Runs two seeds at a time, and returns their summaries. Prints the timeline of each seed that fails.
-fn run_seeds(test: &str, seeds: &[u64]) -> Result<Vec<String>> {
+/// Runs two seeds at a time, and prints the timeline of each that fails. `report` gets the summaries of the
+/// others.
+fn run_seeds(
+    test: &str,
+    seeds: &[u64],
+    report: impl FnOnce(&[String]) -> Result<()>,
+) -> Result<()> {
+    ensure!(!seeds.is_empty(), "0 seeds test nothing: ask for 1 or more");
     let folder = tempfile::tempdir()?;
     let clock = compile(folder.path())?;
     let summaries = Mutex::new(Vec::new());
@@ -101,6 +115,7 @@ fn run_seeds(test: &str, seeds: &[u64]) -> Result<Vec<String>> {
             });
         }
     });
+    let reported = report(&lock(&summaries));
     let failed = lock(&failed);
     ensure!(
         failed.is_empty(),
@@ -110,7 +125,7 @@ fn run_seeds(test: &str, seeds: &[u64]) -> Result<Vec<String>> {
         std::thread::current().name().unwrap_or_default(),
         failed[0]
     );
-    Ok(summaries.into_inner()?)
+    reported
 }
 
 /// Runs one seed in a process of its own and returns the summary of the run.

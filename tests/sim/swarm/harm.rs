@@ -20,7 +20,7 @@ use crate::checks::connect;
 use crate::control::StoreFault;
 use crate::damage::Damage;
 use crate::faults::{Effect, Kind, Lasting};
-use crate::logs::TORN_BYTE;
+use crate::logs::{TORN_BYTE, Tear};
 use crate::{paths, users};
 
 /// A value that is overwritten and compacted at the start.
@@ -226,6 +226,7 @@ impl Run {
                     std::fs::remove_dir_all(machine.store_dir())?;
                 }
                 machine.is_damaged = true;
+                machine.tear = Tear::Unknown;
                 let path = damage.strike(&machine.disk, None, &mut self.random)?;
                 eprintln!("{damage:?} in {}", path.display());
             }

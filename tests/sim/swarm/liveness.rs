@@ -118,15 +118,20 @@ impl Run {
             return Ok(true);
         }
         let lacks_data = healed.iter().any(|one| self.lacks_data(*one, &healed));
-        let lacks_vote = healed.iter().any(|one| {
-            self.late_voters.contains(one) && !healed.iter().all(|it| self.counts_vote(*it, *one))
-        });
+        let lacks_vote = healed.iter().any(|one| self.lacks_vote(*one, &healed));
         ensure!(
             lacks_data || lacks_vote,
             "a healed majority takes no write within {bound:?}"
         );
         paths::reach(paths::EXCUSED_MAJORITY);
         Ok(false)
+    }
+
+    /// Reports whether a member has no vote yet in the eyes of one of the `healed` members.
+    fn lacks_vote(&self, one: usize, healed: &[usize]) -> bool {
+        let machines = &self.cluster.machines;
+        let mut running = healed.iter().filter(|it| machines[**it].status().is_some());
+        self.late_voters.contains(&one) && running.any(|it| !self.counts_vote(*it, one))
     }
 
     /// Reports whether a member waits for data that a fault has taken from it.
@@ -141,8 +146,7 @@ impl Run {
             .flat_map(|it| machines[*it].last_entry())
             .max()
             .flatten();
-        self.is_in_doubt(one)
-            && (machines[one].is_damaged || machines[one].tear > Tear::UpTo(newest))
+        self.is_in_doubt(one) && machines[one].tear > Tear::UpTo(newest)
     }
 
     /// Draws as many members as can be missed, whichever of the open changes take effect.

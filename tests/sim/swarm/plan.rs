@@ -39,6 +39,14 @@ impl Event {
             .chain(Action::ALL.map(Event::Action))
     }
 
+    pub fn delays_syncs(self) -> bool {
+        matches!(
+            self,
+            Event::Fault(Kind::Pause | Kind::SlowLog | Kind::SlowLogs | Kind::HungLog)
+                | Event::Harm(Harm::TornWrite)
+        )
+    }
+
     pub fn name(self) -> String {
         match self {
             Event::Fault(kind) => format!("{kind:?}"),
@@ -172,18 +180,12 @@ fn draw_settings(random: &mut StdRng) -> Settings {
 }
 
 #[test]
-fn the_fixed_seeds_have_every_event_size_and_engine() {
+fn the_fixed_seeds_have_every_size_engine_and_feature() {
     let plans = Vec::from_iter(
         SEEDS
             .iter()
             .map(|seed| Plan::draw(&mut StdRng::seed_from_u64(*seed))),
     );
-    for event in Event::all() {
-        assert!(
-            plans.iter().any(|it| it.events.contains(&event)),
-            "{event:?}"
-        );
-    }
     for voters in 1..=5 {
         assert!(plans.iter().any(|it| it.voters == voters), "{voters}");
     }

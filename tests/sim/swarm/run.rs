@@ -307,6 +307,10 @@ impl Run {
             {
                 self.start_member(one)?;
             }
+            self.cluster.machines[one].forget_mended_tear();
+            if voters.iter().all(|it| self.counts_vote(*it, one)) {
+                self.late_voters.remove(&one);
+            }
         }
         let open = lock(&self.unsure).len();
         lock(&self.unsure).retain(|one, votes| voters.contains(one) != *votes);

@@ -100,8 +100,9 @@ impl Run {
         for condition in conditions.iter().filter(|it| it.state() == State::Bad) {
             let has_cause = match condition.name.as_str() {
                 "damage" => machine.may_find_damage,
-                // These judge all measurements since the start of the process.
-                "disk_latency" | "network_latency" => true,
+                // These judge the last 1,000 measurements or more, and a run is too short to replace them.
+                "disk_latency" => self.plan.events.iter().any(|it| it.delays_syncs()),
+                "network_latency" => true,
                 _ => false,
             };
             ensure!(
