@@ -124,33 +124,41 @@ impl Work {
         };
         let loops = (0..loops).map(async |place| {
             let mut rounds = Vec::new();
+            let mut keys = Vec::new();
             while !*is_over.borrow() {
                 let key = format!("{prefix}/{number}/{place}/{}", rounds.len());
                 let began = Instant::now();
-                let result = timeout(PATIENCE, self.attempts(&channel, &key, retries)).await;
-                rounds.push((key, began.elapsed(), result.context("no answer").flatten()));
+                let attempts = self.attempts(&channel, &key, retries, &mut keys);
+                let result = timeout(PATIENCE, attempts).await;
+                rounds.push((began.elapsed(), result.context("no answer").flatten()));
                 sleep(Duration::from_millis(200)).await;
             }
-            rounds
+            (rounds, keys)
         });
-        let mut tally = Tally::default();
-        for (key, took, result) in join_all(loops).await.into_iter().flatten() {
+        let (rounds, keys): (Vec<_>, Vec<_>) = join_all(loops).await.into_iter().unzip();
+        let mut tally = Tally {
+            keys: keys.concat(),
+            ..Tally::default()
+        };
+        for (took, result) in rounds.into_iter().flatten() {
             tally.slowest = tally.slowest.max(took);
-            if let Err(error) = result {
-                *tally.errors.entry(error.to_string()).or_default() += 1;
-                continue;
-            }
-            tally.served += 1;
-            if matches!(self, Work::Small | Work::Bulk { .. }) {
-                tally.keys.push(key);
+            match result {
+                Ok(()) => tally.served += 1,
+                Err(error) => *tally.errors.entry(error.to_string()).or_default() += 1,
             }
         }
         tally
     }
 
-    async fn attempts(self, channel: &Channel, key: &str, retries: bool) -> Result<()> {
+    async fn attempts(
+        self,
+        channel: &Channel,
+        key: &str,
+        retries: bool,
+        keys: &mut Vec<String>,
+    ) -> Result<()> {
         loop {
-            let result = self.round(channel.clone(), key).await;
+            let result = self.round(channel.clone(), key, keys).await;
             let status = result.as_ref().err().and_then(|it| it.downcast_ref());
             if !retries || status.map(tonic::Status::code) != Some(tonic::Code::Unavailable) {
                 return result;
@@ -159,12 +167,14 @@ impl Work {
         }
     }
 
-    async fn round(self, channel: Channel, key: &str) -> Result<()> {
+    /// Adds `key` to `keys` as soon as its put is acknowledged.
+    async fn round(self, channel: Channel, key: &str, keys: &mut Vec<String>) -> Result<()> {
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         match self {
             Work::Small => {
                 let mut events = watch(channel, key, "").await?;
                 kv.put(put(key.to_owned(), "")).await?;
+                keys.push(key.to_owned());
                 let get = RangeRequest {
                     key: key.to_owned().into(),
                     ..RangeRequest::default()
@@ -187,7 +197,10 @@ impl Work {
                 let mut answers = leases.lease_keep_alive(renewal).await?.into_inner();
                 ensure!(answers.message().await?.context("a renewal")?.ttl > 0);
             }
-            Work::Bulk { bytes, .. } => drop(kv.put(put(key.to_owned(), vec![7; bytes])).await?),
+            Work::Bulk { bytes, .. } => {
+                kv.put(put(key.to_owned(), vec![7; bytes])).await?;
+                keys.push(key.to_owned());
+            }
             Work::Compact => {
                 let written = kv.put(put(format!("many/{:06}", LISTED - 1), "")).await?;
                 let revision = written.get_ref().header.context("a header")?.revision;
@@ -211,13 +224,15 @@ impl Work {
                 let mut responses = watch(channel, "bulk/", "bulk0").await?;
                 let last = format!("bulk/{key}");
                 let reading = pace.read(async {
+                    let mut revisions = Vec::new();
                     loop {
                         let response = responses.message().await?.context("events")?;
                         ensure!(!response.canceled, "{response:?}");
-                        let mut pairs =
-                            response.decode_events()?.into_iter().filter_map(|it| it.kv);
-                        if pairs.any(|pair| pair.key == last) {
-                            return Ok(());
+                        for pair in response.decode_events()?.into_iter().filter_map(|it| it.kv) {
+                            revisions.push(pair.mod_revision);
+                            if pair.key == last {
+                                return Ok(revisions);
+                            }
                         }
                     }
                 });
@@ -225,9 +240,27 @@ impl Work {
                     sleep(LENGTH).await;
                     Ok(kv.put(put(last.clone(), "")).await?)
                 };
-                tokio::try_join!(reading, ending)?;
+                let (revisions, _) = tokio::try_join!(reading, ending)?;
+                expect_all_events(&mut kv, &revisions).await?;
             }
         }
         Ok(())
     }
+}
+
+/// Panics if a put of [`Work::Bulk`] lies between the first and last of `revisions`, and is not among them.
+async fn expect_all_events(kv: &mut KvClient<Channel>, revisions: &[i64]) -> Result<()> {
+    let request = RangeRequest {
+        key: "bulk/".into(),
+        range_end: "bulk0".into(),
+        keys_only: true,
+        min_mod_revision: revisions[0],
+        max_mod_revision: revisions[revisions.len() - 1],
+        ..RangeRequest::default()
+    };
+    let pairs = kv.range(request).await?.get_ref().decode_kvs()?;
+    let mut stored = Vec::from_iter(pairs.iter().map(|it| it.mod_revision));
+    stored.sort_unstable();
+    assert_eq!(revisions, stored, "the events of a watcher");
+    Ok(())
 }

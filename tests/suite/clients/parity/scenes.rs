@@ -1,7 +1,7 @@
 //! Plays each scene on three members of etcd, then of kvd, and judges every client.
 //!
-//! kvd fails if a client gets an error while the same client of etcd gets none, or if an acknowledged put is
-//! missing in the end. Times are only reported. `KVD_SCENE` picks the scenes whose names contain it.
+//! kvd fails if a client gets more errors than the same client of etcd, or if an acknowledged put or its event is
+//! missing. Times are only reported. `KVD_SCENE` picks the scenes whose names contain it.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -221,7 +221,8 @@ async fn kvd_serves_every_client_that_etcd_serves() -> Result<()> {
                 println!("    errors: {:?} / {:?}", kvd.errors, etcd.errors);
             }
             let is_unserved = kvd.served == 0 && etcd.served > 0;
-            let is_worse = is_unserved || !kvd.errors.is_empty() && etcd.errors.is_empty();
+            let is_worse =
+                is_unserved || kvd.errors.values().sum::<usize>() > etcd.errors.values().sum();
             if is_worse && fault == Fault::OneWay(*member) {
                 println!(
                     "    a limit in docs/compatibility.md: the leader cannot dial this member"
