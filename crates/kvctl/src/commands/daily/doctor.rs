@@ -185,7 +185,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     } = judge(&view);
     let name_notes = names::find_unresolved(&contacts).await;
     let notes = [
-        notes(&contacts, &reports),
+        notes(&contacts, &reports, &findings),
         name_notes,
         load_notes,
         limit_notes,
@@ -271,7 +271,7 @@ async fn ask(
 }
 
 /// Tells how the members were reached, and what could not be checked.
-fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
+fn notes(contacts: &[Contact], reports: &[MemberReport], findings: &[Finding]) -> Vec<String> {
     let mut notes = Vec::new();
     for contact in contacts {
         let name = contact.name();
@@ -291,7 +291,14 @@ fn notes(contacts: &[Contact], reports: &[MemberReport]) -> Vec<String> {
         let name = report.view.name();
         format!("{name} shows no metrics: its disks, network and certificates are not checked")
     }));
-    let unchecked: BTreeSet<&str> = unknown(reports).map(|it| &it.name[..]).collect();
+    let unchecked: BTreeSet<&str> = unknown(reports)
+        .filter(|condition| {
+            !findings
+                .iter()
+                .any(|it| it.runbook == Some(condition.runbook()))
+        })
+        .map(|it| &it.name[..])
+        .collect();
     if !unchecked.is_empty() {
         let names = Vec::from_iter(unchecked).join(", ");
         notes.push(format!("not checked: {names} (--all tells why)"));
