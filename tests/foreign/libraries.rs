@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::production::{Production, ROOT_PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -52,6 +53,21 @@ async fn clientv3_works_against_three_members() -> Result<()> {
 async fn etcd_client_works_against_three_members() -> Result<()> {
     let one_by_one = ["test", "--locked", "--", "--test-threads=1"];
     passes("rust", "cargo", &one_by_one).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs programs beside Rust: make foreign"]
+async fn the_quick_starts_work_in_production() -> Result<()> {
+    let production = Production::start(&[]).await?;
+    let address = production.cluster.members[1].client_address();
+    let (_, port) = address.split_once(':').context("a port")?;
+    let status = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/foreign/quickstart"))
+        .args(["--secured", port, "certs"])
+        .current_dir(production.cluster.folder())
+        .env("PASSWORD", ROOT_PASSWORD)
+        .status()?;
+    ensure!(status.success(), "an example failed: {status}");
+    Ok(())
 }
 
 /// Netty sends frames for streams that it has reset already.

@@ -1,5 +1,6 @@
 //! Clients that others wrote, against real members: etcdctl, curl, Go's `clientv3`, the Rust crate
-//! `etcd-client`, jetcd, and grpcio. `make foreign` runs them; they want protoc, etcdctl, Go, Maven and pip.
+//! `etcd-client`, jetcd, and grpcio. `make foreign` runs them; they want protoc, etcdctl, jq, Go, Maven
+//! and pip.
 #![allow(missing_docs)]
 
 mod curl;

@@ -86,6 +86,8 @@ pub struct Member {
     peer_scheme: &'static str,
     /// The certificate with which [`Member::channel`] connects.
     identity: Option<Identity>,
+    /// The folder with the CA and the certificate of root, for kvctl.
+    certs: Option<PathBuf>,
     child: Option<Child>,
     starts: usize,
 }
@@ -108,6 +110,7 @@ impl Member {
             client_scheme: "http",
             peer_scheme: "http",
             identity: None,
+            certs: None,
             child: None,
             starts: 0,
         })
@@ -162,6 +165,27 @@ impl Member {
     /// Makes the gRPC clients of this member use TLS.
     pub fn set_identity(&mut self, identity: Identity) {
         self.identity = Some(identity);
+    }
+
+    /// Makes kvctl act as root, with the files that `kvctl certs` has made in `folder`.
+    pub fn set_certs(&mut self, folder: PathBuf) {
+        self.certs = Some(folder);
+    }
+
+    /// Returns the folder of [`Member::set_certs`].
+    pub fn certs(&self) -> Option<&Path> {
+        self.certs.as_deref()
+    }
+
+    /// Sets the variables with which kvctl reaches this member.
+    pub fn direct_kvctl(&self, command: &mut Command) {
+        command.env("KVCTL_ENDPOINTS", self.client_url());
+        if let Some(certs) = &self.certs {
+            command
+                .env("KVCTL_CACERT", certs.join("ca.crt"))
+                .env("KVCTL_CERT", certs.join("root.crt"))
+                .env("KVCTL_KEY", certs.join("root.key"));
+        }
     }
 
     /// Adds arguments for later starts.
@@ -459,7 +483,9 @@ impl Member {
     ///
     /// Errors: when `kvctl` cannot be started.
     pub fn kvctl(&self, arguments: &[&str]) -> Result<std::process::Output> {
-        Ok(Command::new(binary("kvctl")?)
+        let mut command = Command::new(binary("kvctl")?);
+        self.direct_kvctl(&mut command);
+        Ok(command
             .env_remove("KVCTL_BIN")
             .args(["--endpoints", &self.client_url()])
             .args(arguments)

@@ -44,7 +44,9 @@ pub fn succeed(command: &mut Command) -> Result<String> {
 ///
 /// Errors: it fails.
 pub fn at(member: &Member, line: &str) -> Result<String> {
-    succeed(shell(line)?.env("KVCTL_ENDPOINTS", member.client_url()))
+    let mut command = shell(line)?;
+    member.direct_kvctl(&mut command);
+    succeed(&mut command)
 }
 
 /// Adds the flags or variables that `member replace` or `member add` has printed to a member's flags.

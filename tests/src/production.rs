@@ -35,10 +35,19 @@ pub struct Production {
 }
 
 impl Production {
-    /// Starts the members with more `arguments`, turns authentication on, and starts the traffic.
+    /// Prepares and launches the members with more `arguments`.
     ///
-    /// Errors: a member does not serve, or a command fails.
+    /// Errors: those of [`Production::prepare`] and [`Production::launch`].
     pub async fn start(arguments: &[&str]) -> Result<Production> {
+        let mut production = Production::prepare(arguments)?;
+        production.launch().await?;
+        Ok(production)
+    }
+
+    /// Makes the certificates, and gives the members their flags and more `arguments`.
+    ///
+    /// Errors: no port is free, or a command fails.
+    pub fn prepare(arguments: &[&str]) -> Result<Production> {
         let mut cluster = Cluster::prepare_with_tls(3, &[], (true, true))?;
         let folder = cluster.folder().to_owned();
         printed::succeed(
@@ -48,16 +57,22 @@ impl Production {
             configure(member, &folder)?;
             member.add_arguments(arguments);
         }
-        cluster.start_all().await?;
-        let mut production = Production {
+        Ok(Production {
             traffic: None,
             cluster,
-        };
-        production.run(&format!(
+        })
+    }
+
+    /// Starts the members, turns authentication on, and starts the traffic.
+    ///
+    /// Errors: a member does not serve, or a command fails.
+    pub async fn launch(&mut self) -> Result<()> {
+        self.cluster.start_all().await?;
+        self.run(&format!(
             "kvctl user add root:{ROOT_PASSWORD}; kvctl user grant-role root root; kvctl auth enable"
         ))?;
-        production.traffic = Some(start_traffic(&production.cluster)?);
-        Ok(production)
+        self.traffic = Some(start_traffic(&self.cluster)?);
+        Ok(())
     }
 
     /// Prepares another member with a certificate and the same backup. Does not add or start it.
@@ -86,14 +101,11 @@ impl Production {
     ///
     /// Errors: the programs are not built.
     pub fn shell(&self, line: &str) -> Result<Command> {
-        let certs = self.cluster.folder().join("certs");
         let mut command = printed::shell(line)?;
+        self.cluster.members[0].direct_kvctl(&mut command);
         command
             .current_dir(self.cluster.folder())
-            .env("KVCTL_ENDPOINTS", self.cluster.client_urls().join(","))
-            .env("KVCTL_CACERT", certs.join("ca.crt"))
-            .env("KVCTL_CERT", certs.join("root.crt"))
-            .env("KVCTL_KEY", certs.join("root.key"));
+            .env("KVCTL_ENDPOINTS", self.cluster.client_urls().join(","));
         Ok(command)
     }
 
@@ -146,6 +158,7 @@ fn configure(member: &mut Member, folder: &Path) -> Result<()> {
         "--bcrypt-cost=4",
     ]);
     member.set_identity(identity(folder, "root")?);
+    member.set_certs(certs.into());
     Ok(())
 }
 

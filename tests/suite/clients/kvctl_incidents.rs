@@ -1,5 +1,5 @@
-//! Incidents on three members, through a forwarded port. The commands of each remedy, and those of the
-//! runbook, are run as printed.
+//! Incidents on a production cluster, through a forwarded port. The commands of each remedy, and those of
+//! the runbook, are run as printed.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -8,38 +8,31 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use kvd_api::health::TIE_REMEDY;
 use kvd_client::pb::{AlarmMember, AlarmType, StatusResponse};
-use kvd_client::{Client, GetOptions, PutOptions};
+use kvd_client::{Client, GetOptions, PutOptions, TlsOptions};
 use kvd_health::Figures;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::ports::Port;
+use kvd_tests::production::Production;
 use kvd_tests::{printed, process, wait};
 
 const LONG: Duration = Duration::from_secs(60);
 const RUNBOOK: &str = include_str!("../../../docs/incidents.md");
 const RUNBOOKS: &str = include_str!("../../../docs/runbooks.md");
 
-/// Members that advertise a port on which nothing listens.
-struct Forwarded {
-    cluster: Cluster,
-    _advertised: Port,
-}
-
-impl Forwarded {
-    fn prepare(arguments: &[&str]) -> Result<Forwarded> {
-        let port = Port::reserve()?;
-        let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", port.number());
-        Ok(Forwarded {
-            cluster: Cluster::prepare(3, &[arguments, &[&advertised]].concat())?,
-            _advertised: port,
-        })
-    }
+/// Prepares a production cluster whose members advertise `unused`, a port on which nothing listens.
+fn forwarded(unused: &Port, arguments: &[&str]) -> Result<Production> {
+    let advertised = format!(
+        "--advertise-client-urls=https://127.0.0.1:{}",
+        unused.number()
+    );
+    Production::prepare(&[arguments, &[&advertised]].concat())
 }
 
 /// Runs a command line of kvctl in a shell. Returns true if it succeeds, and both outputs.
 pub(super) fn run(member: &Member, line: &str) -> Result<(bool, String)> {
     let mut command = Command::new("sh");
-    command.env("KVCTL_ENDPOINTS", member.client_url());
+    member.direct_kvctl(&mut command);
     command
         .args(["-c", &format!("exec \"$0\" {line}")])
         .arg(binary("kvctl")?);
@@ -98,7 +91,11 @@ async fn rejoin(cluster: &mut Cluster, index: usize, printed: &str) -> Result<()
 }
 
 fn client(member: &Member) -> Result<Client> {
-    let builder = Client::builder([member.client_url()]);
+    let mut builder = Client::builder([member.client_url()]);
+    if let Some(certs) = member.certs() {
+        let tls = TlsOptions::new().ca(certs.join("ca.crt"));
+        builder = builder.tls(tls.identity(certs.join("root.crt"), certs.join("root.key")));
+    }
     Ok(builder.request_timeout(LONG).build()?)
 }
 
@@ -131,10 +128,11 @@ async fn all_take_writes(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test]
 async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
-    let mut forwarded = Forwarded::prepare(&["--quota-backend-bytes=6000000"])?;
-    forwarded.cluster.start_all().await?;
-    let cluster = &forwarded.cluster;
-    let member = &forwarded.cluster.members[0];
+    let unused = Port::reserve()?;
+    let mut production = forwarded(&unused, &["--quota-backend-bytes=6000000"])?;
+    production.launch().await?;
+    let cluster = &production.cluster;
+    let member = &cluster.members[0];
     fill(member).await?;
     let text = diagnosis(member, "out of space").await?;
     follow(member, &text, "out of space")?;
@@ -161,11 +159,11 @@ async fn a_full_store_is_freed_by_each_printed_remedy() -> Result<()> {
 
 #[tokio::test]
 async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let url = format!("file://{}", folder.path().display());
-    let mut forwarded = Forwarded::prepare(&[&format!("--backup-to={url}")])?;
-    forwarded.cluster.start_all().await?;
-    let member = &forwarded.cluster.members[0];
+    let unused = Port::reserve()?;
+    let mut production = forwarded(&unused, &[])?;
+    production.launch().await?;
+    let url = production.backup_url();
+    let member = &production.cluster.members[0];
     wait::until("a backup", LONG, || async { succeed(member, "backup now") }).await?;
     let [history, revert, old_history, old_revert] = runbook("Keys were deleted")?;
     let undo = |history: &str, revert: &str| {
@@ -199,7 +197,7 @@ async fn deleted_keys_come_back_and_the_remedies_of_other_errors_work() -> Resul
     succeed(member, "quota set app/ --keys=2")?;
     apply(member, &run(member, "put app/c 3")?.1)?;
     // The next upload of a full backup repairs this one.
-    for file in kvd_tests::damage::files(folder.path())? {
+    for file in kvd_tests::damage::files(&production.cluster.folder().join("backup"))? {
         if file.to_string_lossy().contains("/full/") {
             std::fs::write(file, "damaged")?;
         }
@@ -340,10 +338,11 @@ async fn the_doctor_keeps_the_history_and_the_alarm_of_a_store_without_room() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<()> {
-    let mut forwarded = Forwarded::prepare(&[])?;
-    let cluster = &mut forwarded.cluster;
-    cluster.members[2].add_arguments(&["--election-timeout=10000"]);
-    cluster.start_all().await?;
+    let unused = Port::reserve()?;
+    let mut production = forwarded(&unused, &[])?;
+    production.cluster.members[2].add_arguments(&["--election-timeout=10000"]);
+    production.launch().await?;
+    let cluster = &production.cluster;
     let member = &cluster.members[0];
     let text = diagnosis(member, "3 members: 1 finding").await?;
     ensure!(
@@ -373,7 +372,7 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
             }
         }
     });
-    let text = diagnosis(member, "the client 127.0.0.1 takes 100 % of the load").await?;
+    let text = diagnosis(member, "the user root at 127.0.0.1 takes 100 % of the load").await?;
     ensure!(!text.contains("limit set"), "the only client: {text}");
     ensure!(text.contains("mostly for flood/"), "{text}");
     let overview: serde_json::Value =
@@ -398,9 +397,10 @@ async fn all_members_and_their_busiest_client_are_seen_through_one() -> Result<(
 
 #[tokio::test]
 async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()> {
-    let mut forwarded = Forwarded::prepare(&[])?;
-    let cluster = &mut forwarded.cluster;
-    cluster.start_all().await?;
+    let unused = Port::reserve()?;
+    let mut production = forwarded(&unused, &[])?;
+    production.launch().await?;
+    let cluster = &mut production.cluster;
     succeed(&cluster.members[0], "put kept 1")?;
     let (is_ok, text) = run(&cluster.members[0], "member replace m0")?;
     ensure!(!is_ok && text.contains("nothing was changed"), "{text}");
@@ -427,7 +427,7 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
     );
     let (is_ok, text) = run(&cluster.members[0], replace)?;
     ensure!(!is_ok && text.contains("prints its flags again"), "{text}");
-    let unstarted = format!("NAME=http://{}", cluster.members[2].peer_address());
+    let unstarted = format!("NAME={}", cluster.members[2].peer_url());
     diagnosis(&cluster.members[0], &unstarted).await?;
     rejoin(cluster, 2, &printed).await?;
     succeed(&cluster.members[2], "put kept 2")?;
@@ -438,6 +438,8 @@ async fn a_damaged_member_is_replaced_and_a_lost_quorum_recovered() -> Result<()
 
 async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
     let [doctor, first, second] = runbook("Two of three members are lost")?;
+    // No upload can be ahead of the leader.
+    cluster.move_leader(0).await?;
     cluster.members[1].kill()?;
     cluster.members[2].kill()?;
     ensure!(doctor == "doctor");
@@ -453,7 +455,7 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
     // A member that was added by mistake is removed as `doctor` says.
     let unused = Port::reserve()?;
     let mistake = format!(
-        "member add m9 --peer-urls=http://127.0.0.1:{}",
+        "member add m9 --peer-urls=https://127.0.0.1:{}",
         unused.number()
     );
     succeed(&cluster.members[0], &mistake)?;
@@ -481,8 +483,12 @@ async fn recover_quorum(cluster: &mut Cluster) -> Result<()> {
 
 #[tokio::test]
 async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explained() -> Result<()> {
-    let mut forwarded = Forwarded::prepare(&["--bcrypt-cost=4"])?;
-    let cluster = &mut forwarded.cluster;
+    let unused = Port::reserve()?;
+    let advertised = format!(
+        "--advertise-client-urls=http://127.0.0.1:{}",
+        unused.number()
+    );
+    let mut cluster = Cluster::prepare(3, &["--bcrypt-cost=4", &advertised])?;
     cluster.start_all().await?;
     let lost = cluster.members[1]
         .status()
