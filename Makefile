@@ -38,7 +38,8 @@ package:
 
 # With the tests that need more than Rust, if this machine has it.
 test:
-	$(CARGO) test --workspace --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"' $(TEST_ARGS)
+	$(CARGO) test --workspace --config 'target."cfg(all())".runner="$(CURDIR)/.ci/test-program"' \
+		--no-fail-fast $(TEST_ARGS)
 
 # What `.ci/run` checks first.
 verify: tidy
@@ -71,7 +72,7 @@ fix:
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.
-# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), Go, Maven and pip.
+# Wants protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven and pip.
 foreign:
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
@@ -94,9 +95,12 @@ compare:
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
 # make sim SEED=42 replays one. TEST names another test than the general one.
 sim: SEEDS ?= $(if $(SEED),1,100)
+sim: TEST := clusters_survive_their_faults
 sim:
+	@$(CARGO) test --workspace --test sim -- --list $(TEST) | grep -c ': test$$' >/dev/null || \
+		{ echo "tests/sim/main.rs has no test $(TEST)"; exit 1; }
 	$(if $(SEED),KVD_SEED=$(SEED)) KVD_SIM_SEEDS=$(SEEDS) KVD_SIM_FRESH=$(SEEDS) \
-		$(CARGO) test -p kvd-tests --test sim -- --nocapture $(or $(TEST),clusters_survive_their_faults)
+		$(CARGO) test --workspace --test sim -- --nocapture $(TEST)
 
 # Power cuts and kills of log and store alone, seeded: make sim-disk SEED=42 replays one run.
 sim-disk:
@@ -105,6 +109,7 @@ sim-disk:
 
 # Random damage to the files of real members, and of stores alone, so many times for each engine.
 damage:
+	$(CARGO) test --workspace --no-run
 	KVD_SEED=$(RUN_SEED) KVD_DAMAGES=$(or $(DAMAGES),500) KVD_STORE_DAMAGES=$(or $(DAMAGES),500) \
 		$(CARGO) test --workspace --test faults -- --include-ignored --nocapture damage::random damage::stores
 
@@ -152,7 +157,8 @@ hogs:
 
 # The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Wants strace.
 parity:
-	@test -x "$(ETCD)" || { echo "name the program of etcd 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
+	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \
+		{ echo "name the program etcd of version 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
 	$(CARGO) test --workspace --no-run
 	KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))" KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
@@ -166,8 +172,8 @@ fuzz:
 
 # The random tests, with seeds that CI has not tried: make nightly ETCD=….
 nightly:
-	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(MAKE) test
-	$(MAKE) --keep-going sim damage parity fuzz
+	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
+		$(MAKE) --keep-going test sim damage parity fuzz
 
 # Three members on loopback until Ctrl-C; their data stays in .cluster/.
 cluster: build
