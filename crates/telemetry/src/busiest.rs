@@ -46,7 +46,7 @@ pub struct Load {
     pub bytes: u64,
     /// Number of calls that failed.
     pub errors: u64,
-    /// Number of calls whose time was measured. Streams are left out.
+    /// Number of calls whose time was measured. Streams, locks and campaigns are left out.
     pub timed: u64,
     /// The time of these calls together.
     pub microseconds: u64,
@@ -292,9 +292,9 @@ impl Visit {
     }
 
     /// Counts the end of the call.
-    pub fn ended(&mut self, has_failed: bool, is_stream: bool) {
+    pub fn ended(&mut self, has_failed: bool, is_timed: bool) {
         self.load.errors = u64::from(has_failed);
-        if !is_stream {
+        if is_timed {
             self.load.timed = 1;
             self.load.microseconds = self.began.elapsed().as_micros() as u64;
         }

@@ -198,6 +198,28 @@ async fn a_lock_goes_from_holder_to_holder_with_growing_tokens() -> Result<()> {
     Ok(())
 }
 
+/// Otherwise `doctor` would take a client that waits for a lock for the victim of a busy one.
+#[tokio::test]
+async fn the_time_of_a_lock_call_is_no_latency() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let top = ["top", "-w", "json", "--interval=100ms"];
+    grant(member, 600, 1).await?;
+    let overview = wait::until("a counted call", DEADLINE, || async {
+        // With the same lease, the holder gets its lock again.
+        lock(member, Request::new(lock_request("l", 1))).await?;
+        let overview: serde_json::Value = serde_json::from_slice(&member.kvctl(&top)?.stdout)?;
+        ensure!(overview["addresses"][0].is_object(), "{overview}");
+        Ok(overview)
+    })
+    .await?;
+    ensure!(
+        overview["addresses"][0]["latency_ms"].is_null(),
+        "{overview}"
+    );
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_gives_up_leaves_the_queue() -> Result<()> {
     let cluster = Cluster::start(3, &[]).await?;

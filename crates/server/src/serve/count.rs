@@ -18,6 +18,9 @@ use super::head::{Head, Host};
 use crate::admission::rate_limiter::Bill;
 use crate::services::call::Call;
 
+/// The unary calls that wait for other clients.
+const WAITING_CALLS: [&str; 2] = ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"];
+
 /// A call that is under way. It counts as cancelled if it is dropped before its end.
 pub(super) struct Count {
     open: OpenCall,
@@ -27,7 +30,8 @@ pub(super) struct Count {
     visit: Option<Box<Visit>>,
     /// Charges the answers, if there are rate limits.
     pub(super) bill: Option<Arc<Bill>>,
-    is_stream: bool,
+    /// True if the time of the call tells how quick the member is.
+    is_timed: bool,
 }
 
 impl Count {
@@ -42,7 +46,7 @@ impl Count {
             span: span.map(Box::new),
             visit: None,
             bill: None,
-            is_stream: rpc.counters.is_stream(),
+            is_timed: !rpc.counters.is_stream() && !WAITING_CALLS.contains(&rpc.path),
         }
     }
 
@@ -124,7 +128,7 @@ impl Count {
         }
         self.open.handled(code);
         if let Some(mut visit) = self.visit.take() {
-            visit.ended(code != Code::Ok, self.is_stream);
+            visit.ended(code != Code::Ok, self.is_timed);
         }
         if let Some(span) = &mut self.span {
             span.answered(code);
