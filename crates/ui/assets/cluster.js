@@ -144,6 +144,7 @@ class ClusterView {
       ['Revision', count(newest), ''],
       ['Cluster', cluster.cluster_id, 'mono'],
     ];
+    if (!api.port.gateway) facts.push(['Quotas and load', 'not checked on this port', '']);
     this.summary.replaceChildren(
       ...facts.map(([name, text, kind]) => h('div', {}, h('dt', {}, name), h('dd', { class: kind }, text))),
     );

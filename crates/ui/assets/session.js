@@ -141,6 +141,19 @@ export async function quorumNotice() {
   return `This member has no quorum, so no login works.${missing} Run kvctl doctor with the endpoints of all members.`;
 }
 
+/** Shows a quorum loss in the dialog for as long as it lasts. */
+async function showQuorum(dialog, problem) {
+  let isOpen = true;
+  dialog.closed.then(() => (isOpen = false));
+  let shown = '';
+  while (isOpen) {
+    const notice = await quorumNotice();
+    if (notice !== shown) problem.show(notice);
+    shown = notice;
+    await new Promise((resolve) => setTimeout(resolve, 2000));
+  }
+}
+
 async function form(reason) {
   const dialog = openDialog('Sign in', { class: 'narrow' });
   const user = h('input', { name: 'user', autocomplete: 'username', required: true });
@@ -181,7 +194,7 @@ async function form(reason) {
     ),
   );
   user.focus();
-  quorumNotice().then((notice) => notice && problem.show(notice));
+  showQuorum(dialog, problem);
   const done = await dialog.closed;
   declined = !done;
   if (done) changed(true);
