@@ -34,6 +34,7 @@ impl Standing {
             received_percent: answer.received_percent,
             kvd_version: answer.kvd_version,
             timing: answer.timing,
+            unreached_ids: answer.unreached_ids,
         }
     }
 }

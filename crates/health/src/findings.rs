@@ -2,7 +2,7 @@
 
 use kvd_api::health::{Condition, State};
 
-use crate::{ClusterView, differences, flood, quorum, quotas};
+use crate::{ClusterView, differences, flood, links, quorum, quotas};
 
 const RESTORABLE: &str = "backup_restorable";
 /// The conditions that a failing destination of the backup makes bad, one after the other.
@@ -44,18 +44,25 @@ pub struct Judgement {
     pub findings: Vec<Finding>,
     /// Facts that may be of use, but need no action.
     pub notes: Vec<String>,
-    /// True if the only finding is a backup that is not checked. That usually ends within seconds.
+    /// True if the only finding is a backup that is not checked, or a broken link. After the start of a member,
+    /// both end within seconds.
     pub is_provisional: bool,
 }
 
 /// Judges a cluster.
 pub fn judge(view: &ClusterView) -> Judgement {
-    let outage = quorum::outage(view);
+    let mut outage = quorum::outage(view);
+    let mut broken_links = links::broken(view);
+    if let Some(outage) = &mut outage
+        && let Some(links) = broken_links.take()
+    {
+        outage.add_symptom(&links.problem);
+    }
     let all = view.members.iter().flat_map(|it| it.conditions());
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) = all
         .filter(|it| it.state() == State::Bad)
         .partition(|it| it.name == "alarms");
-    if outage.is_some() {
+    if outage.is_some() || broken_links.is_some() {
         others.retain(|it| it.name != "leader");
     }
     let mut alarms = merge(&alarms);
@@ -67,15 +74,18 @@ pub fn judge(view: &ClusterView) -> Judgement {
     }
     // An alarm stands for the conditions that its remedy ends.
     others.retain(|it| alarms.iter().all(|alarm| alarm.remedy != it.remedy));
+    let has_broken_links = broken_links.is_some();
     let mut judgement = Judgement::default();
     let findings = &mut judgement.findings;
     findings.extend(outage);
     findings.extend(alarms);
     findings.extend(quorum::of_members(view));
+    findings.extend(broken_links);
     findings.extend(merge(&others));
     findings.extend(differences::of_members(&view.members));
     findings.extend(view.quotas.iter().filter_map(quotas::of_quota));
     flood::of_load(&view.load, &view.rate_limits, &mut judgement);
+    judgement.is_provisional = has_broken_links && judgement.findings.len() == 1;
     if judgement.findings.is_empty()
         && let Some(finding) = find_unchecked_backup(view)
     {

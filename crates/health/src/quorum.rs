@@ -11,6 +11,8 @@ use kvd_base::escape::shell_word;
 
 use crate::{ClusterView, Finding, MemberView, Presence};
 
+/// The runbook of [`ClusterView::recovery`].
+pub const RECOVERY_RUNBOOK: &str = "docs/incidents.md#two-of-three-members-are-lost";
 /// The remedy for a member that repairs its store.
 const LET_IT_REPAIR: &str = "It copies the store of a healthy member by itself. Start the other \
     members, and check that it reaches their peer URLs. Its log shows the progress. Then run `kvctl doctor` \
@@ -25,6 +27,7 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
     let answering = voters.describe();
     let quorum = voters.quorum();
     let mut problem = format!("{answering}, {quorum} are needed: nothing can be written");
+    let mut runbook = "docs/runbooks.md#etcdinsufficientmembers";
     let mut remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
         "Writes resume when the repair has ended, or when you start the missing members.".to_owned()
     } else if voters.running >= quorum || !voters.is_certain {
@@ -33,6 +36,7 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
          reach each other's peer URLs."
             .to_owned()
     } else if let Some(recovery) = &view.recovery {
+        runbook = RECOVERY_RUNBOOK;
         recovery.clone()
     } else {
         format!("{START_MISSING} If their disks are lost for good, `kvctl doctor` names the steps.")
@@ -48,11 +52,10 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
             peer_urls.join(", ")
         );
     }
-    let runbook = Some("docs/runbooks.md#etcdinsufficientmembers".to_owned());
     Some(Finding {
         problem,
         remedy,
-        runbook,
+        runbook: Some(runbook.to_owned()),
     })
 }
 
@@ -61,7 +64,7 @@ fn is_part_of_outage(view: &ClusterView, viewed: &MemberView) -> bool {
     !view.has_quorum && matches!(viewed.presence, Presence::Down(_))
 }
 
-/// Returns a finding for each other member that does not run, and one for an even number of voters.
+/// Returns a finding for each other member that does not run, or else one for an even number of voters.
 pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
     let records = Vec::from_iter(view.members.iter().map(|it| it.member.clone()));
     let mut members = Vec::from_iter(&view.members);
@@ -87,7 +90,10 @@ pub(crate) fn of_members(view: &ClusterView) -> Vec<Finding> {
         first.add_symptom(&format!("{answering}: one more failure stops all writes"));
         first.remedy += " Bring the missing members back before you restart others.";
     }
-    findings.extend(parity(&view.members, view.has_quorum));
+    match (parity(view), findings.last_mut()) {
+        (Some(parity), Some(absence)) => absence.add_symptom(&parity.problem),
+        (parity, _) => findings.extend(parity),
+    }
     findings
 }
 
@@ -196,11 +202,12 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
     })
 }
 
-fn parity(members: &[MemberView], has_quorum: bool) -> Option<Finding> {
+fn parity(view: &ClusterView) -> Option<Finding> {
+    let members = &view.members;
     let voters = members.iter().filter(|it| !it.member.is_learner).count();
     let has_learner = voters < members.len();
     // A learner is the member that makes the number odd.
-    if voters % 2 == 1 || voters == 0 || has_learner {
+    if voters % 2 == 1 || voters == 0 || has_learner || !view.has_quorum {
         return None;
     }
     let have_all_joined = members.iter().all(|it| {
@@ -208,7 +215,7 @@ fn parity(members: &[MemberView], has_quorum: bool) -> Option<Finding> {
             && !it.member.name.is_empty()
             && it.inspection.received_percent.is_none()
     });
-    let remedy = if !has_quorum || !have_all_joined {
+    let remedy = if !have_all_joined {
         "Wait until all members run and have joined. Only then make the number odd."
     } else if voters == 2 {
         "Add a third member, so that one may fail."
@@ -310,6 +317,7 @@ mod tests {
         assert!(advice("aa", true).contains("Add a third"));
         assert!(advice("aaaa", true).contains("Add or remove"));
         assert!(!advice("aaan", true).contains("Add or remove"));
+        assert_eq!(advice("aaan", true).lines().count(), 1);
         assert_eq!(advice("aal", true), "");
     }
 }

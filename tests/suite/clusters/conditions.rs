@@ -1,10 +1,13 @@
 //! The list of health conditions is the same on the member's page, in its metrics and in `kvctl doctor`.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use kvd_client::pb::{AlarmMember, AlarmType};
-use kvd_tests::cluster::Cluster;
-use kvd_tests::http;
+use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::member::Member;
+use kvd_tests::relay::Network;
+use kvd_tests::{http, wait};
 use serde_json::Value;
 
 use super::follow::client;
@@ -62,4 +65,49 @@ async fn page_metrics_and_doctor_show_one_list() -> Result<()> {
     }
     ensure!(!doctor.status.success());
     Ok(())
+}
+
+/// Returns the problems that the web UI gets from `member`.
+async fn problems(member: &Member) -> Result<Vec<Value>> {
+    let address = member.client_address();
+    let get = move || http::get(&address, "/v1/members?findings")?.json();
+    let page = tokio::task::spawn_blocking(get).await??;
+    let findings = page["findings"].as_array().context("a list")?;
+    Ok(findings.iter().map(|it| it["problem"].clone()).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_followers_without_a_link_are_one_finding() -> Result<()> {
+    let mut cluster = Cluster::prepare(3, &[])?;
+    let network = Network::between(&mut cluster, Duration::ZERO).await?;
+    let initial_cluster = cluster.initial_cluster().to_owned();
+    for member in &mut cluster.members {
+        member.start(&initial_cluster)?;
+    }
+    network.meet(&cluster);
+    cluster.start_all().await?;
+    cluster.move_leader(0).await?;
+    let leader = &cluster.members[0];
+    network.cut([(1, 2)]);
+    let link = format!("m1 cannot reach m2 at {}", cluster.members[2].peer_url());
+    let shown = wait::until("the finding", READY_DEADLINE, || async {
+        let shown = problems(leader).await?;
+        let text = shown.first().and_then(Value::as_str).unwrap_or_default();
+        ensure!(
+            text.contains(&link) && text.contains("m2 cannot"),
+            "{shown:?}"
+        );
+        Ok(shown)
+    })
+    .await?;
+    let printed = leader.kvctl(&["doctor", "-w", "json"])?.stdout;
+    let finding: Value = serde_json::from_slice(&printed)?;
+    ensure!(shown == [finding["problem"].clone()], "{shown:?} {finding}");
+    network.cut([]);
+    wait::until("the end of the finding", READY_DEADLINE, || async {
+        let shown = problems(leader).await?;
+        ensure!(shown.is_empty(), "{shown:?}");
+        Ok(())
+    })
+    .await
 }

@@ -59,7 +59,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let patience = globals.given_command_timeout().unwrap_or(roster::PATIENCE);
     let client = session.client.with_timeout(patience);
-    let mut examination = match examine_with_backup(&client).await {
+    let mut examination = match examine_patiently(&client).await {
         Ok(examination) => examination,
         Err(failure) => {
             let findings = waiting::of_endpoints(&client, &failure).await;
@@ -72,7 +72,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
         }
     };
     if args.fix && fix::fix(globals, &session, &examination, args.yes, to).await? {
-        examination = examine_with_backup(&client).await?;
+        examination = examine_patiently(&client).await?;
     }
     if args.all {
         list_conditions(&examination.reports, json, to)?;
@@ -115,15 +115,15 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
     Ok(())
 }
 
-/// Examines the cluster. A member that has just started has not checked its backup, so an examination without
-/// findings or without a quorum is repeated until it has.
-async fn examine_with_backup(client: &Client) -> Result<Examination, Failure> {
+/// Examines the cluster. A member that has just started has not checked its backup or reached all others, so an
+/// examination is repeated while it is provisional, or lacks the end of the backup after a quorum loss.
+async fn examine_patiently(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
         let examination = examine(client).await?;
         let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
-        let awaits_backup = examination.is_provisional || !examination.has_quorum && is_listing;
-        if !awaits_backup || began.elapsed() >= BACKUP_WAIT {
+        let is_open = examination.is_provisional || !examination.has_quorum && is_listing;
+        if !is_open || began.elapsed() >= BACKUP_WAIT {
             return Ok(examination);
         }
         tokio::time::sleep(BACKUP_POLL).await;

@@ -13,6 +13,7 @@ use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_api::standing::{MemberStatus, Standing};
 use kvd_base::clock::unix_time;
 use kvd_base::tasks;
+use kvd_raft::Node;
 use kvd_state::apply;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -132,6 +133,7 @@ pub(crate) fn own_reply(member: &MemberContext, request: StandingRequest) -> Res
             heartbeat_interval_ms: member.config.heartbeat_interval.as_millis() as u64,
             election_timeout_ms: member.config.election_timeout.as_millis() as u64,
         }),
+        unreached_ids: unreached_ids(member.member_id, &member.node),
         ..StandingReply::default()
     };
     if request.with_metrics {
@@ -147,6 +149,13 @@ pub(crate) fn own_reply(member: &MemberContext, request: StandingRequest) -> Res
         reply.forwarded_renewals = upstream.forwarded_renewals();
     }
     Ok(reply)
+}
+
+fn unreached_ids(own_id: u64, node: &Node) -> Vec<u64> {
+    let status = node.status().borrow().clone();
+    let ids = status.voters.iter().chain(&status.learners).copied();
+    ids.filter(|id| *id != own_id && node.connected_since(*id).is_none())
+        .collect()
 }
 
 /// Returns the reason for a missing answer, without the words of the layers in between.

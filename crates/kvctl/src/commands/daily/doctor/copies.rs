@@ -51,6 +51,10 @@ impl Survivor {
         self.number("kvd_build_info") > 0 && self.number(LAST_INDEX) == 0
     }
 
+    fn is_etcd(&self) -> bool {
+        self.number("etcd_server_version") > 0 && self.number("kvd_build_info") == 0
+    }
+
     fn describe(&self) -> String {
         let name = &self.name;
         let header = self.status.as_ref().and_then(|status| status.header);
@@ -60,6 +64,24 @@ impl Survivor {
             0 => format!("member {name} is unreadable from here"),
             last => format!("member {name} has revision {revision} and a log up to index {last}"),
         }
+    }
+
+    /// Returns the steps that make a new cluster of it.
+    fn recovery_steps(&self) -> String {
+        let name = &self.name;
+        let steps = format!(
+            "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster"
+        );
+        let end = "and add new members to it. Writes that it lacks are then lost.";
+        if self.is_etcd() {
+            return format!("{steps}, {end}");
+        }
+        format!(
+            "{steps} --force-bump-revision=1000000000, {end} If its last start had the first flag, start it \
+             once without it first. A member with a config file ignores flags: write \
+             `force-new-cluster: true` and `force-bump-revision: 1000000000` into the file for that start.{}",
+            script(name)
+        )
     }
 
     /// Describes the histories that it sees in the destination.
@@ -143,14 +165,7 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
     }
     let url = shell_word(url.unwrap_or("URL"));
     let steps = match newest(survivors) {
-        Some(Newest::Survivor(Survivor { name, .. })) => format!(
-            "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster \
-             --force-bump-revision=1000000000, and add new members to it. Writes that it lacks are then \
-             lost. If its last start had the first flag, start it once without it first. A member with a \
-             config file ignores flags: write `force-new-cluster: true` and \
-             `force-bump-revision: 1000000000` into the file for that start.{}",
-            script(name)
-        ),
+        Some(Newest::Survivor(survivor)) => survivor.recovery_steps(),
         Some(Newest::Backup) => format!(
             "The newest copy is the backup: it is ahead of every survivor. Stop all members, and keep their \
              data directories. Start a single member, or all with autopilot, on an empty one with \
@@ -160,8 +175,7 @@ pub(super) fn remedy(survivors: &[Survivor], url: Option<&str>) -> String {
         None => NO_CHOICE.to_owned(),
     };
     format!(
-        "{START_MISSING} Only if their disks are lost for good, recover from a copy: {}. {steps} Runbook: \
-         docs/incidents.md#two-of-three-members-are-lost",
+        "{START_MISSING} Only if their disks are lost for good, recover from a copy: {}. {steps}",
         copies.join("; ")
     )
 }
@@ -197,6 +211,20 @@ mod tests {
                 )),
             });
         remedy(&Vec::from_iter(survivors), None)
+    }
+
+    #[test]
+    fn an_etcd_gets_only_flags_that_it_has() {
+        for (metrics, has_bump) in [("", false), ("kvd_build_info 1\n", true)] {
+            let survivor = Survivor {
+                name: "m0".to_owned(),
+                status: None,
+                metrics: Metrics(format!("etcd_server_version 1\n{metrics}")),
+            };
+            let text = remedy(&[survivor], None);
+            assert!(text.contains("--force-new-cluster"), "{text}");
+            assert_eq!(text.contains("bump"), has_bump, "{text}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use kvd_api::health::START_MISSING;
 use kvd_base::escape;
 use kvd_base::tasks;
 use kvd_client::{Client, Subject};
-use kvd_health::{Finding, repair_remedy};
+use kvd_health::{Finding, RECOVERY_RUNBOOK, repair_remedy};
 
 use super::super::metrics::Metrics;
 use super::copies::{self, Survivor};
@@ -93,10 +93,11 @@ async fn of_quorum_loss(client: &Client) -> Option<Finding> {
         ));
     }
     Some(Finding {
-        runbook: None,
+        runbook: Some(RECOVERY_RUNBOOK.to_owned()),
         problem: format!(
-            "{running} of {all} members run: the quorum is lost, so nothing can be written, and no login \
-             works. The members {} are down, and the log of a survivor has their URLs",
+            "{running} of {all} members run and are connected: the quorum is lost there, so nothing can be \
+             written, and no login works. The members {} are down or cut off, and the log of a survivor has \
+             their URLs",
             escape::line(&down)
         ),
         remedy: if survivors.len() < running {

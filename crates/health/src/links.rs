@@ -1,0 +1,33 @@
+//! Finds members that run, but that other members do not reach.
+//!
+//! Two followers without a link harm nothing while the leader runs, but they cannot elect the next one.
+
+use crate::{ClusterView, Finding, MemberView};
+
+/// Returns one finding for all broken links, or `None` if there is none.
+pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {
+    let serving = Vec::from_iter(
+        view.members
+            .iter()
+            .filter(|it| it.serving_status().is_some()),
+    );
+    let problems = Vec::from_iter(serving.iter().filter_map(|it| describe(it, &serving)));
+    (!problems.is_empty()).then(|| Finding {
+        problem: problems.join("; "),
+        remedy:
+            "Check the network between these members. Their logs name the reason. Until then, the \
+                 failure of another member may stop all writes."
+                .to_owned(),
+        runbook: Some("docs/runbooks.md#etcdmembersdown".to_owned()),
+    })
+}
+
+/// Names the `callers` that do not reach `target`. Returns `None` if all do.
+fn describe(target: &MemberView, callers: &[&MemberView]) -> Option<String> {
+    let failing = callers
+        .iter()
+        .filter(|it| it.inspection.unreached_ids.contains(&target.member.id));
+    let names = Vec::from_iter(failing.map(|it| it.name())).join(", ");
+    let urls = target.member.peer_ur_ls.join(", ");
+    (!names.is_empty()).then(|| format!("{names} cannot reach {} at {urls}", target.name()))
+}
