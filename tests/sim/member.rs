@@ -94,7 +94,7 @@ pub struct Machine {
     pub may_end: bool,
     /// True once its log was damaged. That log is not compared with the others.
     pub is_damaged: bool,
-    /// Allows the member to find damage, because its files were damaged, or unreadable for more than one read.
+    /// Allows the member to find damage, because its files were damaged, or several reads failed.
     pub may_find_damage: bool,
     /// The entries that a fault may have taken from its log.
     pub tear: Tear,

@@ -1,9 +1,15 @@
 //! Lists the findings of a cluster: one for each cause, and those that stop writes first.
 
+use std::time::Duration;
+
 use kvd_api::health::{Condition, State};
 
 use crate::{ClusterView, differences, flood, links, quorum, quotas};
 
+/// Time that a member has to check its backup.
+pub const BACKUP_WAIT: Duration = Duration::from_secs(12);
+/// Time in which the others reach a member that has started.
+const RECONNECTION: Duration = Duration::from_secs(2);
 const RESTORABLE: &str = "backup_restorable";
 /// The conditions that a failing destination of the backup makes bad, one after the other.
 const DESTINATION: [&str; 3] = [RESTORABLE, "backup_age", "backup_full"];
@@ -44,13 +50,13 @@ pub struct Judgement {
     pub findings: Vec<Finding>,
     /// Facts that may be of use, but need no action.
     pub notes: Vec<String>,
-    /// True if the only finding is a backup that is not checked, or a broken link. After the start of a member,
-    /// both end within seconds.
-    pub is_provisional: bool,
+    /// Time in which a finding ends by itself, if its only cause is that a member has just started.
+    pub patience: Duration,
 }
 
 /// Judges a cluster.
 pub fn judge(view: &ClusterView) -> Judgement {
+    let mut judgement = Judgement::default();
     let mut outage = quorum::outage(view);
     let mut broken_links = links::broken(view);
     if let Some(outage) = &mut outage
@@ -62,8 +68,14 @@ pub fn judge(view: &ClusterView) -> Judgement {
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) = all
         .filter(|it| it.state() == State::Bad)
         .partition(|it| it.name == "alarms");
-    if outage.is_some() || broken_links.is_some() {
+    if outage.is_some() {
         others.retain(|it| it.name != "leader");
+    }
+    if let Some(links) = &mut broken_links {
+        for leaderless in others.extract_if(.., |it| it.name == "leader") {
+            links.add_symptom(&leaderless.cause);
+        }
+        judgement.patience = RECONNECTION;
     }
     let mut alarms = merge(&alarms);
     // A single kind of alarm is the one that the statuses name.
@@ -74,8 +86,6 @@ pub fn judge(view: &ClusterView) -> Judgement {
     }
     // An alarm stands for the conditions that its remedy ends.
     others.retain(|it| alarms.iter().all(|alarm| alarm.remedy != it.remedy));
-    let has_broken_links = broken_links.is_some();
-    let mut judgement = Judgement::default();
     let findings = &mut judgement.findings;
     findings.extend(outage);
     findings.extend(alarms);
@@ -85,12 +95,11 @@ pub fn judge(view: &ClusterView) -> Judgement {
     findings.extend(differences::of_members(&view.members));
     findings.extend(view.quotas.iter().filter_map(quotas::of_quota));
     flood::of_load(&view.load, &view.rate_limits, &mut judgement);
-    judgement.is_provisional = has_broken_links && judgement.findings.len() == 1;
     if judgement.findings.is_empty()
         && let Some(finding) = find_unchecked_backup(view)
     {
         judgement.findings.push(finding);
-        judgement.is_provisional = true;
+        judgement.patience = BACKUP_WAIT;
     }
     judgement
 }
@@ -180,7 +189,7 @@ mod tests {
     #[test]
     fn an_unchecked_backup_is_a_provisional_finding() {
         let judgement = judge_member(vec![Condition::unknown(RESTORABLE, "no answer")]);
-        assert!(judgement.is_provisional && judgement.findings.len() == 1);
+        assert!(judgement.patience == BACKUP_WAIT && judgement.findings.len() == 1);
     }
 
     #[test]

@@ -19,7 +19,7 @@ mod quotas;
 mod view;
 
 pub use figures::{Figures, VALUES_MIN, WATCH_LAG, fence};
-pub use findings::{Finding, Judgement, judge};
+pub use findings::{BACKUP_WAIT, Finding, Judgement, judge};
 pub use flood::operator_caveat;
 pub use load::{Load, LoadRow};
 pub use quorum::{RECOVERY_RUNBOOK, initial_cluster, repair_remedy};

@@ -1,7 +1,8 @@
 //! Plays each scene on three members of etcd, then of kvd, and judges every client.
 //!
-//! kvd fails if a client gets more errors than the same client of etcd, or if an acknowledged put or its event is
-//! missing. Times are only reported. `KVD_SCENE` picks the scenes whose names contain it.
+//! kvd fails if a client gets more errors than the same client of etcd, or if an acknowledged put or its
+//! event is missing. Times are only reported.
+//! `KVD_SCENE` picks the scenes whose names contain it.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -17,7 +17,7 @@ use kvd_api::pb::kvdpb::Timing;
 use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_client::pb::Member;
-use kvd_health::{ClusterView, Finding, Judgement, Load, MemberView, Presence, judge};
+use kvd_health::{BACKUP_WAIT, ClusterView, Finding, Judgement, Load, MemberView, Presence, judge};
 use serde_json::{Value, json};
 
 use self::copies::Survivor;
@@ -30,8 +30,7 @@ use crate::commands::cluster::roster::{self, Contact};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
-/// Time that a member has to check its backup, and the time between two questions about it.
-const BACKUP_WAIT: Duration = Duration::from_secs(12);
+/// Time between two questions about the backup.
 const BACKUP_POLL: Duration = Duration::from_millis(250);
 /// Time for which the members count their load.
 const MEASURED: Duration = Duration::from_secs(1);
@@ -51,7 +50,7 @@ struct Examination {
     has_quorum: bool,
     findings: Vec<Finding>,
     notes: Vec<String>,
-    is_provisional: bool,
+    patience: Duration,
 }
 
 pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Streams<'_>) -> Outcome {
@@ -115,15 +114,19 @@ fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Out
     Ok(())
 }
 
-/// Examines the cluster. A member that has just started has not checked its backup or reached all others, so an
-/// examination is repeated while it is provisional, or lacks the end of the backup after a quorum loss.
+/// Examines the cluster, and repeats that while a member that has just started may not have checked its
+/// backup or been reached by the others.
 async fn examine_patiently(client: &Client) -> Result<Examination, Failure> {
     let began = Instant::now();
     loop {
         let examination = examine(client).await?;
         let is_listing = (examination.reports.iter()).any(|it| copies::is_listing(&it.metrics));
-        let is_open = examination.is_provisional || !examination.has_quorum && is_listing;
-        if !is_open || began.elapsed() >= BACKUP_WAIT {
+        let patience = if !examination.has_quorum && is_listing {
+            BACKUP_WAIT
+        } else {
+            examination.patience
+        };
+        if began.elapsed() >= patience {
             return Ok(examination);
         }
         tokio::time::sleep(BACKUP_POLL).await;
@@ -181,7 +184,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
     let Judgement {
         findings,
         notes: load_notes,
-        is_provisional,
+        patience,
     } = judge(&view);
     let name_notes = names::find_unresolved(&contacts).await;
     let notes = [
@@ -197,7 +200,7 @@ async fn examine(client: &Client) -> Result<Examination, Failure> {
         has_quorum,
         findings,
         notes,
-        is_provisional,
+        patience,
     })
 }
 
