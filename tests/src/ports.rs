@@ -5,11 +5,12 @@
 //! port by chance.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, bail};
 use rand::Rng;
+use tokio::net::TcpSocket;
 
 const FIRST: u16 = 20_000;
 const LAST: u16 = 32_000;
@@ -37,9 +38,7 @@ impl Port {
         for _ in 0..10_000 {
             let number = random.random_range(FIRST..LAST);
             let reservation = File::create(folder.join(number.to_string()))?;
-            if reservation.try_lock().is_ok()
-                && TcpListener::bind((Ipv4Addr::LOCALHOST, number)).is_ok()
-            {
+            if reservation.try_lock().is_ok() && is_free(number)? {
                 return Ok(Port {
                     number,
                     _reservation: reservation,
@@ -53,4 +52,12 @@ impl Port {
     pub fn number(&self) -> u16 {
         self.number
     }
+}
+
+/// Binds the port without listening. A child that another thread is starting holds a copy of the socket until
+/// its `exec`, and a listening copy would keep the test from the port.
+fn is_free(number: u16) -> Result<bool> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    Ok(socket.bind((Ipv4Addr::LOCALHOST, number).into()).is_ok())
 }
