@@ -4,6 +4,9 @@
 
 use crate::{ClusterView, Finding, MemberView};
 
+const REMEDY: &str = "Check the network between these members. Their logs name the reason. Until then, the \
+    failure of another member may stop all writes.";
+
 /// Returns one finding for all broken links, or `None` if there is none.
 pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {
     let serving = Vec::from_iter(
@@ -14,10 +17,7 @@ pub(crate) fn broken(view: &ClusterView) -> Option<Finding> {
     let problems = Vec::from_iter(serving.iter().filter_map(|it| describe(it, &serving)));
     (!problems.is_empty()).then(|| Finding {
         problem: problems.join("; "),
-        remedy:
-            "Check the network between these members. Their logs name the reason. Until then, the \
-                 failure of another member may stop all writes."
-                .to_owned(),
+        remedy: REMEDY.to_owned(),
         runbook: Some("docs/runbooks.md#etcdmembersdown".to_owned()),
     })
 }
