@@ -94,6 +94,18 @@ impl Network {
         })
     }
 
+    /// Starts the processes of all members behind the relays. Does not wait until they serve.
+    ///
+    /// Errors: a process cannot be started.
+    pub fn start_members(&self, cluster: &mut Cluster) -> Result<()> {
+        let initial_cluster = cluster.initial_cluster().to_owned();
+        for member in &mut cluster.members {
+            member.start(&initial_cluster)?;
+        }
+        self.meet(cluster);
+        Ok(())
+    }
+
     /// Finds out the processes of the members. Must be called after each start, because the relays
     /// hold back everything from an unknown process.
     pub fn meet(&self, cluster: &Cluster) {

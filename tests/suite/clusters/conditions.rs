@@ -80,11 +80,7 @@ async fn problems(member: &Member) -> Result<Vec<Value>> {
 async fn two_followers_without_a_link_are_one_finding() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[])?;
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    for member in &mut cluster.members {
-        member.start(&initial_cluster)?;
-    }
-    network.meet(&cluster);
+    network.start_members(&mut cluster)?;
     cluster.start_all().await?;
     cluster.move_leader(0).await?;
     let leader = &cluster.members[0];

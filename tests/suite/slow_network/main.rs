@@ -31,12 +31,10 @@ async fn start_program(
 ) -> Result<(Cluster, Network)> {
     let mut cluster = Cluster::prepare(size, &[])?;
     let network = Network::between(&mut cluster, round_trip / 2).await?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members {
         member.set_program(program);
-        member.start(&initial_cluster)?;
     }
-    network.meet(&cluster);
+    network.start_members(&mut cluster)?;
     for member in &mut cluster.members {
         member.wait_ready(DEADLINE).await?;
     }

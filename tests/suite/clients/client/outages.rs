@@ -94,11 +94,7 @@ async fn a_lock_comes_though_the_connection_of_its_watch_is_dead() -> Result<()>
 async fn a_lock_comes_though_the_member_of_its_watch_is_cut_off() -> Result<()> {
     let mut cluster = Cluster::prepare(3, &[])?;
     let network = Network::between(&mut cluster, Duration::ZERO).await?;
-    let initial_cluster = cluster.initial_cluster().to_owned();
-    for member in &mut cluster.members {
-        member.start(&initial_cluster)?;
-    }
-    network.meet(&cluster);
+    network.start_members(&mut cluster)?;
     for member in &mut cluster.members {
         member.wait_ready(2 * DEADLINE).await?;
     }
