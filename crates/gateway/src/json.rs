@@ -17,6 +17,8 @@
 //!
 //! Source: protojson with the options in etcd's `server/embed/serve.go`.
 
+pub(crate) mod long;
+
 use std::{fmt, io};
 
 use base64::Engine;

@@ -74,6 +74,21 @@ pub(super) fn event(event: &V2Event, no_value: bool) -> String {
     }) + "\n"
 }
 
+/// Returns the number of bytes that six-byte escapes add to the keys and values of `nodes`.
+pub(super) fn growth(nodes: &[V2Node]) -> u64 {
+    let mut bytes = 0;
+    for node in nodes {
+        for chunk in node.key.utf8_chunks().chain(node.value.utf8_chunks()) {
+            let escaped = chunk.valid().bytes().filter(|byte| {
+                matches!(byte, ..b' ' | b'<' | b'>' | b'&') && !byte.is_ascii_whitespace()
+            });
+            bytes += 5 * (escaped.count() + chunk.invalid().len()) as u64;
+        }
+        bytes += growth(&node.nodes);
+    }
+    bytes
+}
+
 /// Writes a string of any bytes.
 pub(super) fn string(bytes: &[u8]) -> String {
     json(&text(bytes))
@@ -137,6 +152,7 @@ mod tests {
              \"expiration\":\"2017-07-14T02:40:00.12Z\",\"ttl\":3,\
              \"modifiedIndex\":5,\"createdIndex\":4}]}}\n"
         );
+        assert_eq!(growth(gotten.node.as_slice()), 20);
         gotten.action = "set".to_owned();
         assert_eq!(event(&gotten, true), "{\"action\":\"set\"}\n");
         assert_eq!(time(1_000_000_000), "1970-01-01T00:00:01Z");

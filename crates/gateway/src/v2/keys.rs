@@ -20,7 +20,7 @@ use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
 use super::guard::Passed;
 use super::request::{self, KeysRequest};
 use super::{Api, V2Watching, guard, json};
-use crate::call::{Reserved, Stage};
+use crate::call::{Reserved, Rpcs, Stage};
 use crate::error::JSON;
 use crate::form::{self, Form};
 use crate::v3::transcoder::{COPIES, LONG_BYTES, SHORT_BYTES, run_long};
@@ -254,9 +254,15 @@ async fn long_reply(
 ) -> Result<Response, Status> {
     let rpcs = Arc::clone(&api.rpcs);
     let bytes = event.encoded_len() as u64;
-    let reserved = (rpcs.reserve(peer, Stage::Answering, bytes * COPIES)).now_or_never();
-    if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
-        return Err(rpcs.refuse());
+    let mut reserved = reserve_now(&*rpcs, peer, &event, bytes)?;
+    let (growth, event) = run_long(&*rpcs, peer, bytes, move || {
+        let growth = json::growth(event.node.as_slice()) + json::growth(event.prev_node.as_slice());
+        (growth, event)
+    })
+    .await?;
+    if growth > LONG_BYTES as u64 {
+        drop(reserved);
+        reserved = reserve_now(&*rpcs, peer, &event, bytes + growth)?;
     }
     let text = run_long(&*rpcs, peer, bytes, move || {
         keeping(json::event(&event, no_value), reserved)
@@ -267,6 +273,22 @@ async fn long_reply(
     let mut response = with_headers(api, Body::from_stream(pieces), index);
     (response.headers_mut()).insert(header::CONTENT_LENGTH, length);
     Ok(response)
+}
+
+/// Reserves the memory for so many bytes of JSON. If there is none, only a long read is refused.
+fn reserve_now(
+    rpcs: &dyn Rpcs,
+    peer: &PeerInfo,
+    event: &V2Event,
+    bytes: u64,
+) -> Result<Option<Reserved>, Status> {
+    let reserved = rpcs
+        .reserve(peer, Stage::Answering, bytes * COPIES)
+        .now_or_never();
+    if reserved.is_none() && event.action == "get" && bytes > LONG_BYTES as u64 {
+        return Err(rpcs.refuse());
+    }
+    reserved.transpose()
 }
 
 fn is_creation(event: &V2Event) -> bool {

@@ -92,7 +92,7 @@ impl Transcoder {
         self.convert(message, move |message| {
             let mut text = Vec::with_capacity(message.len() * 2 + 16);
             text.extend_from_slice(before.as_bytes());
-            json::encode(&output, message.clone(), &mut text)?;
+            json::long::encode(&output, message.clone(), &mut text)?;
             text.extend_from_slice(after.as_bytes());
             Ok(keeping(text, message))
         })
