@@ -270,6 +270,14 @@ pub fn internal(text: impl Into<String>) -> Status {
     Status::internal(text)
 }
 
+/// The text of [`answer_exceeds_memory`], which identifies it on the wire.
+pub const ANSWER_EXCEEDS_MEMORY: &str = "kvd: the answer needs more memory than this member has: add a limit, and read the keys in pages";
+
+/// The answer to a list that would not fit into memory even on an idle member.
+pub fn answer_exceeds_memory() -> Status {
+    Status::resource_exhausted(ANSWER_EXCEEDS_MEMORY)
+}
+
 /// The answer for an unknown name.
 pub fn not_found(text: impl Into<String>) -> Status {
     Status::not_found(text)

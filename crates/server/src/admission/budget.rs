@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_api::error::answer_exceeds_memory;
 use kvd_api::unread::keeping;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -29,11 +30,13 @@ use tokio::time::timeout;
 use super::ClientId;
 use super::loans::Loans;
 use super::refusal::Overload;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::limits;
 
 /// Time after which the memory is read again, because the allocator returns it late.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Time that the allocator gets to return freed memory before a list counts as too large for the member.
+const RELEASE_WAIT: Duration = Duration::from_millis(1500);
 /// Most memory that a client gets through the first shares of its connections, relative to what is free.
 const CLIENT_FACTOR: u64 = 16;
 /// Largest share of an answer that is a [`Use::Page`], in bytes.
@@ -137,6 +140,28 @@ impl Budget {
     pub async fn share(self: &Arc<Self>, id: ClientId, kind: Use, bytes: u64) -> Result<Share> {
         let share = timeout(limits::MEMORY_WAIT, self.wait(id, kind, bytes)).await;
         Ok(share.map_err(|_| Overload::Memory.refuse())?)
+    }
+
+    /// Does the same for the answer to a list, but does not wait for more than an idle member has free.
+    ///
+    /// Errors: also [`answer_exceeds_memory`].
+    pub async fn share_for_list(self: &Arc<Self>, id: ClientId, bytes: u64) -> Result<Share> {
+        let kind = Use::of_answer(bytes);
+        let capacity = self.available.max(self.limit);
+        let mut waiting = pin!(self.share(id, kind, bytes));
+        while bytes <= capacity {
+            if let Ok(share) = timeout(RELEASE_WAIT, &mut waiting).await {
+                return share;
+            }
+            // While other lists run, `idle` may include memory that earlier answers have freed.
+            let state = self.state.lock();
+            let is_only_list = state.balance(Account::Held(None, kind)) == 0;
+            if kind == Use::List && is_only_list && bytes > capacity.saturating_sub(state.idle) {
+                break;
+            }
+        }
+        Overload::Memory.refuse();
+        Err(Error::Peer(Box::new(answer_exceeds_memory())))
     }
 
     /// Waits for a share of so many bytes, however long it takes.
@@ -320,7 +345,6 @@ mod tests {
     use kvd_api::error::WireError;
 
     use super::*;
-    use crate::error::Error;
 
     fn take_all(budget: &Arc<Budget>, id: ClientId, kind: Use) -> Vec<Share> {
         std::iter::from_fn(|| budget.take(id, kind, 10)).collect()
@@ -357,6 +381,26 @@ mod tests {
             budget.take_back();
             assert_eq!(budget.shared(), kept);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_list_that_can_fit_waits_for_memory() {
+        let budget = Budget::new(80 << 20, 100 << 20, || 30 << 20);
+        for (held, wanted, wait, text) in [
+            (0, 101, Duration::ZERO, "add a limit"),
+            (0, 71, RELEASE_WAIT, "add a limit"),
+            (9, 70, limits::MEMORY_WAIT, "too many requests"),
+        ] {
+            let _other = budget.take(ClientId::of(1, 0), Use::List, held << 20);
+            let start = tokio::time::Instant::now();
+            let share = budget
+                .share_for_list(ClientId::of(2, 0), wanted << 20)
+                .await;
+            assert!(share.is_err_and(|error| error.to_string().contains(text)));
+            assert_eq!(start.elapsed(), wait);
+        }
+        let largest = budget.share_for_list(ClientId::of(2, 0), 70 << 20);
+        assert!(largest.await.is_ok());
     }
 
     #[test]

@@ -170,7 +170,7 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Share>> {
         return Ok(None);
     };
     call.prepay(needs.content).await?;
-    let share = (call.member.budget).share(call.client(), Use::of_answer(bytes), bytes);
+    let share = (call.member.budget).share_for_list(call.client(), bytes);
     Ok(Some(share.await?))
 }
 
