@@ -342,6 +342,11 @@ fn mistakes_have_etcds_texts_and_exit_codes() {
             "cannot listen on TLS for 127.0.0.1:1: KeyFile and CertFile are not presented",
         ),
         (
+            "--cors https://a/",
+            2,
+            "invalid value \"https://a/\" for flag -cors: URL must not contain a path: https://a/",
+        ),
+        (
             "--cors example.com",
             2,
             "invalid value \"example.com\" for flag -cors: URL scheme must be http, https, unix, \
@@ -501,7 +506,7 @@ fn tls_flags_are_settings_and_say_what_has_no_effect() {
         "--cert-file c --key-file k --trusted-ca-file t --client-cert-auth --client-crl-file r \
          --peer-cert-file p --peer-key-file q --peer-auto-tls --tls-recheck-interval 2s \
          --cipher-suites TLS_RSA_WITH_AES_128_CBC_SHA,TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256 \
-         --cors http://b:1,http://a:1 --host-whitelist a,b",
+         --cors https://b,http://a:1 --host-whitelist a,b",
         &[],
     )
     .expect("accepted");

@@ -28,8 +28,9 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
         Kind::Uint => uint(text).map(drop),
         Kind::Uint32 => uint32(text).map(drop),
         Kind::Duration => duration(text).map(drop).ok_or_else(parse_error),
-        Kind::Origins if text == "*" => Ok(()),
-        Kind::Urls | Kind::Origins => urls::parse_list(text).map(drop).map_err(|e| e.to_string()),
+        Kind::Origins if text == "*" || text.is_empty() => Ok(()),
+        Kind::Origins => check_origins(text),
+        Kind::Urls => urls::parse_list(text).map(drop).map_err(|e| e.to_string()),
         Kind::Choice(words) => {
             if words.contains(&text) {
                 Ok(())
@@ -39,6 +40,25 @@ pub fn check(kind: Kind, text: &str) -> Result<(), Complaint> {
         }
         Kind::Gates => FeatureGates::default().set(text),
     }
+}
+
+/// Checks a list of origins. Unlike a member's URL, an origin may omit its port.
+fn check_origins(text: &str) -> Result<(), String> {
+    for origin in text.split(',').map(str::trim) {
+        let host = origin.split_once("://").map_or("", |(_, host)| host);
+        match urls::Url::parse(origin) {
+            Ok(_) => {}
+            Err(_) if host.contains('/') => {
+                return Err(format!("URL must not contain a path: {origin}"));
+            }
+            Err(_) if host.contains('*') => {
+                return Err(format!("{origin} contains a wildcard: list each origin"));
+            }
+            Err(_) if !host.is_empty() && urls::Url::parse(&format!("{origin}:1")).is_ok() => {}
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+    Ok(())
 }
 
 /// Reports whether two texts mean the same value, so that a flag with its default value counts as
