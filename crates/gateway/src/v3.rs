@@ -16,6 +16,7 @@ use axum::response::{IntoResponse, Response};
 use http::request::Parts;
 use http::{HeaderMap, Method, header};
 use kvd_api::call::parse_timeout;
+use kvd_api::error::WireError;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
 use tokio::time::Instant;
 
@@ -23,6 +24,7 @@ use self::stream::Requests;
 use self::transcoder::Transcoder;
 use crate::call::{self, Messages, Replies, Rpcs};
 use crate::error::{Error, Result};
+use crate::login::basic_credentials;
 use crate::routes;
 
 /// Bytes that a member accepts beyond the largest request, for the rest of the message. Source:
@@ -89,7 +91,9 @@ impl Gateway {
     /// Calls `rpc` for an HTTP request with this `head`.
     async fn call(&self, rpc: &Rpc, head: &Parts, messages: Messages) -> Result<Replies> {
         let deadline = deadline(&head.headers)?;
-        call::call(&self.rpcs, &rpc.path, head, messages, deadline).await
+        call::call(&self.rpcs, &rpc.path, head, messages, deadline)
+            .await
+            .map_err(|error| explain_password(error, &head.headers))
     }
 
     /// Returns the RPC for `path`.
@@ -173,6 +177,21 @@ pub(crate) async fn answer(gateway: Arc<Gateway>, request: Request) -> Response 
         tracing::debug!(path, %error, "a call through the gateway failed");
         error.into_response()
     })
+}
+
+/// Adds the way to log in if the member has taken a password for a token. Other errors keep etcd's text.
+fn explain_password(mut error: Error, headers: &HeaderMap) -> Error {
+    if let Error::Rpc { message, .. } = &mut error
+        && message == WireError::InvalidAuthToken.message()
+        && basic_credentials(headers).is_some()
+        && !headers.contains_key("grpc-metadata-token")
+    {
+        message.push_str(
+            ": /v3 does not accept a password (curl -u). Post the name and password to \
+             /v3/auth/authenticate and send its token in the Authorization header, or use /v1/kv",
+        );
+    }
+    error
 }
 
 /// Returns the time at which a request with `headers` must be answered, or `None` if there is none.
