@@ -78,8 +78,8 @@ foreign:
 	$(CARGO) test --workspace --test foreign -- --ignored $(TEST_ARGS)
 	tests/foreign/quickstart "$(or $(CARGO_TARGET_DIR),target)/debug/kvd"
 
-# The OpenAPI document against a member, with random requests: make openapi EXAMPLES=100 SEED=42.
-# Wants `pip install jsonschema schemathesis`.
+# The OpenAPI document against a member, with generated clients and random requests: make openapi EXAMPLES=100 SEED=42.
+# Requires Go and `pip install jsonschema schemathesis openapi-python-client`.
 openapi:
 	$(CARGO) test --workspace --no-run
 	$(PYTHON) tests/foreign/openapi "$(or $(CARGO_TARGET_DIR),target)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)

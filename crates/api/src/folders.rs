@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 
+use crate::pb::etcdserverpb::RangeRequest;
+
 /// A folder, or a key that is in none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Folder {
@@ -46,6 +48,17 @@ pub struct FolderQuery {
     pub containing: Bytes,
     /// Maximum number of folders.
     pub most: usize,
+}
+
+/// One level of a key hierarchy.
+#[derive(Clone, Debug)]
+pub struct LevelQuery {
+    /// The keys, the revision, and the maximum number of results.
+    pub range: RangeRequest,
+    /// Length of the prefix that all keys share. Folders begin after it.
+    pub skip: usize,
+    /// The bytes that end the name of a folder. Must not be empty.
+    pub separator: Bytes,
 }
 
 /// Returns the smallest key above all keys with this prefix. Returns `\0`, which means "no end", if

@@ -48,7 +48,9 @@ impl Access {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = request.headers().get(header::ORIGIN)?;
-        allows(&self.cors, origin.to_str().ok()?).then(|| origin.clone())
+        let is_listed = allows(&self.cors, origin.to_str().ok()?)
+            || rest::browser::is_listed(origin, &self.cors);
+        is_listed.then(|| origin.clone())
     }
 
     /// Returns true if the client's certificate alone may give access. `/v3` needs a token while

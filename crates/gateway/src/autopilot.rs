@@ -11,12 +11,13 @@ use axum::routing::any;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{Method, StatusCode, header};
 use kvd_api::error::WireError;
 
 use crate::error::{self, JSON};
 use crate::login::{Logins, Summary};
 use crate::paths::with_not_found;
+use crate::rest;
 
 /// Maximum size of a request to be added. axum's own limit is far higher.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
@@ -163,21 +164,21 @@ async fn waiting_health(process: State<Arc<dyn Waiting>>, head: Parts) -> Respon
     if head.method == Method::GET && parameters.any(|it| it == "serializable=true") {
         return crate::monitoring::probes::healthy();
     }
-    not_yet(process, head.headers).await
+    not_yet(process, head).await
 }
 
-async fn waiting_metrics(process: State<Arc<dyn Waiting>>, headers: HeaderMap) -> Response {
+async fn waiting_metrics(process: State<Arc<dyn Waiting>>, head: Parts) -> Response {
     match process.metrics() {
         Some(text) => crate::monitoring::metrics::page(text),
-        None => not_yet(process, headers).await,
+        None => not_yet(process, head).await,
     }
 }
 
 /// Answers all other requests.
-async fn not_yet(State(process): State<Arc<dyn Waiting>>, headers: HeaderMap) -> Response {
-    let kind = headers.get(header::CONTENT_TYPE);
+async fn not_yet(State(process): State<Arc<dyn Waiting>>, head: Parts) -> Response {
+    let kind = head.headers.get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         return process.refusal().into_http::<Body>();
     }
-    error::page_text(StatusCode::SERVICE_UNAVAILABLE, &process.reason())
+    rest::defer_event_source(&head).unwrap_or_else(|| error::unhealthy(&process.reason()))
 }

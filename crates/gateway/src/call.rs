@@ -49,8 +49,13 @@ pub trait Rpcs: Send + Sync + 'static {
     }
 
     /// Returns a long `text` in parts. It ends with an error if the client pauses while memory is short.
-    fn lend(&self, _peer: &PeerInfo, text: Bytes) -> Messages {
-        one(text)
+    fn lend(&self, peer: &PeerInfo, text: Bytes) -> Messages {
+        self.lend_pieces(peer, text.len(), one(text))
+    }
+
+    /// Does the same for a text that is written on demand, and holds so many bytes of memory until its end.
+    fn lend_pieces(&self, _peer: &PeerInfo, _memory: usize, pieces: Messages) -> Messages {
+        pieces
     }
 
     /// Waits until the member wants so many bytes back that wait for a client. Returns the client's error.

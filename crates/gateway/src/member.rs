@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_api::call::PeerInfo;
-use kvd_api::folders::{FolderQuery, Folders};
+use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::standing::Standing;
 
@@ -142,6 +142,14 @@ pub trait Member: Send + Sync + 'static {
         peer: &PeerInfo,
         query: FolderQuery,
     ) -> BoxFuture<'_, Result<Folders, tonic::Status>>;
+
+    /// Lists one level of keys as an encoded `RangeResponse`, which holds the memory for its JSON. A folder
+    /// is a pair that has only a key. Checks no permission.
+    fn level(
+        &self,
+        peer: &PeerInfo,
+        query: LevelQuery,
+    ) -> BoxFuture<'_, Result<Bytes, tonic::Status>>;
 
     /// Returns the lease that a key had at `revision`, or 0 if it had none. Checks no permission.
     fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>>;

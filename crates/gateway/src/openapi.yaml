@@ -65,33 +65,109 @@ summaries:
   Resign: Stop leading an election
 
 paths:
+  # Both routes serve values, lists and watches. Each is described only once, because generated clients
+  # expect one kind of answer per operation.
   /v1/kv/{key}:
     get:
       operationId: GetKey
-      summary: Get a value, list a prefix, or watch either
+      summary: Get a value
       tags: [Keys]
       security: &logins [{}, {token: []}, {password: []}, {certificate: []}]
       parameters:
-        - &key {name: key, in: path, required: true, schema: &text {type: string}, description: It may have slashes.}
-        - &prefix {name: prefix, in: query, schema: &flag {type: boolean}, description: All keys that begin with the key.}
-        - {name: watch, in: query, schema: *flag, description: Streams the changes.}
-        - {name: keys_only, in: query, schema: *flag, description: Omits the values of a list or watch.}
-        - {name: limit, in: query, schema: &integer {type: integer, format: int64}, description: Most keys of a list.}
-        - {name: from, in: query, schema: *text, description: The first key of a list.}
-        - {name: revision, in: query, schema: *integer, description: 'The revision to read, or the first one to watch.'}
-        - {name: Last-Event-ID, in: header, schema: *text, description: Resumes a watch behind this `id`.}
-        - &if-match {name: If-Match, in: header, schema: *text, description: 'The ETag that the key must have, or `*`.'}
-        - &if-none-match {name: If-None-Match, in: header, schema: *text, description: 'An ETag that it must not have, or `*`.'}
+        - &key
+          name: key
+          in: path
+          required: true
+          schema: &text {type: string}
+          description: May contain slashes. A proxy may change leading or doubled slashes and dot segments; `/v1/kv` avoids that.
+        - {name: revision, in: query, schema: &integer {type: integer, format: int64}, description: The revision to read.}
+        - &wait {name: wait, in: query, schema: *text, description: 'Waits up to this time for a change, such as `30s`.'}
+        - &after {name: after, in: query, schema: *integer, description: 'With `wait`, the revision that the client has.'}
+        - &if-match {name: If-Match, in: header, schema: *text, description: 'The key must have one of these ETags, or exist (`*`).'}
+        - &if-none-match {name: If-None-Match, in: header, schema: *text, description: 'It must have none of these, or not exist (`*`).'}
       responses:
         default: &problem {$ref: '#/components/responses/Problem'}
-        '304': {description: The key matches `If-None-Match`.}
+        '304':
+          description: The key matches `If-None-Match`, or did not change during `wait`.
+          headers: &revision-header
+            Kvd-Revision: &revision {schema: *integer, description: The revision to pass as `after` in the next wait.}
         '200':
-          description: The value, a list in JSON, or the events `put`, `delete` and `error`.
-          headers: &etag {ETag: {schema: *text, description: The mod revision of a single key.}}
+          description: The value. Its type is `text/plain` if it is valid UTF-8.
+          headers: {ETag: &etag {schema: *text, description: The mod revision of the key.}, Kvd-Revision: *revision}
           content:
+            application/octet-stream: &binary {schema: {type: string, format: binary}}
             text/plain: {schema: *text}
-            application/octet-stream: {}
-            text/event-stream: {}
+    put:
+      operationId: PutKey
+      summary: Put a value
+      tags: [Keys]
+      security: *logins
+      parameters:
+        - *key
+        - &ttl {name: ttl, in: query, schema: *text, description: 'Deletes the key after this time, such as `30s`.'}
+        - *if-match
+        - *if-none-match
+      requestBody: &value
+        description: The value, of any content type and without a content encoding.
+        required: true
+        content: {application/octet-stream: *binary}
+      responses: &written
+        default: *problem
+        '200':
+          description: The new revision, and the granted `ttl` in seconds.
+          headers: {ETag: *etag}
+          content:
+            application/json:
+              schema: {type: object, required: [revision], properties: {revision: *integer, ttl: *integer}}
+    delete:
+      operationId: DeleteKey
+      summary: Delete a key or a prefix
+      tags: [Keys]
+      security: *logins
+      parameters:
+        - *key
+        - &prefix {name: prefix, in: query, schema: &flag {type: boolean}, description: All keys that begin with the key.}
+        - &all {name: all, in: query, schema: *flag, description: Allows a prefix that is empty or only slashes.}
+        - *if-match
+        - *if-none-match
+      responses: &deleted
+        default: *problem
+        '200':
+          description: The revision, and the number of deleted keys.
+          content:
+            application/json:
+              schema: {type: object, required: [revision, deleted], properties: {revision: *integer, deleted: *integer}}
+  /v1/kv:
+    get:
+      operationId: ListKeys
+      summary: List a prefix, or watch a prefix or a key
+      tags: [Keys]
+      security: *logins
+      parameters:
+        - {name: key, in: query, schema: *text, description: The prefix or key. The default is the empty prefix.}
+        - name: prefix
+          in: query
+          required: true
+          schema: {type: boolean, default: true}
+          description: Must be true for a list. Without it and `watch`, the answer is that of `GetKey`.
+        - {name: keys_only, in: query, schema: *flag, description: Omits the values.}
+        - {name: separator, in: query, schema: *text, description: 'Lists one level without values, such as up to the next `/`.'}
+        - {name: limit, in: query, schema: *integer, description: The maximum number of items in a list.}
+        - {name: from, in: query, schema: *text, description: The first key of a list.}
+        - {name: revision, in: query, schema: *integer, description: 'The revision to list, or the first one to watch.'}
+        - *wait
+        - *after
+        - {name: watch, in: query, schema: *flag, description: Streams the changes.}
+        - {name: initial, in: query, schema: *flag, description: 'Begins a watch with the current keys, unless it can resume.'}
+        - {name: Last-Event-ID, in: header, schema: *text, description: Resumes a watch after this `id`.}
+      responses:
+        default: *problem
+        '304': {description: Nothing changed during `wait`., headers: *revision-header}
+        '200':
+          description: A list in JSON, or the server-sent events `put`, `delete`, `reset`, `synced` and `error`.
+          headers: *revision-header
+          content:
+            text/event-stream: {schema: *text}
             application/json:
               schema:
                 type: object
@@ -113,43 +189,26 @@ paths:
                         mod_revision: *integer
                         version: *integer
                         lease: *text
+                        folder: {type: boolean, description: 'With `separator`, the item stands for all keys that begin with `key`.'}
     put:
-      operationId: PutKey
-      summary: Put a value
+      operationId: PutKeyByQuery
+      summary: Put a value, with the key in the query
       tags: [Keys]
       security: *logins
       parameters:
-        - *key
-        - {name: ttl, in: query, schema: *text, description: 'Deletes the key after this time, such as `30s`.'}
+        - &query-key {name: key, in: query, required: true, schema: *text, description: Proxies pass it on unchanged.}
+        - *ttl
         - *if-match
         - *if-none-match
-      requestBody: {description: 'The value, of any content type.', content: {application/octet-stream: {}}}
-      responses:
-        default: *problem
-        '200':
-          description: The new revision, and the granted `ttl` in seconds.
-          headers: *etag
-          content:
-            application/json:
-              schema: {type: object, required: [revision], properties: {revision: *integer, ttl: *integer}}
+      requestBody: *value
+      responses: *written
     delete:
-      operationId: DeleteKey
-      summary: Delete a key or a prefix
+      operationId: DeleteKeyByQuery
+      summary: Delete a key or a prefix, with the key in the query
       tags: [Keys]
       security: *logins
-      parameters:
-        - *key
-        - *prefix
-        - {name: all, in: query, schema: *flag, description: Allows a prefix that is empty or only slashes.}
-        - *if-match
-        - *if-none-match
-      responses:
-        default: *problem
-        '200':
-          description: The revision, and the number of deleted keys.
-          content:
-            application/json:
-              schema: {type: object, required: [revision, deleted], properties: {revision: *integer, deleted: *integer}}
+      parameters: [*query-key, *prefix, *all, *if-match, *if-none-match]
+      responses: *deleted
   /v1/members:
     get:
       operationId: GetMembers
@@ -383,7 +442,7 @@ paths:
       parameters:
         - {name: show_secrets, in: query, schema: *flag, description: Shows the data of a Secret.}
         - {name: salt, in: query, schema: *integer, description: Goes into the marks of hidden values.}
-      requestBody: {content: {application/octet-stream: {}}}
+      requestBody: {content: {application/octet-stream: *binary}}
       responses:
         default: *error
         '200':
@@ -441,7 +500,7 @@ paths:
         default: *error
         '200':
           description: The file that `kvctl snapshot save` writes.
-          content: {application/octet-stream: {}}
+          content: {application/octet-stream: *binary}
   /v1/backup:
     get:
       operationId: GetBackup
@@ -572,7 +631,8 @@ components:
     Problem:
       description: |
         400 malformed, 401 no valid login, 403 no permission, 404 no such key, 410 compacted, 412 a condition
-        fails, 413 too large, 429 rate limit, 503 unavailable, 507 quota. `error` ends with the remedy.
+        fails, 413 too large, 415 compressed body, 429 rate limit, 503 unavailable, 507 quota.
+        `error` ends with the remedy.
       content:
         application/json:
           schema: {type: object, required: [status, error], properties: {status: *integer, error: *text}}

@@ -4,19 +4,24 @@
 //! PUT /v1/kv/app/color   If-Match: "2"   red
 //!   browser   refuses the pages of other sites
 //!   query     reads the key, the parameters and the conditions
-//!   read, write, watch   make etcd's messages, and the answer
+//!   read, write, watch, wait   make etcd's messages, and the answer
 //!   session   calls the RPCs as the client's user
 //! ```
 //!
 //! So permissions, quotas, rate limits, the audit log and a migration apply as they do for gRPC.
 
 pub(crate) mod browser;
+mod condition;
+mod events;
 mod lease;
 mod problem;
 mod query;
 mod read;
 mod session;
+mod text;
+mod wait;
 mod watch;
+mod watcher;
 mod write;
 
 use std::collections::BTreeSet;
@@ -29,17 +34,20 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use http::request::Parts;
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use kvd_api::pb::etcdserverpb::StatusRequest;
 
 use crate::audit;
 use crate::login::{STATUS, basic_credentials};
 use crate::member::Member;
 use crate::v3::Gateway;
-use problem::Result;
-pub(crate) use query::is_watch;
+use crate::v3::stream::Requests;
+use crate::v3::transcoder::Transcoder;
+use problem::{Problem, Result};
+pub(crate) use query::waits;
 use query::{Operation, Query};
 use session::{Session, TokenCache};
+use wait::Outcome;
 
 /// The path before the key and its slash.
 pub(crate) const PATH: &str = "/v1/kv";
@@ -49,7 +57,19 @@ struct Rest {
     member: Arc<dyn Member>,
     /// The value of `--cors`.
     origins: BTreeSet<String>,
-    tokens: TokenCache,
+    tokens: Arc<TokenCache>,
+}
+
+impl Rest {
+    async fn open_session(&self, head: Parts, transcoder: Transcoder) -> Result<Session> {
+        Session::open(
+            head,
+            transcoder,
+            Arc::clone(&self.member),
+            Arc::clone(&self.tokens),
+        )
+        .await
+    }
 }
 
 /// Adds the routes to `others`, and lets all under `/v1` take a password. The pages of `origins` may call.
@@ -63,11 +83,11 @@ pub(crate) fn add_to(
         gateway,
         member,
         origins,
-        tokens: TokenCache::new(),
+        tokens: Arc::new(TokenCache::new()),
     });
     let others = others.layer(from_fn_with_state(Arc::clone(&rest), accept_password));
     Router::new()
-        .route(PATH, any(serve))
+        .route("/v1/kv", any(serve))
         .route(&format!("{PATH}/"), any(serve))
         .route("/v1/kv/{*key}", any(serve))
         .with_state(rest)
@@ -103,31 +123,66 @@ async fn accept_password(
 /// Returns the headers of a request with a token that the member has just accepted.
 async fn log_in(rest: &Rest, head: Parts) -> Result<HeaderMap> {
     let (head, transcoder, _) = rest.gateway.open(Request::from_parts(head, Body::empty()));
-    let mut session = Session::open(head, transcoder, &*rest.member, &rest.tokens).await?;
+    let mut session = rest.open_session(head, transcoder).await?;
     session.call(STATUS, &StatusRequest {}).await?;
     Ok(session.head.headers)
 }
 
 async fn serve(State(rest): State<Arc<Rest>>, request: Request) -> Response {
     match browser::admit(&request, &rest.origins) {
-        Ok(origin) => browser::protect(answer(&rest, request).await.into_response(), origin),
+        Ok(origin) => browser::protect(answer(&rest, request).await, origin),
         Err(problem) => browser::protect(problem.into_response(), None),
     }
 }
 
-async fn answer(rest: &Rest, request: Request) -> Result<Response> {
+/// Returns the answer that keeps an `EventSource` reconnecting while this process joins a cluster or repairs
+/// its store, or `None` for any other request. It reveals nothing, so pages of every origin may read it.
+pub(crate) fn defer_event_source(head: &Parts) -> Option<Response> {
+    if !head.uri.path().starts_with(PATH) || !watch::is_event_source(head) {
+        return None;
+    }
+    let problem = Problem::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "this member is not ready: try again, or see /readyz for the reason",
+    );
+    let response = watch::refuse_event_source(head, problem);
+    Some(browser::protect(
+        response,
+        Some(HeaderValue::from_static("*")),
+    ))
+}
+
+async fn answer(rest: &Rest, request: Request) -> Response {
     if request.method() == Method::OPTIONS {
-        return Ok(StatusCode::NO_CONTENT.into_response());
+        return StatusCode::NO_CONTENT.into_response();
     }
     let (head, transcoder, body) = rest.gateway.open(request);
+    let event_source = watch::is_event_source(&head).then(|| head.clone());
+    match (execute(rest, head, transcoder, body).await, event_source) {
+        (Err(problem), Some(head)) => watch::refuse_event_source(&head, problem),
+        (outcome, _) => outcome.into_response(),
+    }
+}
+
+async fn execute(
+    rest: &Rest,
+    head: Parts,
+    transcoder: Transcoder,
+    body: Requests,
+) -> Result<Response> {
     // First, because a client that is sending may miss an early answer.
     let value = body.whole_or_discarded().await?;
     let query = Query::read(&head)?;
-    let mut session = Session::open(head, transcoder, &*rest.member, &rest.tokens).await?;
+    let mut session = rest.open_session(head, transcoder).await?;
+    if let Some(wait) = query.wait
+        && let Outcome::Unchanged(revision) = wait::wait(&mut session, &query, wait).await?
+    {
+        return Ok((StatusCode::NOT_MODIFIED, [(read::REVISION, revision)]).into_response());
+    }
     match query.operation {
         Operation::Get => read::get(&mut session, &query).await,
         Operation::List => read::list(&mut session, query).await,
-        Operation::Watch => watch::watch(&mut session, &query).await,
+        Operation::Watch => watch::watch(session, query).await,
         Operation::Put => write::put(&mut session, &query, &value).await,
         Operation::Delete => write::delete(&mut session, &query).await,
     }

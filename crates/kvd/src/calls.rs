@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream;
 use http::{HeaderMap, Request};
 use kvd_api::call::PeerInfo;
 use kvd_gateway::{Messages, Reserved, Rpcs, Stage};
@@ -49,10 +47,8 @@ impl Rpcs for ThroughGateway {
         Box::pin(async move { Ok(Box::new(share.await?) as Reserved) })
     }
 
-    fn lend(&self, peer: &PeerInfo, text: Bytes) -> Messages {
-        self.port
-            .lender(peer)
-            .bytes(text.len() as u64, Box::pin(stream::iter([Ok(text)])))
+    fn lend_pieces(&self, peer: &PeerInfo, memory: usize, pieces: Messages) -> Messages {
+        self.port.lender(peer).bytes(memory as u64, pieces)
     }
 
     fn recalled(&self, peer: &PeerInfo, bytes: usize) -> BoxFuture<'static, Status> {

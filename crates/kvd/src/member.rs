@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt, stream};
 use kvd_api::ETCD_VERSION;
 use kvd_api::call::PeerInfo;
-use kvd_api::folders::{FolderQuery, Folders};
+use kvd_api::folders::{FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::{self, AlarmType, HashKvResponse};
 use kvd_api::pb::kvdcommandpb::{V2Event, V2Reply, V2Request};
 use kvd_api::standing::Standing;
@@ -176,6 +176,15 @@ impl Member for ServedMember {
     ) -> BoxFuture<'_, Result<Folders, tonic::Status>> {
         let client = ClientId::new(None, peer);
         Box::pin(async move { Ok(folders::folders(&self.member, client, query).await?) })
+    }
+
+    fn level(
+        &self,
+        peer: &PeerInfo,
+        query: LevelQuery,
+    ) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
+        let client = ClientId::new(None, peer);
+        Box::pin(async move { Ok(self.member.level(client, query).await?) })
     }
 
     fn lease_at(&self, key: Bytes, revision: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {

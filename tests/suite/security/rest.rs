@@ -1,5 +1,11 @@
 //! `/v1/kv` on a cluster as in production.
 
+mod curl;
+mod memory;
+mod proxy;
+mod scenes;
+mod streams;
+
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -120,6 +126,20 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (405, "POST a"),
         (400, "GET a?recurse"),
         (400, "GET a%zz"),
+        (400, "GET a?key=b"),
+        (400, "DELETE ?key=&prefix"),
+        (400, "DELETE a?prefix&separator=/"),
+        (400, "GET a?prefix&separator="),
+        (400, "GET a?prefix&initial"),
+        (
+            400,
+            "GET a?watch&initial&revision=2|Accept: text/event-stream",
+        ),
+        (400, "GET a?wait"),
+        (400, "GET a?wait=-1s"),
+        (400, "GET a?wait=1s&after="),
+        (400, "GET a?wait=1s&revision=2"),
+        (400, "GET a?after=2"),
         (400, "PUT a?ttl="),
         (400, "PUT "),
         (400, "DELETE ?prefix"),
@@ -145,6 +165,8 @@ async fn requests_get_the_statuses_of_http() -> Result<()> {
         (410, "GET a?watch&revision=1"),
         (200, "PUT q/1"),
         (507, "PUT q/2"),
+        (410, "GET a?prefix&separator=/&revision=1"),
+        (400, "GET a?prefix&separator=/&revision=99999999"),
     ])
     .await?;
     Client::new(&production, 0, "alice")?
@@ -193,6 +215,11 @@ async fn a_password_or_token_alone_gives_the_rights() -> Result<()> {
             (200, "GET app/a"),
             (403, "GET other"),
             (403, "GET ?prefix&watch"),
+            (403, "GET ?prefix&watch&initial|Accept: text/event-stream"),
+            (403, "GET ?prefix&separator=/"),
+            (200, "GET app/?prefix&separator=/"),
+            (403, "GET other?wait=1s"),
+            (403, "PUT other|If-Match: \"1\", \"2\""),
         ])
         .await?;
     production.run("echo second | kvctl user passwd alice --interactive=false")?;
@@ -369,7 +396,7 @@ async fn a_watch_resumes_at_another_member_behind_any_event() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn another_site_cannot_use_the_certificate_of_a_browser_on_any_path() -> Result<()> {
-    let production = Production::start(&["--cors=https://friend.example:443"]).await?;
+    let production = Production::start(&["--cors=https://Friend.example"]).await?;
     let url = production.cluster.members[0].client_url();
     production.run(&format!(
         "expect() {{ status=$1 path=$2; shift 2
@@ -378,11 +405,14 @@ async fn another_site_cannot_use_the_certificate_of_a_browser_on_any_path() -> R
          page=-HSec-Fetch-Site:cross-site; other=-HOrigin:https://other.example
          expect 403 /v1/autopilot $page
          expect 200 /ui/ $page -HSec-Fetch-Mode:navigate
+         expect 401 /v3/maintenance/status -d{{}} -uroot:secret
+         grep 'invalid auth token.*/v3/auth/authenticate' answer
          KVCTL_ENDPOINTS={url} kvctl auth disable
          call='/v3/maintenance/status -d{{}}'
          expect 403 $call $page -HSec-Fetch-Mode:navigate
          for _ in $(seq 20); do expect 403 $call $other -AMozilla/5.0; done
          expect 200 $call $other
-         expect 200 $call $page -HOrigin:https://friend.example"
+         expect 200 $call $page -HOrigin:https://friend.example
+         grep 'access-control-allow-origin: https://friend.example' answer"
     )).map(drop)
 }

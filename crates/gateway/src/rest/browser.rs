@@ -27,7 +27,7 @@ const CORS: [(&str, &str); 3] = [
         "access-control-allow-headers",
         "authorization, content-type, if-match, if-none-match, last-event-id",
     ),
-    ("access-control-expose-headers", "etag"),
+    ("access-control-expose-headers", "etag, kvd-revision"),
 ];
 
 /// Returns the origin of the calling page if it is one of `origins`, and `None` if no other site calls.
@@ -35,11 +35,7 @@ const CORS: [(&str, &str); 3] = [
 /// Errors: any other site calls.
 pub(super) fn admit(request: &Request, origins: &BTreeSet<String>) -> Result<Option<HeaderValue>> {
     let origin = request.headers().get(header::ORIGIN);
-    if origin.is_some_and(|origin| {
-        origins
-            .iter()
-            .any(|listed| origin == without_default_port(listed))
-    }) {
+    if origin.is_some_and(|origin| is_listed(origin, origins)) {
         return Ok(origin.cloned());
     }
     let is_own = match request.headers().get("sec-fetch-site") {
@@ -75,7 +71,13 @@ pub(crate) fn refuse_other_site(request: &Request, origins: &BTreeSet<String>) -
     admit(request, origins).err().map(Problem::into_response)
 }
 
-/// `--cors` requires a port, and browsers leave out the default one.
+/// Returns true if `origins` contains `origin`. Browsers write it in lower case and without a default port.
+pub(crate) fn is_listed(origin: &HeaderValue, origins: &BTreeSet<String>) -> bool {
+    origins
+        .iter()
+        .any(|listed| origin == without_default_port(&listed.to_ascii_lowercase()))
+}
+
 fn without_default_port(origin: &str) -> &str {
     let port = if origin.starts_with("https:") {
         ":443"

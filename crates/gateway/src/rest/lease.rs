@@ -34,7 +34,7 @@ fn id_for(key: &[u8], seed: i64) -> i64 {
 
 /// Grants a lease for one put of `key`.
 pub(super) async fn grant(
-    session: &mut Session<'_>,
+    session: &mut Session,
     key: &[u8],
     ttl: i64,
 ) -> Result<LeaseGrantResponse> {
@@ -51,7 +51,7 @@ pub(super) async fn grant(
 }
 
 /// Releases the lease that `key` lost at `revision`, if it is one of `?ttl`.
-pub(super) async fn release_replaced(session: &mut Session<'_>, key: &Bytes, revision: i64) {
+pub(super) async fn release_replaced(session: &mut Session, key: &Bytes, revision: i64) {
     match session.member.lease_at(key.clone(), revision - 1).await {
         Ok(id) if id == id_for(key, id) => release(session, id).await,
         Ok(_) => {}
@@ -61,13 +61,13 @@ pub(super) async fn release_replaced(session: &mut Session<'_>, key: &Bytes, rev
 
 /// Revokes a lease, unless a client has attached a key to it. A failure does not change the answer to the
 /// write, because the lease expires by itself.
-pub(super) async fn release(session: &mut Session<'_>, id: i64) {
+pub(super) async fn release(session: &mut Session, id: i64) {
     if let Err(problem) = revoke_if_empty(session, id).await {
         tracing::debug!(id, ?problem, "an unused lease is left to expire");
     }
 }
 
-async fn revoke_if_empty(session: &mut Session<'_>, id: i64) -> Result<()> {
+async fn revoke_if_empty(session: &mut Session, id: i64) -> Result<()> {
     let request = LeaseTimeToLiveRequest { id, keys: true };
     let lease: LeaseTimeToLiveResponse = session.ask(TIME_TO_LIVE, &request).await?;
     if lease.ttl >= 0 && lease.keys.is_empty() {

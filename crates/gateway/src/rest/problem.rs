@@ -2,7 +2,7 @@
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
-use kvd_api::error::WireError;
+use kvd_api::error::{ANSWER_EXCEEDS_MEMORY, WireError};
 use serde_json::json;
 use tonic::Code;
 
@@ -56,6 +56,15 @@ impl Problem {
         wire_error(&self.message) == Some(error)
     }
 
+    /// Returns true if the token is missing or outdated.
+    pub(super) fn is_about_token(&self) -> bool {
+        use WireError::{InvalidAuthToken, RevisionOfAuthStoreIsOld, UserNameIsEmpty};
+        matches!(
+            wire_error(&self.message),
+            Some(InvalidAuthToken | RevisionOfAuthStoreIsOld | UserNameIsEmpty)
+        )
+    }
+
     /// Returns false if the request may have changed the store, or may do so later.
     pub(super) fn is_refusal(&self) -> bool {
         self.status.is_client_error() || self.status == StatusCode::INSUFFICIENT_STORAGE
@@ -70,8 +79,16 @@ impl Problem {
     }
 }
 
+/// Returns the error for a value that cannot be read.
+pub(super) fn bad_value(name: &str, value: &[u8], wanted: &str) -> Problem {
+    Problem::invalid(format!(
+        "{name} is {:?}: give {wanted}",
+        String::from_utf8_lossy(value)
+    ))
+}
+
 /// Returns the error of etcd's table that a text names. A quota adds its cause to that, and a watch its code.
-pub(super) fn wire_error(text: &str) -> Option<WireError> {
+fn wire_error(text: &str) -> Option<WireError> {
     let named = WireError::ALL
         .iter()
         .filter_map(|error| Some((text.find(error.message())?, *error)));
@@ -132,6 +149,9 @@ fn status_and_remedy(error: &Error) -> (StatusCode, &'static str) {
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Problem {
+        if error.to_string() == ANSWER_EXCEEDS_MEMORY {
+            return Problem::invalid(ANSWER_EXCEEDS_MEMORY);
+        }
         let (status, remedy) = status_and_remedy(&error);
         Problem::new(status, format!("{error}: {remedy}"))
     }
@@ -140,6 +160,12 @@ impl From<Error> for Problem {
 impl From<tonic::Status> for Problem {
     fn from(status: tonic::Status) -> Problem {
         Error::from(status).into()
+    }
+}
+
+impl From<WireError> for Problem {
+    fn from(error: WireError) -> Problem {
+        tonic::Status::from(error).into()
     }
 }
 
@@ -155,6 +181,7 @@ impl IntoResponse for Problem {
             (self.status, [(header::CONTENT_TYPE, JSON)], self.to_json()).into_response();
         let (name, value) = match self.status {
             StatusCode::UNAUTHORIZED => (header::WWW_AUTHENTICATE, CHALLENGE),
+            StatusCode::UNSUPPORTED_MEDIA_TYPE => (header::ACCEPT_ENCODING, "identity"),
             StatusCode::METHOD_NOT_ALLOWED => (header::ALLOW, METHODS),
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 (header::RETRY_AFTER, "1")

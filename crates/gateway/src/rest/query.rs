@@ -1,14 +1,22 @@
 //! Reads the key, the parameters and the conditions of a request. Refuses all that would be ignored.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, header};
+use http::{Method, StatusCode, Uri, header};
 use kvd_api::folders::prefix_end;
+use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_base::go::{parse_bool, parse_duration};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::PATH;
-use super::problem::{METHODS, Problem, Result};
+use super::condition::Condition;
+use super::problem::{METHODS, Problem, Result, bad_value};
 use crate::form::{Form, unescape};
+
+/// Length of the longest separator, which bounds the cost of searching a key for it.
+const SEPARATOR_BYTES_MAX: usize = 32;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Operation {
@@ -22,44 +30,44 @@ pub(super) enum Operation {
 impl Operation {
     fn parameters(self) -> &'static [&'static str] {
         match self {
-            Operation::Get => &["prefix", "watch", "revision"],
-            Operation::List => &["prefix", "watch", "revision", "keys_only", "limit", "from"],
-            Operation::Watch => &["prefix", "watch", "revision", "keys_only"],
-            Operation::Put => &["ttl"],
-            Operation::Delete => &["prefix", "all"],
+            Operation::Get => &["key", "prefix", "watch", "revision", "wait", "after"],
+            Operation::List => &[
+                "key",
+                "prefix",
+                "watch",
+                "initial",
+                "revision",
+                "keys_only",
+                "limit",
+                "from",
+                "separator",
+                "wait",
+                "after",
+            ],
+            Operation::Watch => &["key", "prefix", "watch", "initial", "revision", "keys_only"],
+            Operation::Put => &["key", "ttl"],
+            Operation::Delete => &["key", "prefix", "all"],
         }
     }
 }
 
-/// The value of `If-Match` or `If-None-Match`.
+/// The change that a read waits for.
 #[derive(Clone, Copy)]
-pub(super) enum Tag {
-    /// Any key that exists.
-    Any,
-    /// The key with this mod revision, which is above 0.
-    Revision(i64),
-}
-
-impl Tag {
-    pub(super) fn matches(self, mod_revision: i64) -> bool {
-        match self {
-            Tag::Any => true,
-            Tag::Revision(revision) => revision == mod_revision,
-        }
-    }
-}
-
-/// Returns the `ETag` of a key.
-pub(super) fn etag(mod_revision: i64) -> HeaderValue {
-    HeaderValue::try_from(format!("\"{mod_revision}\""))
-        .expect("digits in quotes are a header value")
+pub(super) struct Wait {
+    pub(super) timeout: Duration,
+    /// `None` for the current revision.
+    pub(super) after: Option<i64>,
 }
 
 /// A valid request.
 pub(super) struct Query {
     pub(super) operation: Operation,
     pub(super) key: Bytes,
+    /// The path as the client wrote it.
+    path: String,
+    has_key_parameter: bool,
     pub(super) is_prefix: bool,
+    pub(super) wants_initial: bool,
     pub(super) is_keys_only: bool,
     /// 0 for the current revision.
     pub(super) revision: i64,
@@ -68,12 +76,18 @@ pub(super) struct Query {
     /// The first key of a page.
     from: Bytes,
     pub(super) ttl_seconds: Option<i64>,
-    pub(super) if_match: Option<Tag>,
-    pub(super) if_none_match: Option<Tag>,
+    pub(super) separator: Option<Bytes>,
+    pub(super) wait: Option<Wait>,
+    pub(super) condition: Condition,
+}
+
+/// Returns true if a request waits for changes.
+pub(crate) fn waits(uri: &Uri) -> bool {
+    is_watch(uri) || parameters(uri).is_ok_and(|form| form.get("wait").is_some())
 }
 
 /// Returns true if a request asks for a watch.
-pub(crate) fn is_watch(uri: &Uri) -> bool {
+pub(super) fn is_watch(uri: &Uri) -> bool {
     matches!(
         parameters(uri).and_then(|form| flag(&form, "watch")),
         Ok(true)
@@ -97,20 +111,22 @@ impl Query {
         };
         check_names(&form, operation.parameters())?;
         check_intended(head)?;
-        let escaped_key = head.uri.path().get(PATH.len() + 1..).unwrap_or_default();
+        let separator = separator(&form)?;
         let query = Query {
             operation,
-            key: unescape(escaped_key.as_bytes(), false)
-                .map_err(badly_escaped)?
-                .into(),
+            key: key(&head.uri, &form)?,
+            path: head.uri.path().to_owned(),
+            has_key_parameter: form.get("key").is_some(),
             is_prefix,
-            is_keys_only: flag(&form, "keys_only")?,
+            wants_initial: flag(&form, "initial")?,
+            is_keys_only: flag(&form, "keys_only")? || separator.is_some(),
             revision: number(&form, "revision")?,
             limit: number(&form, "limit")?,
             from: form.get("from").cloned().unwrap_or_default(),
             ttl_seconds: form.get("ttl").map(|text| seconds(text)).transpose()?,
-            if_match: tag(head, header::IF_MATCH)?,
-            if_none_match: tag(head, header::IF_NONE_MATCH)?,
+            separator,
+            wait: wait(&form)?,
+            condition: Condition::read(&head.headers)?,
         };
         query.check(flag(&form, "all")?)?;
         Ok(query)
@@ -119,21 +135,56 @@ impl Query {
     fn check(&self, may_delete_all: bool) -> Result<()> {
         let is_all = self.is_prefix && self.key.iter().all(|byte| *byte == b'/');
         let message = if self.key.is_empty() && !self.is_prefix {
-            "the key is empty: write /v1/kv/KEY, or list the keys with GET /v1/kv/?prefix"
-        } else if self.has_condition() && (self.is_prefix || self.operation == Operation::Watch) {
+            "the key is empty: write /v1/kv/KEY or /v1/kv?key=KEY, or list the keys with GET /v1/kv/?prefix"
+        } else if self.condition.is_set() && (self.is_prefix || self.operation == Operation::Watch)
+        {
             "If-Match and If-None-Match are for one key: use them without prefix and watch"
         } else if self.operation == Operation::Delete && is_all && !may_delete_all {
             "the prefix is empty or only slashes: add &all to delete all of its keys"
         } else if may_delete_all && !self.is_prefix {
             "all is for a prefix: write ?prefix&all"
+        } else if self.wants_initial && self.operation != Operation::Watch {
+            "initial is for a watch: write ?prefix&watch&initial"
+        } else if self.wants_initial && self.revision != 0 {
+            "initial begins at the current revision: remove revision, or resume with Last-Event-ID"
+        } else if self.wait.is_some() && self.revision != 0 {
+            "revision reads the past, which does not change: write ?wait=30s&after=REVISION"
         } else {
             return Ok(());
         };
         Err(Problem::invalid(message))
     }
 
-    pub(super) fn has_condition(&self) -> bool {
-        self.if_match.is_some() || self.if_none_match.is_some()
+    /// Returns the request that reads the keys.
+    pub(super) fn range(&self) -> RangeRequest {
+        let (key, range_end) = self.bounds();
+        RangeRequest {
+            key,
+            range_end,
+            revision: self.revision,
+            limit: self.limit,
+            keys_only: self.is_keys_only,
+            ..RangeRequest::default()
+        }
+    }
+
+    /// Returns the link to the page that begins at `from`. The key stays in the path or in the query.
+    pub(super) fn link(&self, revision: i64, from: &[u8]) -> String {
+        let mut link = format!("{}?", self.path);
+        if self.has_key_parameter {
+            link += &format!("key={}&", percent_encode(&self.key, NON_ALPHANUMERIC));
+        }
+        link += "prefix";
+        if let Some(separator) = &self.separator {
+            link += &format!("&separator={}", percent_encode(separator, NON_ALPHANUMERIC));
+        } else if self.is_keys_only {
+            link += "&keys_only";
+        }
+        let from = percent_encode(from, NON_ALPHANUMERIC);
+        format!(
+            "{link}&limit={}&revision={revision}&from={from}",
+            self.limit
+        )
     }
 
     /// Returns the first key and the end of the range, as etcd's messages have them.
@@ -166,7 +217,74 @@ fn check_intended(head: &Parts) -> Result<()> {
             "a put replaces the whole value: send all of it, without Content-Range",
         ));
     }
+    if head.method == Method::PUT {
+        check_not_encoded(head)?;
+    }
     Ok(())
+}
+
+fn check_not_encoded(head: &Parts) -> Result<()> {
+    for name in [header::CONTENT_ENCODING, header::TRANSFER_ENCODING] {
+        for line in head.headers.get_all(&name) {
+            let codings = String::from_utf8_lossy(line.as_bytes()).to_lowercase();
+            // Some clients name their charset here, which leaves the bytes as they are.
+            let plain = ["", "identity", "chunked", "utf-8", "utf8"];
+            if !codings
+                .split(',')
+                .all(|coding| plain.contains(&coding.trim()))
+            {
+                let message = format!(
+                    "{name} is {codings:?}, but the body is stored as it arrives: send the value \
+                     uncompressed, or remove the header to store the compressed bytes"
+                );
+                return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn key(uri: &Uri, form: &Form) -> Result<Bytes> {
+    let in_path = uri.path().get(PATH.len() + 1..).unwrap_or_default();
+    match form.get("key") {
+        None => Ok(unescape(in_path.as_bytes(), false)
+            .map_err(badly_escaped)?
+            .into()),
+        Some(key) if in_path.is_empty() => Ok(key.clone()),
+        Some(_) => Err(Problem::invalid(
+            "the key is given twice, in the path and as a parameter: write /v1/kv?key=KEY",
+        )),
+    }
+}
+
+fn separator(form: &Form) -> Result<Option<Bytes>> {
+    match form.get("separator") {
+        Some(text) if text.is_empty() || text.len() > SEPARATOR_BYTES_MAX => {
+            let wanted = format!("1 to {SEPARATOR_BYTES_MAX} bytes, such as /");
+            Err(bad_value("separator", text, &wanted))
+        }
+        separator => Ok(separator.cloned()),
+    }
+}
+
+fn wait(form: &Form) -> Result<Option<Wait>> {
+    let after = form
+        .get("after")
+        .map(|_| number(form, "after"))
+        .transpose()?;
+    let Some(value) = form.get("wait") else {
+        return match after {
+            Some(_) => Err(Problem::invalid("after needs a timeout: add &wait=30s")),
+            None => Ok(None),
+        };
+    };
+    let text = String::from_utf8_lossy(value);
+    let timeout = match (text.parse::<u32>(), parse_duration(&text)) {
+        (Ok(seconds), _) => Duration::from_secs(seconds.into()),
+        (_, Ok(nanos @ 0..)) => Duration::from_nanos(nanos.unsigned_abs()),
+        _ => return Err(bad_value("wait", value, "a duration, such as 30s or 5m")),
+    };
+    Ok(Some(Wait { timeout, after }))
 }
 
 fn badly_escaped(reason: String) -> Problem {
@@ -199,14 +317,6 @@ fn check_names(form: &Form, allowed: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the error for a value that cannot be read.
-pub(super) fn bad_value(name: &str, value: &[u8], wanted: &str) -> Problem {
-    Problem::invalid(format!(
-        "{name} is {:?}: give {wanted}",
-        String::from_utf8_lossy(value)
-    ))
-}
-
 fn flag(form: &Form, name: &str) -> Result<bool> {
     match form.get(name) {
         None => Ok(false),
@@ -237,29 +347,6 @@ fn seconds(value: &[u8]) -> Result<i64> {
             "ttl",
             value,
             "a duration above 0, such as 30s, 5m or 24h",
-        )),
-    }
-}
-
-fn tag(head: &Parts, name: HeaderName) -> Result<Option<Tag>> {
-    let values = Vec::from_iter(
-        head.headers
-            .get_all(&name)
-            .iter()
-            .map(HeaderValue::as_bytes),
-    );
-    if values.is_empty() {
-        return Ok(None);
-    }
-    let value = values.join(&b',');
-    // A shell removes the quotes easily, so they are optional.
-    match String::from_utf8_lossy(&value).trim_matches('"').parse() {
-        Ok(revision @ 1..) => Ok(Some(Tag::Revision(revision))),
-        _ if value == b"*" => Ok(Some(Tag::Any)),
-        _ => Err(bad_value(
-            name.as_str(),
-            &value,
-            "one ETag, or *; If-None-Match: * creates a key",
         )),
     }
 }

@@ -1,125 +1,148 @@
-//! Gets a value, and lists the keys of a prefix.
+//! Gets a value, and lists the keys of a prefix or one level of them.
+
+use std::iter::once;
 
 use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderName, HeaderValue, StatusCode, header};
+use kvd_api::error::WireError;
+use kvd_api::folders::{LevelQuery, prefix_end};
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::mvccpb::KeyValue;
-use kvd_api::unread::keeping;
 use kvd_api::wire::RangeResponse;
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use prost::Message;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::condition::etag;
 use super::problem::{Problem, Result};
-use super::query::{Query, etag};
+use super::query::Query;
 use super::session::Session;
+use super::text::{Part, Record, Text, literal, open_string, pair_parts};
 use crate::error::{JSON, TEXT};
 
 pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
+/// The header with the revision that an answer reflects. A client passes it to its next wait.
+pub(super) const REVISION: HeaderName = HeaderName::from_static("kvd-revision");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-fn range(query: &Query) -> RangeRequest {
-    let (key, range_end) = query.bounds();
-    RangeRequest {
-        key,
-        range_end,
-        revision: query.revision,
-        limit: query.limit,
-        keys_only: query.is_keys_only,
-        ..RangeRequest::default()
+/// Checks that the client may read the keys of `query`, and returns the store's current revision.
+pub(super) async fn current_revision(session: &mut Session, query: &Query) -> Result<i64> {
+    // The index counts a range without visiting its keys.
+    let probe = RangeRequest {
+        revision: 0,
+        count_only: true,
+        ..query.range()
+    };
+    let reply: RangeResponse = session.ask(RANGE, &probe).await?;
+    Ok(reply.header.unwrap_or_default().revision)
+}
+
+fn revision_read(query: &Query, reply: &RangeResponse) -> i64 {
+    match query.revision {
+        0 => reply.header.unwrap_or_default().revision,
+        past => past,
     }
 }
 
-pub(super) async fn get(session: &mut Session<'_>, query: &Query) -> Result<Response> {
-    let reply: RangeResponse = session.ask(RANGE, &range(query)).await?;
+pub(super) async fn get(session: &mut Session, query: &Query) -> Result<Response> {
+    let reply: RangeResponse = session.ask(RANGE, &query.range()).await?;
+    let revision = [(REVISION, revision_read(query, &reply))];
+    Ok((revision, respond_with_value(session, query, &reply)).into_response())
+}
+
+fn respond_with_value(session: &Session, query: &Query, reply: &RangeResponse) -> Result<Response> {
     let pair = reply.decode_kvs()?.pop().ok_or_else(Problem::no_such_key)?;
-    if query
-        .if_match
-        .is_some_and(|tag| !tag.matches(pair.mod_revision))
-    {
+    if !query.condition.passes_if_match(pair.mod_revision) {
         return Err(Problem::mismatch());
     }
     let tag = [(header::ETAG, etag(pair.mod_revision))];
-    if query
-        .if_none_match
-        .is_some_and(|tag| tag.matches(pair.mod_revision))
-    {
+    if !query.condition.passes_if_none_match(pair.mod_revision) {
         return Ok((StatusCode::NOT_MODIFIED, tag).into_response());
     }
     let kind = str::from_utf8(&pair.value).map_or(BINARY, |_| TEXT);
-    Ok((
-        tag,
-        [(header::CONTENT_TYPE, kind)],
-        session.transcoder.respond(pair.value),
-    )
-        .into_response())
+    let body = session.transcoder.respond(pair.value);
+    Ok((tag, [(header::CONTENT_TYPE, kind)], body).into_response())
 }
 
-pub(super) async fn list(session: &mut Session<'_>, query: Query) -> Result<Response> {
-    let (reply, _) = session.call(RANGE, &range(&query)).await?;
-    let path = session.head.uri.path().to_owned();
-    let transcoder = &session.transcoder;
-    let text = transcoder
-        .convert(reply, move |reply| page(&query, &path, reply))
-        .await??;
-    Ok(([(header::CONTENT_TYPE, JSON)], transcoder.respond(text)).into_response())
-}
-
-/// Writes a list as JSON, pair by pair, because a tree of all pairs would take several times the memory.
-fn page(query: &Query, path: &str, reply: Bytes) -> Result<Bytes> {
-    let range = RangeResponse::decode(reply.clone())?;
-    let revision = match query.revision {
-        0 => range.header.unwrap_or_default().revision,
-        past => past,
+pub(super) async fn list(session: &mut Session, query: Query) -> Result<Response> {
+    let reply = match &query.separator {
+        Some(separator) => read_level(session, &query, separator).await?,
+        None => session.call(RANGE, &query.range()).await?.0,
     };
-    let mut text = format!("{{\"revision\":{revision},\"kvs\":[");
-    let mut last_key = Bytes::new();
-    for encoded in range.kvs {
-        let pair = KeyValue::decode(encoded)?;
-        if !last_key.is_empty() {
-            text.push(',');
+    let transcoder = session.transcoder.clone();
+    let respond = move |reply: Bytes| {
+        let (mut text, revision) = page(&query, reply.clone())?;
+        let length = match text.known_length() {
+            Some(length) => length,
+            None => {
+                let length = text.measure()?;
+                (text, _) = page(&query, reply)?;
+                length
+            }
+        };
+        let headers = [(header::CONTENT_TYPE, JSON), (REVISION, revision.into())];
+        Ok((headers, text.respond(&transcoder, length)).into_response())
+    };
+    session.transcoder.convert(reply, respond).await?
+}
+
+/// Reads one level, at a revision no later than the check of the client's permission.
+async fn read_level(session: &mut Session, query: &Query, separator: &Bytes) -> Result<Bytes> {
+    loop {
+        let current = current_revision(session, query).await?;
+        let mut range = query.range();
+        if range.revision > current {
+            return Err(WireError::FutureRevision.into());
         }
-        text += &pair_json(&pair, query.is_keys_only).to_string();
-        last_key = pair.key;
+        if range.revision == 0 {
+            range.revision = current;
+        }
+        let level = LevelQuery {
+            range,
+            skip: query.key.len(),
+            separator: separator.clone(),
+        };
+        match session.member.level(&session.transcoder.peer, level).await {
+            // A compaction came between the two calls.
+            Err(status)
+                if query.revision == 0 && WireError::of(&status) == Some(WireError::Compacted) => {}
+            outcome => return Ok(outcome?),
+        }
     }
-    text.push(']');
-    if range.more {
-        let next = format!(
-            "{path}?prefix{}&limit={}&revision={revision}&from={}%00",
-            if query.is_keys_only { "&keys_only" } else { "" },
-            query.limit,
-            percent_encode(&last_key, NON_ALPHANUMERIC),
-        );
-        text += &format!(",\"next\":{}", Value::from(next));
-    }
-    text += "}\n";
-    Ok(keeping(text, reply))
 }
 
-/// Returns a pair as JSON. A deleted one has only its key and its mod revision.
-pub(super) fn pair_json(pair: &KeyValue, is_keys_only: bool) -> Value {
-    let mut object = json!({ "mod_revision": pair.mod_revision });
-    insert_bytes(&mut object, "key", &pair.key);
-    if pair.version == 0 {
-        return object;
+/// Returns the JSON of a list, and its revision.
+fn page(query: &Query, reply: Bytes) -> Result<(Text, i64)> {
+    let range = RangeResponse::decode(reply.clone())?;
+    let revision = revision_read(query, &range);
+    let mut end = String::from("]");
+    if let Some(last) = range.kvs.last().filter(|_| range.more) {
+        let last = KeyValue::decode(last.clone())?;
+        let from = if is_folder(&last) {
+            prefix_end(&last.key)
+        } else {
+            [&last.key[..], b"\0"].concat().into()
+        };
+        end += &format!(",\"next\":{}", Value::from(query.link(revision, &from)));
     }
-    object["create_revision"] = pair.create_revision.into();
-    object["version"] = pair.version.into();
-    if pair.lease != 0 {
-        object["lease"] = format!("{:x}", pair.lease).into();
-    }
-    if !is_keys_only {
-        insert_bytes(&mut object, "value", &pair.value);
-    }
-    object
+    let is_keys_only = query.is_keys_only;
+    let items = range.kvs.into_iter().enumerate();
+    let records = once(literal(format!("{{\"revision\":{revision},\"kvs\":[")))
+        .chain(items.map(move |(index, encoded)| item(index, encoded, is_keys_only)))
+        .chain([literal(end + "}\n")]);
+    Ok((Text::new(reply, records)?, revision))
 }
 
-fn insert_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
-    match str::from_utf8(bytes) {
-        Ok(text) => object[name] = text.into(),
-        Err(_) => object[format!("{name}_base64")] = STANDARD.encode(bytes).into(),
+fn item(index: usize, encoded: Bytes, is_keys_only: bool) -> Record {
+    let pair = KeyValue::decode(encoded)?;
+    let comma = if index == 0 { "" } else { "," };
+    if !is_folder(&pair) {
+        return Ok(pair_parts(pair, None, is_keys_only, [comma, ""]));
     }
+    let [head, key] = open_string(&format!("{comma}{{\"folder\":true,"), "key", pair.key);
+    Ok(vec![head, key, Part::Literal("\"}".into())])
+}
+
+fn is_folder(pair: &KeyValue) -> bool {
+    pair.mod_revision == 0
 }

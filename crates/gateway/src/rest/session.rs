@@ -5,8 +5,10 @@
 //! each call, and a change of the password ends it. So the cache needs no rules of its own.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use http::request::Parts;
 use http::{HeaderValue, header};
 use kvd_api::call::PeerInfo;
@@ -16,9 +18,9 @@ use parking_lot::Mutex;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::problem::{Result, wire_error};
-use crate::call::{self, Replies};
-use crate::error::{self, Error};
+use super::problem::{Problem, Result};
+use crate::call::{self, Messages, Replies};
+use crate::error::Error;
 use crate::login::{AUTHENTICATE, basic_credentials};
 use crate::member::Member;
 use crate::v3::transcoder::Transcoder;
@@ -65,23 +67,23 @@ impl TokenCache {
 }
 
 /// The client of one request.
-pub(super) struct Session<'a> {
+pub(super) struct Session {
     /// The head of the request, with a token in place of a password.
     pub(super) head: Parts,
     pub(super) transcoder: Transcoder,
-    pub(super) member: &'a dyn Member,
+    pub(super) member: Arc<dyn Member>,
     login: Option<AuthenticateRequest>,
-    tokens: &'a TokenCache,
+    tokens: Arc<TokenCache>,
 }
 
-impl<'a> Session<'a> {
+impl Session {
     /// Logs in if the request has a password without a token in the cache.
     pub(super) async fn open(
         mut head: Parts,
         transcoder: Transcoder,
-        member: &'a dyn Member,
-        tokens: &'a TokenCache,
-    ) -> Result<Session<'a>> {
+        member: Arc<dyn Member>,
+        tokens: Arc<TokenCache>,
+    ) -> Result<Session> {
         if let Some(peer) = head.extensions.get_mut::<PeerInfo>() {
             peer.logs_in_by_certificate = !head.headers.contains_key(header::AUTHORIZATION);
         }
@@ -97,7 +99,7 @@ impl<'a> Session<'a> {
         };
         if let Some(token) = token {
             session.head.headers.insert(header::AUTHORIZATION, token);
-        } else if member.auth_enabled() {
+        } else if session.member.auth_enabled() {
             session.log_in().await?;
         }
         Ok(session)
@@ -108,13 +110,8 @@ impl<'a> Session<'a> {
         let Some(login) = &self.login else {
             return Ok(());
         };
-        let reply = match self.call_once(AUTHENTICATE, login).await {
-            Err(error)
-                if wire_error(&error.to_string())
-                    == Some(WireError::AuthenticationIsNotEnabled) =>
-            {
-                return Ok(());
-            }
+        let reply = match self.call_once(AUTHENTICATE, login, None).await {
+            Err(problem) if problem.is(WireError::AuthenticationIsNotEnabled) => return Ok(()),
             outcome => outcome?.0,
         };
         let token = HeaderValue::try_from(AuthenticateResponse::decode(reply)?.token)
@@ -131,15 +128,18 @@ impl<'a> Session<'a> {
         request: &impl Message,
     ) -> Result<(Bytes, Replies)> {
         for _ in 0..LOGINS_MAX {
-            match self.call_once(rpc, request).await {
+            match self.call_once(rpc, request, None).await {
                 // The refused call had no effect.
-                Err(error) if self.login.is_some() && is_about_token(&error) => {
-                    self.log_in().await?
-                }
-                outcome => return Ok(outcome?),
+                Err(problem) if self.can_recover_from(&problem) => self.log_in().await?,
+                outcome => return outcome,
             }
         }
-        Ok(self.call_once(rpc, request).await?)
+        self.call_once(rpc, request, None).await
+    }
+
+    /// Returns true if another login with the client's password may solve a problem.
+    pub(super) fn can_recover_from(&self, problem: &Problem) -> bool {
+        self.login.is_some() && problem.is_about_token()
     }
 
     /// Calls an RPC with one reply.
@@ -151,32 +151,27 @@ impl<'a> Session<'a> {
         Ok(M::decode(self.call(rpc, request).await?.0)?)
     }
 
-    async fn call_once(
+    /// Calls an RPC with the present token. `later_requests` follow the first request in a stream.
+    pub(super) async fn call_once(
         &self,
         rpc: &str,
         request: &impl Message,
-    ) -> error::Result<(Bytes, Replies)> {
+        later_requests: Option<Messages>,
+    ) -> Result<(Bytes, Replies)> {
         let size = request.encoded_len();
         let max = self.transcoder.max_message_bytes;
         if size > max {
-            return Err(Error::MessageTooLarge { size, max });
+            return Err(Error::MessageTooLarge { size, max }.into());
         }
-        let message = call::one(request.encode_to_vec().into());
-        let mut replies = call::call(&self.transcoder.rpcs, rpc, &self.head, message, None).await?;
+        let mut messages = call::one(request.encode_to_vec().into());
+        if let Some(later_requests) = later_requests {
+            messages = messages.chain(later_requests).boxed();
+        }
+        let mut replies =
+            call::call(&self.transcoder.rpcs, rpc, &self.head, messages, None).await?;
         match replies.next().await? {
             Some(first) => Ok((first, replies)),
-            None => Err(Error::BadReply("the call ended without a reply".into())),
+            None => Err(Error::BadReply("the call ended without a reply".into()).into()),
         }
     }
-}
-
-fn is_about_token(error: &Error) -> bool {
-    matches!(
-        wire_error(&error.to_string()),
-        Some(
-            WireError::InvalidAuthToken
-                | WireError::RevisionOfAuthStoreIsOld
-                | WireError::UserNameIsEmpty
-        )
-    )
 }

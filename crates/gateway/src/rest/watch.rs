@@ -1,262 +1,251 @@
-//! Sends the events of a watch as server-sent events.
+//! Sends a watch as a stream of [server-sent events](super::events).
 //!
-//! An ID is a position in the history, and is the same on all members. `7` is the end of revision 7, and
-//! `8.2` is behind the second event of revision 8. An ID follows its data, so a client that has it has the
-//! event. The stream begins with an ID alone, so a client can also resume before its first event.
+//! A stream begins with an ID alone, so a client can also resume before its first event. With `initial`, a
+//! client that has no position to resume from gets the current keys first:
+//!
+//! ```text
+//! event: reset    id: reset    a reconnect with this ID starts over
+//! event: put                   for each key at revision 7, read with RangeStream
+//! event: synced   id: 7
+//! event: delete   id: 8        the changes after revision 7
+//! ```
+//!
+//! A browser's `EventSource` reconnects when a stream ends, but gives up at any status other than 200. So
+//! clients that accept `text/event-stream` get a temporary failure as an `error` event.
 
-use std::fmt;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use http::{HeaderValue, StatusCode};
-use kvd_api::call::PIECES_MARK;
-use kvd_api::error::{WireError, passed_on};
-use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
-use kvd_api::pb::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
-use kvd_api::pb::mvccpb::event::EventType;
-use kvd_api::unread::keeping;
-use kvd_api::wire::{RangeResponse, WatchResponse};
-use prost::Message;
-use tokio::time::timeout;
-use tonic::{Code, Status};
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, header};
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use tokio::time::{Instant, timeout};
 
-use super::problem::{Problem, Result};
-use super::query::{Query, bad_value};
-use super::read::{RANGE, pair_json};
+use super::events::{EventWriter, Position};
+use super::problem::{Problem, Result, bad_value};
+use super::query::{Query, is_watch};
+use super::read::{RANGE, current_revision};
 use super::session::Session;
-use crate::call::Replies;
-use crate::v3::transcoder::{LONG_BYTES, Transcoder};
+use super::watcher::Watcher;
+use crate::call::{self, Messages, Replies};
+use crate::login::basic_credentials;
 
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
-/// Longest silence. Proxies close connections that are idle for a minute.
-const HEARTBEAT: Duration = Duration::from_secs(20);
-/// The number of events that stands for all events of a revision.
-const ALL: u64 = u64::MAX;
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+const HEADERS: [(&str, &str); 2] = [
+    ("content-type", "text/event-stream; charset=utf-8"),
+    ("x-accel-buffering", "no"),
+];
+/// Time between two attempts to advance the ID of a quiet stream.
+const PROGRESS_PERIOD: Duration = Duration::from_secs(10);
+/// Longest silence, because proxies close idle connections.
+const HEARTBEAT: Duration = Duration::from_secs(15);
+/// The ID of a client whose initial keys are incomplete. Some libraries ignore an empty ID.
+const RESET_ID: &str = "reset";
 
-/// The position behind the first `events` events of a revision.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Position {
-    revision: i64,
-    events: u64,
-}
-
-impl Position {
-    fn end_of(revision: i64) -> Position {
-        Position {
-            revision,
-            events: ALL,
+pub(super) async fn watch(mut session: Session, query: Query) -> Result<Response> {
+    // Reads first, so that a refusal has its HTTP status.
+    let current = current_revision(&mut session, &query).await?;
+    let start = requested_start(&session.head, &query, current)?;
+    let mut events = EventStream {
+        session,
+        query,
+        writer: EventWriter::default(),
+        phase: Phase::Reset,
+    };
+    let mut first = None;
+    if let Some(start) = start {
+        match events.resume(start, current).await {
+            Ok(()) => first = Some(message(format!("id: {start}\n\n"))),
+            Err(problem) if events.resets_after(&problem) => {}
+            Err(problem) => return Err(problem),
         }
     }
-
-    fn parse(id: &HeaderValue) -> Option<Position> {
-        let id = id.to_str().ok()?;
-        let position = match id.split_once('.') {
-            Some((revision, events)) => Position {
-                revision: revision.parse().ok()?,
-                events: events.parse().ok()?,
-            },
-            None => Position::end_of(id.parse().ok()?),
-        };
-        (position >= Position::end_of(0)).then_some(position)
-    }
-
-    /// Returns the first revision with events behind this position.
-    fn next_revision(self) -> i64 {
-        self.revision.saturating_add((self.events == ALL).into())
-    }
+    let texts = stream::iter(first).chain(stream::unfold(Some(events), |events| async {
+        let mut events = events?;
+        Some(match events.next().await {
+            Ok(text) => (text, Some(events)),
+            Err(problem) => (message(error_event(&problem)), None),
+        })
+    }));
+    let with_heartbeats = stream::unfold(texts.boxed(), |mut texts| async {
+        let text = timeout(HEARTBEAT, texts.next()).await;
+        Some((
+            text.unwrap_or_else(|_| Some(message(":\n\n".into())))?,
+            texts,
+        ))
+    });
+    Ok((HEADERS, Body::from_stream(with_heartbeats.flatten())).into_response())
 }
 
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.events {
-            ALL => write!(f, "{}", self.revision),
-            events => write!(f, "{}.{events}", self.revision),
-        }
+/// Returns true if a request is a watch by a client that may give up at an error status.
+pub(super) fn is_event_source(head: &Parts) -> bool {
+    let lines = head.headers.get_all(header::ACCEPT).iter();
+    let mut accepted = lines.flat_map(|line| line.to_str().unwrap_or_default().split([',', ';']));
+    head.method == Method::GET
+        && accepted.any(|kind| kind.trim().eq_ignore_ascii_case("text/event-stream"))
+        && is_watch(&head.uri)
+}
+
+/// Answers such a client with an `error` event if a reconnect may succeed, and otherwise with the status.
+pub(super) fn refuse_event_source(head: &Parts, problem: Problem) -> Response {
+    let is_temporary = problem.status.is_server_error()
+        || problem.status == StatusCode::TOO_MANY_REQUESTS
+        || (problem.is_about_token() && basic_credentials(&head.headers).is_some());
+    if !is_temporary {
+        return problem.into_response();
     }
+    // By the standard, an event in a stream without IDs clears the client's last ID.
+    let position = last_event_id(head).and_then(Position::parse);
+    let id = position.map_or(String::new(), |position| format!("id: {position}\n\n"));
+    (HEADERS, id + &error_event(&problem)).into_response()
 }
 
-pub(super) async fn watch(session: &mut Session<'_>, query: &Query) -> Result<Response> {
-    let start = start(session, query).await?;
-    let (key, range_end) = query.bounds();
-    let create = WatchCreateRequest {
-        key,
-        range_end,
-        start_revision: start.next_revision(),
-        progress_notify: true,
-        ..WatchCreateRequest::default()
-    };
-    // A member that is cut off ends the stream, so that the client resumes at another one.
-    session
-        .head
-        .headers
-        .insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
-    let request = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(create)),
-    };
-    let (created, replies) = session.call(WATCH, &request).await?;
-    check_not_canceled(&WatchResponse::decode(created)?)?;
-    let writer = EventWriter {
-        sent: start,
-        is_keys_only: query.is_keys_only,
-        ..EventWriter::default()
-    };
-    let headers = [
-        ("content-type", "text/event-stream"),
-        ("x-accel-buffering", "no"),
-    ];
-    Ok((headers, body(session.transcoder.clone(), replies, writer)).into_response())
+fn error_event(problem: &Problem) -> String {
+    format!("event: error\ndata: {}\n", problem.to_json())
 }
 
-/// Returns the position at which the stream begins. Reads first, so that a refusal has its HTTP status.
-async fn start(session: &mut Session<'_>, query: &Query) -> Result<Position> {
-    let mut probe = RangeRequest {
-        key: query.bounds().0,
-        count_only: true,
-        ..RangeRequest::default()
-    };
-    let reply: RangeResponse = session.ask(RANGE, &probe).await?;
-    let current = reply.header.unwrap_or_default().revision;
-    let start = match session
-        .head
-        .headers
+fn message(text: String) -> Messages {
+    call::one(text.into())
+}
+
+fn last_event_id(head: &Parts) -> Option<&HeaderValue> {
+    head.headers
         .get("last-event-id")
         .filter(|id| !id.is_empty())
-    {
-        Some(id) => Position::parse(id).ok_or_else(|| {
-            bad_value("Last-Event-ID", id.as_bytes(), "the last id of the stream")
-        })?,
-        None if query.revision == 0 => Position::end_of(current),
-        None => Position::end_of(query.revision - 1),
-    };
-    if start.revision > current.max(query.revision - 1) {
-        let message = format!(
-            "Last-Event-ID is ahead of the store's revision {current}, as after a restore: read the current keys, \
-             and go on from their revision"
-        );
-        return Err(Problem::new(StatusCode::GONE, message));
-    }
-    probe.revision = start.next_revision();
-    if probe.revision <= current {
-        session.call(RANGE, &probe).await?;
-    }
-    Ok(start)
 }
 
-fn check_not_canceled(response: &WatchResponse) -> Result<()> {
-    if response.compact_revision != 0 {
-        return Err(Status::from(WireError::Compacted).into());
+/// Returns the position at which the client wants to begin, or `None` if it needs the current keys.
+fn requested_start(head: &Parts, query: &Query, current: i64) -> Result<Option<Position>> {
+    match last_event_id(head) {
+        id if query.wants_initial && id.is_none_or(|id| id == RESET_ID) => Ok(None),
+        Some(id) => Position::parse(id)
+            .map(Some)
+            .ok_or_else(|| bad_value("Last-Event-ID", id.as_bytes(), "the last id of the stream")),
+        None if query.revision == 0 => Ok(Some(Position::end_of(current))),
+        None => Ok(Some(Position::end_of(query.revision - 1))),
     }
-    if response.canceled {
-        return Err(passed_on(Code::Unavailable, &response.cancel_reason).into());
-    }
-    Ok(())
 }
 
-/// Returns the text of a watch. An error is its last event.
-fn body(transcoder: Transcoder, replies: Replies, writer: EventWriter) -> Body {
-    let first = Bytes::from(format!("id: {}\n\n", writer.sent));
-    let Transcoder { rpcs, peer, .. } = transcoder.clone();
-    let texts = stream::unfold(Some((transcoder, replies, writer)), |watch| async {
-        let (transcoder, mut replies, writer) = watch?;
-        Some(match next_text(&transcoder, &mut replies, writer).await {
-            Ok((text, writer)) => (text, Some((transcoder, replies, writer))),
-            Err(problem) => (
-                format!("event: error\ndata: {}\n", problem.to_json()).into(),
-                None,
-            ),
-        })
-    });
-    // A client that loses a long text loses the connection, so that it takes no half event for a whole one.
-    let pieces = stream::iter([first]).chain(texts).flat_map(move |text| {
-        if text.len() > LONG_BYTES {
-            return rpcs.lend(&peer, text);
+/// The source of a stream's next events.
+enum Phase {
+    Reset,
+    /// The watcher is open already, so that a compaction during the keys does not force another reset.
+    Keys(Replies, Watcher),
+    Changes(Watcher),
+}
+
+struct EventStream {
+    session: Session,
+    query: Query,
+    writer: EventWriter,
+    phase: Phase,
+}
+
+impl EventStream {
+    /// Continues with the changes after `start`. Fails with 410 if the store does not have them.
+    async fn resume(&mut self, start: Position, current: i64) -> Result<()> {
+        if start.revision > current.max(self.query.revision - 1) {
+            let message = format!(
+                "Last-Event-ID is ahead of the store's revision {current}, as after a restore: read the \
+                 current keys, and go on from their revision"
+            );
+            return Err(Problem::new(StatusCode::GONE, message));
         }
-        stream::iter((!text.is_empty()).then_some(Ok(text))).boxed()
-    });
-    Body::from_stream(pieces)
-}
-
-async fn next_text(
-    transcoder: &Transcoder,
-    replies: &mut Replies,
-    mut writer: EventWriter,
-) -> Result<(Bytes, EventWriter)> {
-    let Ok(reply) = timeout(HEARTBEAT, replies.next()).await else {
-        return Ok((Bytes::from_static(b":\n\n"), writer));
-    };
-    let reply = reply?.ok_or_else(|| Status::from(WireError::ServerStopped))?;
-    transcoder
-        .convert(reply, move |reply| {
-            Ok((keeping(writer.write(&reply)?, reply), writer))
-        })
-        .await?
-}
-
-/// Numbers the events, and writes those that the client does not have.
-#[derive(Default)]
-struct EventWriter {
-    /// The position of the client.
-    sent: Position,
-    /// The position behind the last event of the member.
-    received: Position,
-    /// True between the two marks of a long reply. A revision may span its pieces.
-    is_in_pieces: bool,
-    is_keys_only: bool,
-}
-
-impl EventWriter {
-    fn write(&mut self, reply: &Bytes) -> Result<String> {
-        if reply == PIECES_MARK {
-            self.is_in_pieces = !self.is_in_pieces;
-            return Ok(self.progress(self.received.revision));
-        }
-        let response = WatchResponse::decode(reply.clone())?;
-        check_not_canceled(&response)?;
-        if response.events.is_empty() {
-            return Ok(self.progress(response.header.unwrap_or_default().revision));
-        }
-        let mut text = String::new();
-        let mut events = response.decode_events()?.into_iter().peekable();
-        while let Some(event) = events.next() {
-            let kind = match event.r#type() {
-                EventType::Put => "put",
-                EventType::Delete => "delete",
+        if start.next_revision() <= current {
+            let probe = RangeRequest {
+                key: self.query.bounds().0,
+                revision: start.next_revision(),
+                count_only: true,
+                ..RangeRequest::default()
             };
-            let pair = event.kv.unwrap_or_default();
-            let revision = pair.mod_revision;
-            if revision != self.received.revision {
-                self.received = Position {
-                    revision,
-                    events: 0,
-                };
-            }
-            self.received.events += 1;
-            if self.received <= self.sent {
-                continue;
-            }
-            let next = events.peek().and_then(|next| next.kv.as_ref());
-            let is_last = next.map_or(!self.is_in_pieces, |next| next.mod_revision != revision);
-            self.sent = if is_last {
-                Position::end_of(revision)
-            } else {
-                self.received
-            };
-            let mut data = pair_json(&pair, self.is_keys_only);
-            data["type"] = kind.into();
-            text += &format!("event: {kind}\ndata: {data}\nid: {}\n\n", self.sent);
+            self.session.call(RANGE, &probe).await?;
         }
-        Ok(text)
+        self.phase = Phase::Changes(self.watch_from(start).await?);
+        Ok(())
     }
 
-    /// Returns the ID for the end of a revision, if that is complete and new to the client.
-    fn progress(&mut self, revision: i64) -> String {
-        if self.is_in_pieces || Position::end_of(revision) <= self.sent {
-            return String::new();
+    async fn watch_from(&mut self, start: Position) -> Result<Watcher> {
+        self.writer = EventWriter::new(start, self.query.is_keys_only);
+        let revision = start.next_revision();
+        let due = Instant::now() + PROGRESS_PERIOD;
+        Watcher::open(
+            &mut self.session,
+            &self.query,
+            revision,
+            due,
+            PROGRESS_PERIOD,
+        )
+        .await
+    }
+
+    fn resets_after(&self, problem: &Problem) -> bool {
+        self.query.wants_initial && problem.status == StatusCode::GONE
+    }
+
+    /// Returns one or more whole events. An error ends the stream.
+    async fn next(&mut self) -> Result<Messages> {
+        loop {
+            let outcome = match std::mem::replace(&mut self.phase, Phase::Reset) {
+                Phase::Reset => self.reset().await.map(Some),
+                Phase::Keys(keys, watcher) => self.next_keys(keys, watcher).await.map(Some),
+                Phase::Changes(watcher) => self.next_changes(watcher).await,
+            };
+            match outcome {
+                Ok(Some(text)) => return Ok(text),
+                Err(problem) if !self.resets_after(&problem) => return Err(problem),
+                Ok(None) | Err(_) => {}
+            }
         }
-        self.sent = Position::end_of(revision);
-        format!("id: {}\n\n", self.sent)
+    }
+
+    /// Returns the `reset` event and the first keys. The client keeps its old keys if they cannot be read.
+    async fn reset(&mut self) -> Result<Messages> {
+        let revision = current_revision(&mut self.session, &self.query).await?;
+        let watcher = self.watch_from(Position::end_of(revision)).await?;
+        let range = RangeRequest {
+            revision,
+            ..self.query.range()
+        };
+        let (chunk, keys) = self.session.call(RANGE_STREAM, &range).await?;
+        let first_keys = self.write_keys(chunk).await?;
+        self.phase = Phase::Keys(keys, watcher);
+        let reset = format!("event: reset\ndata: {{\"revision\":{revision}}}\nid: {RESET_ID}\n\n");
+        Ok(message(reset).chain(first_keys).boxed())
+    }
+
+    async fn next_keys(&mut self, mut keys: Replies, watcher: Watcher) -> Result<Messages> {
+        if let Some(chunk) = keys.next().await? {
+            self.phase = Phase::Keys(keys, watcher);
+            return self.write_keys(chunk).await;
+        }
+        self.phase = Phase::Changes(watcher);
+        let revision = self.writer.sent.revision;
+        Ok(message(format!(
+            "event: synced\ndata: {{\"revision\":{revision}}}\nid: {revision}\n\n"
+        )))
+    }
+
+    async fn write_keys(&mut self, chunk: Bytes) -> Result<Messages> {
+        let writer = self.writer;
+        let transcoder = &self.session.transcoder;
+        let text = transcoder
+            .convert(chunk, move |chunk| writer.write_keys(chunk))
+            .await??;
+        Ok(text.send(transcoder))
+    }
+
+    /// Returns `None` if the next reply has nothing new for the client.
+    async fn next_changes(&mut self, mut watcher: Watcher) -> Result<Option<Messages>> {
+        let reply = watcher.next().await?;
+        let mut writer = self.writer;
+        let transcoder = &self.session.transcoder;
+        let write = move |reply| writer.write_changes(reply).map(|text| (text, writer));
+        let (text, writer) = transcoder.convert(reply, write).await??;
+        self.writer = writer;
+        self.phase = Phase::Changes(watcher);
+        Ok((!text.is_empty()).then(|| text.send(transcoder)))
     }
 }

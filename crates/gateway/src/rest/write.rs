@@ -3,16 +3,16 @@
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::header;
-use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kvd_api::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp,
-    TxnRequest, TxnResponse, request_op, response_op,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, TxnResponse,
+    request_op, response_op,
 };
 use serde_json::json;
 
+use super::condition::etag;
 use super::lease;
 use super::problem::{Problem, Result};
-use super::query::{Query, Tag, etag};
+use super::query::Query;
 use super::session::Session;
 use crate::error::Error;
 use crate::v1::answer;
@@ -21,11 +21,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
-pub(super) async fn put(
-    session: &mut Session<'_>,
-    query: &Query,
-    value: &Bytes,
-) -> Result<Response> {
+pub(super) async fn put(session: &mut Session, query: &Query, value: &Bytes) -> Result<Response> {
     let mut request = PutRequest {
         key: query.key.clone(),
         value: value.clone(),
@@ -38,7 +34,7 @@ pub(super) async fn put(
         body["ttl"] = granted.ttl.into();
     }
     let new_lease = request.lease;
-    let outcome = if query.has_condition() {
+    let outcome = if query.condition.is_set() {
         let operation = request_op::Request::RequestPut(request);
         write_if(session, query, operation)
             .await
@@ -58,14 +54,14 @@ pub(super) async fn put(
     Ok(([(header::ETAG, etag(revision))], answer(&body)).into_response())
 }
 
-pub(super) async fn delete(session: &mut Session<'_>, query: &Query) -> Result<Response> {
+pub(super) async fn delete(session: &mut Session, query: &Query) -> Result<Response> {
     let (key, range_end) = query.bounds();
     let request = DeleteRangeRequest {
         key,
         range_end,
         prev_kv: false,
     };
-    let (header, deleted) = if query.has_condition() {
+    let (header, deleted) = if query.condition.is_set() {
         let mut reply = write_if(
             session,
             query,
@@ -98,40 +94,17 @@ pub(super) async fn delete(session: &mut Session<'_>, query: &Query) -> Result<R
 
 /// Runs `operation` if the conditions hold.
 async fn write_if(
-    session: &mut Session<'_>,
+    session: &mut Session,
     query: &Query,
     operation: request_op::Request,
 ) -> Result<TxnResponse> {
-    // A key that does not exist has the mod revision 0.
-    let required = query.if_match.map(|tag| match tag {
-        Tag::Any => (CompareResult::NotEqual, 0),
-        Tag::Revision(revision) => (CompareResult::Equal, revision),
-    });
-    let excluded = query.if_none_match.map(|tag| match tag {
-        Tag::Any => (CompareResult::Equal, 0),
-        Tag::Revision(revision) => (CompareResult::NotEqual, revision),
-    });
-    let compares = required
-        .into_iter()
-        .chain(excluded)
-        .map(|(result, revision)| Compare {
-            result: result.into(),
-            target: CompareTarget::Mod.into(),
-            key: query.key.clone(),
-            target_union: Some(TargetUnion::ModRevision(revision)),
-            ..Compare::default()
-        });
-    let request = TxnRequest {
-        compare: compares.collect(),
-        success: vec![RequestOp {
-            request: Some(operation),
-        }],
-        failure: Vec::new(),
+    let operation = RequestOp {
+        request: Some(operation),
     };
+    let request = query.condition.guard(&query.key, operation);
     let reply: TxnResponse = session.ask(TXN, &request).await?;
-    if reply.succeeded {
-        Ok(reply)
-    } else {
-        Err(Problem::mismatch())
+    if reply.responses.is_empty() {
+        return Err(Problem::mismatch());
     }
+    Ok(reply)
 }

@@ -56,7 +56,7 @@ fn waits(uri: &Uri) -> bool {
         return uri.query().is_some_and(|query| query.contains("wait="));
     }
     if path.starts_with(rest::PATH) {
-        return rest::is_watch(uri);
+        return rest::waits(uri);
     }
     let rpc = path
         .strip_prefix("/v3/")

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::BodyExt;
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::etcdserverpb::AlarmType;
-use kvd_gateway::{Options, client_router, metrics_router, peer_router};
+use kvd_gateway::{Options, Waiting, client_router, metrics_router, peer_router, waiting_router};
 use tower::ServiceExt;
 
 async fn send(router: Router, request: Request<Body>) -> (u16, HeaderMap, String) {
@@ -36,6 +36,31 @@ fn client(member: &Arc<FakeMember>) -> Router {
 async fn get(router: Router, uri: &str) -> (u16, String) {
     let (status, _, body) = send(router, request("GET", uri)).await;
     (status, body)
+}
+
+struct Joining;
+
+impl Waiting for Joining {
+    fn status(&self) -> String {
+        "{}".into()
+    }
+
+    fn reason(&self) -> String {
+        "looking for peers".into()
+    }
+}
+
+#[tokio::test]
+async fn a_process_that_is_no_member_keeps_an_event_source_reconnecting() {
+    let router = waiting_router(Arc::new(Joining));
+    assert_eq!(get(router.clone(), "/v1/kv/a?watch").await.0, 503);
+    let mut watch = request("GET", "/v1/kv/a?watch");
+    let accepted = HeaderValue::from_static("text/event-stream");
+    watch.headers_mut().insert("accept", accepted);
+    let (status, headers, body) = send(router, watch).await;
+    assert_eq!(status, 200);
+    assert_eq!(headers["access-control-allow-origin"], "*");
+    assert!(body.starts_with("event: error\n") && !body.contains("peers"));
 }
 
 #[tokio::test(start_paused = true)]

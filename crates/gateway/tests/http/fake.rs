@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use kvd_api::call::PeerInfo;
 use kvd_api::error::{WireError, unimplemented, unknown};
-use kvd_api::folders::{Folder, FolderQuery, Folders};
+use kvd_api::folders::{Folder, FolderQuery, Folders, LevelQuery};
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{Member as Record, *};
 use kvd_api::pb::mvccpb::KeyValue;
@@ -126,6 +126,10 @@ impl Member for FakeMember {
                 next: Some(b"b".to_vec()),
             })
         })
+    }
+
+    fn level(&self, _: &PeerInfo, _: LevelQuery) -> BoxFuture<'_, Result<Bytes, tonic::Status>> {
+        Box::pin(async { Err(unimplemented("level")) })
     }
 
     fn lease_at(&self, _: bytes::Bytes, _: i64) -> BoxFuture<'_, Result<i64, tonic::Status>> {

@@ -1,5 +1,7 @@
 //! Counts keys by folder for clients.
 
+mod level;
+
 use kvd_api::folders::{FolderQuery, Folders};
 use kvd_state::apply::v2;
 

@@ -1,0 +1,134 @@
+//! Reads `If-Match` and `If-None-Match`, and translates them into the comparisons of a transaction.
+//!
+//! The ETag of a key is its mod revision. A proxy that compresses turns `"2"` into `W/"2"` or `"2-gzip"`. Both
+//! still identify one revision exactly, so they also satisfy `If-Match`, which HTTP reserves for strong tags.
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use kvd_api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kvd_api::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
+
+use super::problem::{Result, bad_value};
+
+/// Returns the `ETag` of a key.
+pub(super) fn etag(mod_revision: i64) -> HeaderValue {
+    HeaderValue::try_from(format!("\"{mod_revision}\""))
+        .expect("digits in quotes are a header value")
+}
+
+/// The value of one of the two headers.
+enum Tags {
+    /// Any key that exists.
+    Any,
+    /// A key with one of these mod revisions, which are sorted and above 0.
+    Revisions(Vec<i64>),
+}
+
+impl Tags {
+    fn read(headers: &HeaderMap, name: HeaderName) -> Result<Option<Tags>> {
+        let lines = Vec::from_iter(headers.get_all(&name).iter().map(HeaderValue::as_bytes));
+        if lines.is_empty() {
+            return Ok(None);
+        }
+        let value = lines.join(&b',');
+        if value == b"*" {
+            return Ok(Some(Tags::Any));
+        }
+        let text = String::from_utf8_lossy(&value);
+        // A tag from another server matches no key, so a list may contain it.
+        let mut revisions = Vec::from_iter(text.split(',').filter_map(parse_tag));
+        if revisions.is_empty() || text.contains('*') {
+            let wanted = "one or more ETags, or *; If-None-Match: * creates a key";
+            return Err(bad_value(name.as_str(), &value, wanted));
+        }
+        revisions.sort_unstable();
+        Ok(Some(Tags::Revisions(revisions)))
+    }
+
+    fn matches(&self, mod_revision: i64) -> bool {
+        match self {
+            Tags::Any => true,
+            Tags::Revisions(revisions) => revisions.binary_search(&mod_revision).is_ok(),
+        }
+    }
+}
+
+fn parse_tag(tag: &str) -> Option<i64> {
+    // A shell removes the quotes easily, so they are optional.
+    let tag = tag.trim().trim_start_matches("W/").trim_matches('"');
+    let digits = match tag.split_once('-') {
+        Some((digits, "gzip" | "br" | "zstd")) => digits,
+        _ => tag,
+    };
+    digits.parse().ok().filter(|revision| *revision > 0)
+}
+
+/// The state that a request requires of its key.
+pub(super) struct Condition {
+    if_match: Option<Tags>,
+    if_none_match: Option<Tags>,
+}
+
+impl Condition {
+    pub(super) fn read(headers: &HeaderMap) -> Result<Condition> {
+        Ok(Condition {
+            if_match: Tags::read(headers, header::IF_MATCH)?,
+            if_none_match: Tags::read(headers, header::IF_NONE_MATCH)?,
+        })
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.if_match.is_some() || self.if_none_match.is_some()
+    }
+
+    pub(super) fn passes_if_match(&self, mod_revision: i64) -> bool {
+        (self.if_match.as_ref()).is_none_or(|tags| tags.matches(mod_revision))
+    }
+
+    pub(super) fn passes_if_none_match(&self, mod_revision: i64) -> bool {
+        (self.if_none_match.as_ref()).is_none_or(|tags| !tags.matches(mod_revision))
+    }
+
+    /// Returns a transaction that runs `operation` if `key` meets the condition, and otherwise nothing.
+    pub(super) fn guard(&self, key: &Bytes, operation: RequestOp) -> TxnRequest {
+        use CompareResult::{Equal, NotEqual};
+        let mut txn = TxnRequest::default();
+        // A key that does not exist has the mod revision 0.
+        match &self.if_match {
+            None => {}
+            Some(Tags::Any) => txn.compare.push(compare(key, NotEqual, 0)),
+            Some(Tags::Revisions(only)) if only.len() == 1 => {
+                txn.compare.push(compare(key, Equal, only[0]));
+            }
+            Some(Tags::Revisions(revisions)) => {
+                // Transactions have no "or", so the operation runs if "none of them" fails.
+                let allowed = revisions
+                    .iter()
+                    .filter(|it| self.passes_if_none_match(**it));
+                txn.compare = allowed.map(|it| compare(key, NotEqual, *it)).collect();
+                txn.failure.push(operation);
+                return txn;
+            }
+        }
+        match &self.if_none_match {
+            None => {}
+            Some(Tags::Any) => txn.compare.push(compare(key, Equal, 0)),
+            Some(Tags::Revisions(revisions)) => {
+                txn.compare
+                    .extend(revisions.iter().map(|it| compare(key, NotEqual, *it)));
+            }
+        }
+        txn.success.push(operation);
+        txn
+    }
+}
+
+fn compare(key: &Bytes, result: CompareResult, mod_revision: i64) -> Compare {
+    Compare {
+        result: result.into(),
+        target: CompareTarget::Mod.into(),
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(mod_revision)),
+        ..Compare::default()
+    }
+}

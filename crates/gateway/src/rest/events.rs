@@ -1,0 +1,167 @@
+//! Numbers the events of a watch, and writes them as server-sent events.
+//!
+//! An ID is a position in the history, and is the same on all members. `7` is the end of revision 7, and
+//! `8.2` is behind the second event of revision 8. An ID follows its data, so a client that has it has the
+//! event. An ID without data tells the client that it has all events up to there.
+
+use std::fmt;
+use std::iter::once;
+
+use bytes::Bytes;
+use http::HeaderValue;
+use kvd_api::call::PIECES_MARK;
+use kvd_api::pb::etcdserverpb::RangeStreamResponse;
+use kvd_api::pb::mvccpb::event::EventType;
+use kvd_api::pb::mvccpb::{Event, KeyValue};
+use prost::Message;
+
+use super::problem::Result;
+use super::text::{Part, Text, literal, pair_parts};
+use super::watcher;
+
+/// The number of events that stands for all events of a revision.
+const ALL: u64 = u64::MAX;
+
+/// The position behind the first `events` events of a revision.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    pub(super) revision: i64,
+    events: u64,
+}
+
+impl Position {
+    pub(super) fn end_of(revision: i64) -> Position {
+        Position {
+            revision,
+            events: ALL,
+        }
+    }
+
+    pub(super) fn parse(id: &HeaderValue) -> Option<Position> {
+        let id = id.to_str().ok()?;
+        let position = match id.split_once('.') {
+            Some((revision, events)) => Position {
+                revision: revision.parse().ok()?,
+                events: events.parse().ok()?,
+            },
+            None => Position::end_of(id.parse().ok()?),
+        };
+        (position >= Position::end_of(0)).then_some(position)
+    }
+
+    /// Returns the first revision with events behind this position.
+    pub(super) fn next_revision(self) -> i64 {
+        self.revision.saturating_add((self.events == ALL).into())
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.events {
+            ALL => write!(f, "{}", self.revision),
+            events => write!(f, "{}.{events}", self.revision),
+        }
+    }
+}
+
+/// Numbers the events, and writes those that the client does not have.
+#[derive(Clone, Copy, Default)]
+pub(super) struct EventWriter {
+    /// The position of the client.
+    pub(super) sent: Position,
+    /// The position behind the last event of the member.
+    received: Position,
+    /// True between the two marks of a long reply. A revision may span its pieces.
+    is_in_pieces: bool,
+    is_keys_only: bool,
+}
+
+impl EventWriter {
+    pub(super) fn new(start: Position, is_keys_only: bool) -> EventWriter {
+        EventWriter {
+            sent: start,
+            is_keys_only,
+            ..EventWriter::default()
+        }
+    }
+
+    /// Writes a reply of RangeStream as `put` events. They have no IDs, because no stream can resume there.
+    pub(super) fn write_keys(self, reply: Bytes) -> Result<Text> {
+        let chunk = RangeStreamResponse::decode(reply.clone())?;
+        let pairs = chunk.range_response.unwrap_or_default().kvs.into_iter();
+        let records = pairs.map(move |pair| Ok(self.parts("put", KeyValue::decode(pair)?, "\n\n")));
+        Text::new(reply, records)
+    }
+
+    /// Writes a reply of Watch.
+    pub(super) fn write_changes(&mut self, reply: Bytes) -> Result<Text> {
+        if reply == PIECES_MARK {
+            self.is_in_pieces = !self.is_in_pieces;
+            return self.write_progress(self.received.revision);
+        }
+        let response = watcher::decode(reply.clone())?;
+        if response.events.is_empty() {
+            return self.write_progress(response.header.unwrap_or_default().revision);
+        }
+        let ids = self.number(&response.events)?;
+        let known = response.events.len() - ids.len();
+        let events = response.events.into_iter().skip(known).zip(ids);
+        let writer = *self;
+        let records = events.map(move |(encoded, id)| {
+            let event = Event::decode(encoded)?;
+            let kind = match event.r#type() {
+                EventType::Put => "put",
+                EventType::Delete => "delete",
+            };
+            Ok(writer.parts(
+                kind,
+                event.kv.unwrap_or_default(),
+                &format!("\nid: {id}\n\n"),
+            ))
+        });
+        Text::new(reply, records)
+    }
+
+    fn parts(self, kind: &str, pair: KeyValue, end: &str) -> Vec<Part> {
+        let head = format!("event: {kind}\ndata: ");
+        pair_parts(pair, Some(kind), self.is_keys_only, [&head, end])
+    }
+
+    /// Returns the IDs of the events that are new to the client, which are the last ones.
+    fn number(&mut self, events: &[Bytes]) -> Result<Vec<Position>> {
+        let mut ids: Vec<Position> = Vec::new();
+        for encoded in events {
+            let pair = Event::decode(encoded.clone())?.kv.unwrap_or_default();
+            if pair.mod_revision != self.received.revision {
+                self.received = Position {
+                    revision: pair.mod_revision,
+                    events: 0,
+                };
+                if let Some(last) = ids.last_mut() {
+                    last.events = ALL;
+                }
+            }
+            self.received.events += 1;
+            if self.received > self.sent {
+                ids.push(self.received);
+            }
+        }
+        if let Some(last) = ids.last_mut() {
+            if !self.is_in_pieces {
+                last.events = ALL;
+            }
+            self.sent = *last;
+        }
+        Ok(ids)
+    }
+
+    /// Writes the ID for the end of a revision, if that is complete and new to the client.
+    fn write_progress(&mut self, revision: i64) -> Result<Text> {
+        let mut text = String::new();
+        if !self.is_in_pieces && Position::end_of(revision) > self.sent {
+            self.sent = Position::end_of(revision);
+            text = format!("id: {}\n\n", self.sent);
+        }
+        Text::new(Bytes::new(), once(literal(text)))
+    }
+}

@@ -1,0 +1,100 @@
+//! `?wait=30s&after=7`: holds a read back until its keys have changed after a revision.
+//!
+//! A wait may report a change that did not happen, but never misses one. If the history after the revision is
+//! compacted, or the store was restored to an earlier revision, the keys count as changed.
+
+use std::time::Duration;
+
+use kvd_api::call::{PIECES_MARK, before};
+use kvd_api::error::WireError;
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::wire::RangeResponse;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::problem::Result;
+use super::query::{Query, Wait};
+use super::read::{RANGE, current_revision};
+use super::session::Session;
+use super::watcher::{self, Watcher};
+
+/// Time between two requests for the watcher's progress, and before another login.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The end of a wait.
+pub(super) enum Outcome {
+    Changed,
+    /// The time is over, and nothing has changed up to this revision.
+    Unchanged(i64),
+}
+
+pub(super) async fn wait(session: &mut Session, query: &Query, wait: Wait) -> Result<Outcome> {
+    let deadline = Instant::now() + wait.timeout;
+    let after = match wait.after {
+        Some(0) => return Ok(Outcome::Changed),
+        Some(revision) => revision,
+        None => current_revision(session, query).await?,
+    };
+    loop {
+        match wait_until(session, query, after, deadline).await {
+            Err(problem) if problem.is(WireError::Compacted) => return Ok(Outcome::Changed),
+            Err(problem) if session.can_recover_from(&problem) && Instant::now() < deadline => {
+                sleep(RETRY_PAUSE).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+async fn wait_until(
+    session: &mut Session,
+    query: &Query,
+    mut after: i64,
+    deadline: Instant,
+) -> Result<Outcome> {
+    let probe = RangeRequest {
+        keys_only: true,
+        count_only: query.is_prefix,
+        ..query.range()
+    };
+    let reply: RangeResponse = session.ask(RANGE, &probe).await?;
+    let current = reply.header.unwrap_or_default().revision;
+    let mod_revision = reply.decode_kvs()?.pop().map(|pair| pair.mod_revision);
+    if after > current || mod_revision > Some(after) {
+        return Ok(Outcome::Changed);
+    }
+    if mod_revision.is_some() {
+        // A key that exists needs no history, so its ETag works as `after` however old it is.
+        after = current;
+    }
+    let mut watcher = Watcher::open(session, query, after + 1, deadline, RETRY_PAUSE).await?;
+    if let Ok(outcome) = timeout_at(deadline, read_up_to(&mut watcher, i64::MAX)).await {
+        return outcome;
+    }
+    // Silence proves nothing, because the watcher or the member may be behind.
+    let current = current_revision(session, query).await?;
+    if current == after {
+        return Ok(Outcome::Unchanged(current));
+    }
+    let limit = Instant::now() + session.member.request_timeout();
+    before(Some(limit), async {
+        Ok(read_up_to(&mut watcher, current).await)
+    })
+    .await?
+}
+
+/// Returns at the first event, or when the watcher has reached `revision` without one.
+async fn read_up_to(watcher: &mut Watcher, revision: i64) -> Result<Outcome> {
+    loop {
+        let reply = watcher.next().await?;
+        if reply == PIECES_MARK {
+            return Ok(Outcome::Changed);
+        }
+        let response = watcher::decode(reply)?;
+        if !response.events.is_empty() {
+            return Ok(Outcome::Changed);
+        }
+        if response.header.unwrap_or_default().revision >= revision {
+            return Ok(Outcome::Unchanged(revision));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Opens the gRPC watch behind an event stream or a wait.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use http::HeaderValue;
+use kvd_api::error::{WireError, passed_on};
+use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
+use kvd_api::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest};
+use kvd_api::wire::WatchResponse;
+use prost::Message;
+use tokio::time::{Instant, sleep_until};
+use tonic::Code;
+
+use super::problem::Result;
+use super::query::Query;
+use super::session::Session;
+use crate::call::Replies;
+
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+/// The replies to a watcher that the member has accepted.
+pub(super) struct Watcher(Replies);
+
+impl Watcher {
+    /// Watches the keys of `query`, and asks for its progress at `first_progress` and then once per `period`.
+    /// The member answers that request only after it has sent all earlier events.
+    pub(super) async fn open(
+        session: &mut Session,
+        query: &Query,
+        start_revision: i64,
+        first_progress: Instant,
+        period: Duration,
+    ) -> Result<Watcher> {
+        let (key, range_end) = query.bounds();
+        let create = request(RequestUnion::CreateRequest(WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            progress_notify: true,
+            ..WatchCreateRequest::default()
+        }));
+        let progress_requests = stream::unfold(first_progress, move |due| async move {
+            sleep_until(due).await;
+            let progress = request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            Some((Ok(progress.encode_to_vec().into()), Instant::now() + period))
+        });
+        // A member that is cut off ends the stream, so that the client resumes at another one.
+        let headers = &mut session.head.headers;
+        headers.insert("grpc-metadata-hasleader", HeaderValue::from_static("true"));
+        let (created, replies) = session
+            .call_once(WATCH, &create, Some(progress_requests.boxed()))
+            .await?;
+        decode(created)?;
+        Ok(Watcher(replies))
+    }
+
+    /// Returns the next reply, or a [mark](kvd_api::call::PIECES_MARK).
+    pub(super) async fn next(&mut self) -> Result<Bytes> {
+        Ok(self.0.next().await?.ok_or(WireError::ServerStopped)?)
+    }
+}
+
+fn request(request: RequestUnion) -> WatchRequest {
+    WatchRequest {
+        request_union: Some(request),
+    }
+}
+
+/// Decodes a reply. Returns the reason as an error if the reply cancels the watcher.
+pub(super) fn decode(reply: Bytes) -> Result<WatchResponse> {
+    let response = WatchResponse::decode(reply)?;
+    if response.compact_revision != 0 {
+        return Err(WireError::Compacted.into());
+    }
+    if response.canceled {
+        return Err(passed_on(Code::Unavailable, &response.cancel_reason).into());
+    }
+    Ok(response)
+}
