@@ -3,8 +3,10 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
+use x509_parser::asn1_rs::Tag;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+use x509_parser::x509::AttributeTypeAndValue;
 
 /// The parser names only its own types in an error.
 const DAMAGED: &str = "its encoding is damaged: copy the file again, or issue a new one";
@@ -44,9 +46,8 @@ impl Certificate {
     pub fn read(der: &[u8]) -> Result<Certificate, String> {
         let (_, parsed) = X509Certificate::from_der(der).map_err(|_| DAMAGED)?;
         let names = parsed.subject().iter_common_name();
-        let common_name = names.filter_map(|name| name.as_str().ok()).last();
         let mut certificate = Certificate {
-            common_name: common_name.map(str::to_owned),
+            common_name: names.last().and_then(decode_text),
             serial: without_zeros(parsed.raw_serial()),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
@@ -77,7 +78,26 @@ impl Certificate {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+/// Decodes a part of a subject as Go does: T61String as Latin-1, and BMPString as UCS-2 with an optional
+/// terminator. Returns `None` if it is malformed.
+fn decode_text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.attr_value().data;
+    match attribute.attr_value().tag() {
+        Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
+                return None;
+            };
+            units
+                .iter()
+                .map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()))
+                .collect()
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
+    }
+}
+
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
         16 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),

@@ -3,28 +3,25 @@
 //! - Each certificate of the path, the trusted one included, is valid at the time, allows the purpose, and
 //!   has no unknown critical extension.
 //! - Each issuer is a CA, may sign certificates, and allows as many CAs below it as there are.
+//! - The names in each certificate satisfy the name constraints of all CAs above it.
 //! - A trusted certificate is a path of its own, whether it is a CA or not.
 //!
 //! webpki cannot decide this. It takes only the name and the key of a trusted certificate, and ignores
 //! `keyCertSign`. It also refuses certificates that Go accepts: of version 1, with a critical policy or the
-//! usage "any", or a CA's own. It gets the last word only on a path with name constraints.
+//! usage "any", or a CA's own.
 //!
 //! Source: Go's `crypto/x509`, `Certificate.Verify`; RFC 5280.
 
-use std::sync::Arc;
-
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::{CertificateError, Error, OtherError, RootCertStore};
+use rustls::{CertificateError, Error};
 use x509_parser::extensions::{ParsedExtension, X509Extension};
-use x509_parser::oid_registry::OID_X509_EXT_NAME_CONSTRAINTS;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use crate::certificate::Certificate;
+use crate::explain::{damaged, explain, refusal};
 use crate::trust::Roots;
-use crate::{der, explain, provider};
+use crate::{constraints, der};
 
 /// Most signatures that one search checks, as in Go. The other side chooses the candidates.
 const SIGNATURES_MAX: usize = 100;
@@ -137,11 +134,11 @@ impl Search<'_> {
                     explain(&error)
                 ))
             })?;
-        if is_trusted {
-            self.check_name_constraints(path, issuer)
-        } else {
-            self.complete(&[path, &[issuer]].concat())
+        if !is_trusted {
+            self.complete(&[path, &[issuer]].concat())?;
         }
+        // This comes last, so that an untrusted chain causes no comparisons.
+        constraints::check(issuer, path)
     }
 
     fn check_usable(&self, parsed: &X509Certificate<'_>, is_trusted: bool) -> Result<(), Error> {
@@ -161,44 +158,9 @@ impl Search<'_> {
         } else if !critical.all(|it| is_understood(it, is_trusted)) {
             CertificateError::UnhandledCriticalExtension
         } else {
-            return Ok(());
+            return constraints::check_supported(parsed);
         };
         Err(fault.into())
-    }
-
-    /// Has webpki check exactly this path, if one of its issuers limits names.
-    fn check_name_constraints(
-        &self,
-        path: &[&X509Certificate<'_>],
-        root: &X509Certificate<'_>,
-    ) -> Result<(), Error> {
-        let issuers = path[1..].iter().copied().chain([root]);
-        let mut extensions = issuers.flat_map(|it| it.extensions());
-        if extensions.all(|it| it.oid != OID_X509_EXT_NAME_CONSTRAINTS) {
-            return Ok(());
-        }
-        let mut store = RootCertStore::empty();
-        store.add(root.as_raw().into())?;
-        let path: Vec<CertificateDer<'_>> = path.iter().map(|it| it.as_raw().into()).collect();
-        match self.purpose {
-            Purpose::Client => {
-                WebPkiClientVerifier::builder_with_provider(store.into(), provider::shared())
-                    .build()
-                    .map_err(|error| Error::General(error.to_string()))?
-                    .verify_client_cert(&path[0], &path[1..], self.now)
-                    .map(drop)
-            }
-            Purpose::Server => {
-                let leaf = ParsedCertificate::try_from(&path[0])?;
-                verify_server_cert_signed_by_trust_anchor(
-                    &leaf,
-                    &store,
-                    &path[1..],
-                    self.now,
-                    self.algorithms.all,
-                )
-            }
-        }
     }
 }
 
@@ -251,14 +213,6 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
         Ok(([], parsed)) if parsed.signature == parsed.signature_algorithm => Ok(parsed),
         _ => Err(CertificateError::BadEncoding.into()),
     }
-}
-
-fn damaged<E>(_: E) -> Error {
-    CertificateError::BadEncoding.into()
-}
-
-fn refusal(text: String) -> Error {
-    CertificateError::Other(OtherError(Arc::new(std::io::Error::other(text)))).into()
 }
 
 #[cfg(test)]

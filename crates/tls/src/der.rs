@@ -93,3 +93,14 @@ pub(crate) fn element(der: &[u8]) -> Option<(&[u8], &[u8])> {
     }
     rest.split_at_checked(length)
 }
+
+/// Returns the tag and the content of each DER element in `der`, or `None` if one is truncated.
+pub(crate) fn elements(mut der: &[u8]) -> Option<Vec<(u8, &[u8])>> {
+    let mut elements = Vec::new();
+    while let Some(&tag) = der.first() {
+        let (content, rest) = element(der)?;
+        elements.push((tag, content));
+        der = rest;
+    }
+    Some(elements)
+}

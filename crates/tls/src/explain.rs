@@ -3,6 +3,7 @@
 //! Each text has the word "TLS" or "certificate", so that a reader can tell it from an error of the network.
 
 use std::io;
+use std::sync::Arc;
 
 use rustls::pki_types::pem;
 use rustls::{AlertDescription, CertificateError, Error, OtherError, PeerIncompatible};
@@ -71,6 +72,16 @@ pub fn explain_pem(error: &pem::Error) -> &'static str {
     }
 }
 
+/// Replaces an error of the certificate parser, which names only its own types.
+pub(crate) fn damaged<E>(_: E) -> Error {
+    CertificateError::BadEncoding.into()
+}
+
+/// Returns a certificate error whose explanation is `text`.
+pub(crate) fn refusal(text: String) -> Error {
+    CertificateError::Other(OtherError(Arc::new(io::Error::other(text)))).into()
+}
+
 fn of_certificate(error: &CertificateError) -> String {
     use CertificateError::*;
     let text = match error {
@@ -80,7 +91,8 @@ fn of_certificate(error: &CertificateError) -> String {
         }
         BadSignature => {
             "the certificate's signature is wrong: another CA of the same name has signed it, so compare \
-             the CA files of both sides"
+             the CA files of both sides; or the chain has a weak key, such as RSA under 2048 bits, which \
+             must be replaced"
         }
         Expired | ExpiredContext { .. } => {
             "certificate expired: renew it, or correct this machine's clock"
@@ -138,11 +150,7 @@ const UNKNOWN_EXTENSION: &str =
 /// Explains the errors of webpki that rustls passes on, by their names. Other texts stay as they are.
 fn of_chain(name: &str) -> String {
     let text = match name {
-        "CaUsedAsEndEntity" | "UnsupportedCertVersion" => {
-            "the certificate's CA has name constraints: issue it with basicConstraints=CA:FALSE"
-        }
         "UnsupportedCriticalExtension" => UNKNOWN_EXTENSION,
-        "NameConstraintViolation" => "the certificate has a name that its CA may not sign",
         _ if name.contains(' ') => name,
         _ => return format!("the certificate is malformed ({name}): issue a new one"),
     };

@@ -12,6 +12,7 @@
 
 mod certificate;
 mod chain;
+mod constraints;
 mod der;
 mod explain;
 mod identity;
@@ -22,6 +23,7 @@ mod trust;
 
 pub use certificate::{Certificate, Usable, read_revoked};
 pub use chain::Purpose;
+pub use constraints::may_sign;
 pub use der::has_issued;
 pub use explain::{explain, explain_io, explain_pem, explain_within};
 pub use identity::{identity, is_encrypted};

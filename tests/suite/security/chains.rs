@@ -1,5 +1,7 @@
 //! kvd and etcd give the same verdicts on generated chains, with each oddity at each place of the path.
 
+mod names;
+
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
@@ -86,6 +88,16 @@ struct Chain {
 /// Makes a chain from a letter for each certificate, beginning with the root: `o` is odd, `-` is usual, and
 /// `r` is odd but also there in a renewed, usual form.
 fn chain(shape: &str, (label, oddity): (&str, Oddity)) -> Result<Chain> {
+    chain_with_leaf(shape, label, oddity, |_| {})
+}
+
+/// Makes a [`chain`], and also applies `change_leaf` to its last certificate.
+fn chain_with_leaf(
+    shape: &str,
+    label: &str,
+    oddity: impl Fn(&mut CertificateParams),
+    change_leaf: impl Fn(&mut CertificateParams),
+) -> Result<Chain> {
     let name = format!("{shape} {label}");
     let mut issuer: Option<Issuer<'_, KeyPair>> = None;
     let mut shown = Issued {
@@ -100,6 +112,8 @@ fn chain(shape: &str, (label, oddity): (&str, Oddity)) -> Result<Chain> {
             .push(DnType::CommonName, format!("{name} {place}"));
         if place + 1 < shape.len() {
             usual.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        } else {
+            change_leaf(&mut usual);
         }
         let mut odd = usual.clone();
         oddity(&mut odd);
@@ -135,6 +149,7 @@ fn chains() -> Result<Vec<Chain>> {
             chains.push(chain(shape, oddity)?);
         }
     }
+    chains.extend(names::chains()?);
     let trusted = chains[0].trusted.clone();
     chains.push(Chain {
         trusted,

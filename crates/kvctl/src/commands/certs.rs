@@ -4,7 +4,6 @@
 //! because a user who reached it could do everything.
 
 mod authority;
-mod constraints;
 mod content;
 
 use std::collections::BTreeSet;

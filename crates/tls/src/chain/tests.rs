@@ -6,6 +6,7 @@ use rustls::server::ParsedCertificate;
 
 use super::*;
 use crate::der::{element, key_of};
+use crate::provider;
 
 /// A day in 2020 on which all certificates here are valid.
 const NOW: u64 = 1_580_000_000;
@@ -160,4 +161,22 @@ fn a_search_among_issuers_that_sign_each_other_ends() {
         &algorithms,
     );
     assert!(explain(&verdict.unwrap_err()).contains("too many"));
+}
+
+#[test]
+fn a_violated_constraint_is_explained_with_the_name_and_the_ca() {
+    let mut authority = Authority::new("corp", IsCa::Ca(BasicConstraints::Unconstrained));
+    authority.params.name_constraints = Some(rcgen::NameConstraints {
+        permitted_subtrees: vec![rcgen::GeneralSubtree::DnsName("b.test".into())],
+        excluded_subtrees: Vec::new(),
+    });
+    let algorithms = provider::all().signature_verification_algorithms;
+    let roots = Roots::new(vec![authority.certificate()]).unwrap();
+    let leaf = authority.issue(|_| {});
+    let verdict = roots.verify(&leaf, &[], Purpose::Client, UnixTime::now(), &algorithms);
+    let text = explain(&verdict.unwrap_err());
+    assert!(
+        text.contains(r#""a.test" is not permitted"#) && text.contains("CN=corp"),
+        "{text}"
+    );
 }

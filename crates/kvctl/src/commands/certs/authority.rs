@@ -27,7 +27,6 @@ use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::ParsedExtension;
 
-use super::constraints;
 use super::content::Content;
 use crate::failure::{Failure, Outcome};
 
@@ -120,7 +119,10 @@ impl Authority {
                 .flatten(),
         );
         let mut der = self.der.clone();
-        while constraints::allow(&der, host).map_err(failed(&file))? {
+        while kvd_tls::may_sign(&der, host)
+            .map_err(|error| kvd_tls::explain(&error))
+            .map_err(failed(&file))?
+        {
             match others
                 .iter()
                 .position(|issuer| kvd_tls::has_issued(issuer, &der))
