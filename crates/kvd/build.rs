@@ -1,4 +1,7 @@
 //! Passes the versions of the compiler and of the source to the binary.
+//!
+//! `cargo run` also puts these variables into the member's environment. Their names therefore lack the prefix
+//! `KVD_`, which marks a setting.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,12 +13,12 @@ fn main() {
     if let Some(version) = first_line(&rustc, &["--version"]) {
         // The version is the middle word of `rustc 1.95.0 (…)`.
         let number = version.split_whitespace().nth(1).unwrap_or("unknown");
-        println!("cargo::rustc-env=KVD_RUSTC_VERSION=Rust {number}");
+        println!("cargo::rustc-env=BUILD_RUSTC_VERSION=Rust {number}");
     }
     if std::env::var_os("KVD_GIT_SHA").is_none()
         && let Some(sha) = first_line("git", &["rev-parse", "--short", "HEAD"])
     {
-        println!("cargo::rustc-env=KVD_GIT_SHA={sha}");
+        println!("cargo::rustc-env=BUILD_GIT_SHA={sha}");
         // Only optimised builds follow each commit, so that a commit does not rebuild the tests.
         if std::env::var("PROFILE").is_ok_and(|profile| profile == "release")
             && let Some(moves) = first_line("git", &["rev-parse", "--git-path", "logs/HEAD"])

@@ -8,8 +8,10 @@ pub fn lines() -> String {
         "etcd Version: {}\nGit SHA: {}\nGo Version: none ({})\nGo OS/Arch: {}/{}\n\
          kvd Version: {}\n",
         kvd_api::ETCD_VERSION,
-        option_env!("KVD_GIT_SHA").unwrap_or("unknown"),
-        option_env!("KVD_RUSTC_VERSION").unwrap_or("Rust"),
+        option_env!("KVD_GIT_SHA")
+            .or(option_env!("BUILD_GIT_SHA"))
+            .unwrap_or("unknown"),
+        option_env!("BUILD_RUSTC_VERSION").unwrap_or("Rust"),
         std::env::consts::OS,
         architecture(),
         env!("CARGO_PKG_VERSION"),

@@ -9,10 +9,11 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvd_tests::http;
+use kvd_tests::cluster::Cluster;
 use kvd_tests::member::READY;
 use kvd_tests::ports::Port;
 use kvd_tests::process::{Process, kvctl, kvd};
+use kvd_tests::{http, wait};
 use rustix::process::Signal;
 
 const SOON: Duration = Duration::from_secs(30);
@@ -437,5 +438,19 @@ async fn a_local_cluster_beside_a_running_member_stops_all_and_starts_later() ->
     cluster.signal(Signal::TERM)?;
     let status = cluster.wait_exit(SOON).await?;
     assert_eq!(status.code(), Some(0), "{}", cluster.log());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_start_does_not_mention_older_versions() -> Result<()> {
+    let mut cluster = Cluster::start(1, &[]).await?;
+    let member = &mut cluster.members[0];
+    wait::until("the newest protocol level", SOON, || async {
+        ensure!(member.metric("kvd_protocol_level")? >= f64::from(kvd_api::PROTOCOL_LEVEL));
+        Ok(())
+    })
+    .await?;
+    member.terminate(SOON).await?;
+    ensure!(!member.log().contains("older versions"), "{}", member.log());
     Ok(())
 }

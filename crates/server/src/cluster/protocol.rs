@@ -68,7 +68,7 @@ async fn start_at_newest(member: &MemberContext) {
         }
         if member.raft.is_leader()
             && !standings.is_empty()
-            && let Err(error) = raise(member, &standings, level).await
+            && let Err(error) = propose_level(member, &standings, level).await
         {
             tracing::debug!(%error, "the new cluster is below the newest protocol level; trying again");
         }
@@ -149,6 +149,10 @@ async fn serve_requests(member: Arc<MemberContext>) {
         let level = *requests.borrow_and_update();
         if level > apply::protocol_level(&member.store) {
             let raised = match members::standings(&member).await {
+                // A feature of a new cluster may ask before `start_at_newest` has finished.
+                Ok(standings) if member.level_requests.is_founder => {
+                    propose_level(&member, &standings, level).await
+                }
                 Ok(standings) => raise(&member, &standings, level).await,
                 Err(error) => Err(error),
             };
@@ -159,7 +163,7 @@ async fn serve_requests(member: Arc<MemberContext>) {
     }
 }
 
-async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
+async fn propose_level(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
     let members = supporters(standings, level)?;
     member
         .propose(Request::SetProtocolLevel(SetProtocolLevel {
@@ -167,6 +171,12 @@ async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Re
             members,
         }))
         .await?;
+    Ok(())
+}
+
+/// Raises the level of an upgraded cluster, and logs that this rules out a rollback.
+async fn raise(member: &MemberContext, standings: &[Standing], level: u32) -> Result<()> {
+    propose_level(member, standings, level).await?;
     if apply::protocol_level(&member.store) >= level {
         tracing::info!(
             level,

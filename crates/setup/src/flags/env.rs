@@ -13,8 +13,8 @@ use crate::settings::root_password;
 /// The later prefix wins.
 const PREFIXES: [&str; 2] = ["ETCD", "KVD"];
 
-/// Variables that tools around etcd set and that have no effect here.
-const SILENT: [&str; 1] = ["ETCD_UNSUPPORTED_ARCH"];
+/// Variables that builds and tools around etcd set and that have no effect here.
+const SILENT: [&str; 2] = ["ETCD_UNSUPPORTED_ARCH", "KVD_GIT_SHA"];
 
 /// The variables by name. A map, so that they are logged in order.
 pub type Environment = BTreeMap<String, String>;
