@@ -190,9 +190,12 @@ impl Server {
     pub async fn ended(&self) -> Ending {
         let ending = self.supervisor.ended().await;
         if let Ending::Damaged(damage) = &ending
-            && let Err(error) = damage::record(&self.member.config, damage, || {
-                self.member.status().purged_index == 0
-            })
+            && let Err(error) = damage::record(
+                &self.member.config,
+                damage,
+                damage::Found::WhileServing,
+                || self.member.status().purged_index == 0,
+            )
         {
             return Ending::Failed(error.to_string());
         }
@@ -244,7 +247,9 @@ fn record_if_damage(config: &Config, supervisor: &Supervisor, error: Error) -> E
         _ => Damage::of(&error),
     };
     let Some(damage) = damage else { return error };
-    match damage::record(config, &damage, || damage::has_whole_log(config)) {
+    match damage::record(config, &damage, damage::Found::AtStart, || {
+        damage::has_whole_log(config)
+    }) {
         Ok(()) => Error::Damaged(damage.to_string()),
         Err(error) => error,
     }

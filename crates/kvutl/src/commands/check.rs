@@ -5,7 +5,7 @@
 //! and the digests of the store; whether log and store belong together; the hash of the history.
 //! It changes nothing.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,9 @@ use super::store::store_dir;
 use crate::failure::{Failure, Outcome};
 
 pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Write) -> Outcome {
+    if is_locked(data_dir) {
+        return Err(in_use(data_dir));
+    }
     let mut report = Report { out, problems: 0 };
     let own_wal = data_dir.join("member").join("wal");
     let wal_dir = wal_dir.unwrap_or(&own_wal);
@@ -71,6 +74,20 @@ pub(crate) fn run(data_dir: &Path, wal_dir: Option<&PathBuf>, out: &mut dyn Writ
     }
 }
 
+/// Returns true if a process is writing to the store. The checks report any other trouble with the lock file.
+fn is_locked(data_dir: &Path) -> bool {
+    File::open(store_dir(data_dir).join("LOCK"))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+fn in_use(dir: &Path) -> Failure {
+    Failure::new(format!(
+        "the directory {} is in use by another process: stop the member first, or check the running member \
+         with `kvctl doctor`",
+        dir.display()
+    ))
+}
+
 /// Prints one line for each check, and counts the problems.
 struct Report<'a> {
     out: &'a mut dyn Write,
@@ -111,6 +128,7 @@ fn check_log(
     }
     let log = match read {
         Ok(log) => log,
+        Err(wal::Error::Locked { .. }) => return Err(in_use(dir)),
         Err(error) => return report.wrong("log", &error).map(|()| None),
     };
     for finding in &log.damaged_votes {
@@ -178,9 +196,7 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
     let located =
         |problem: &str| problem.replace(&*dir.to_string_lossy(), &original.to_string_lossy());
     let inspection = match quietly(|| kvd_mvcc::inspect(dir))? {
-        Err(error @ kvd_mvcc::Error::Locked { .. }) => {
-            return Err(Failure::new(format!("{error}: stop the member first")));
-        }
+        Err(kvd_mvcc::Error::Locked { .. }) => return Err(in_use(data_dir)),
         Ok(inspection) => inspection,
         Err(error) => return report.wrong("store", &located(&error.to_string())),
     };
@@ -223,6 +239,7 @@ fn check_store(data_dir: &Path, log: Option<&Inspection>, report: &mut Report<'_
                 hash.hash, hash.revision, hash.compact_revision
             ),
         ),
+        Err(kvd_mvcc::Error::Locked { .. }) => Err(in_use(data_dir)),
         Err(error) => report.wrong("hash", &error),
     }
 }

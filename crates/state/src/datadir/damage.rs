@@ -171,6 +171,15 @@ impl Checks {
     }
 }
 
+/// The moment at which a member has found damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Found {
+    /// The next start will find it again.
+    AtStart,
+    /// The member may be able to start, and to serve until it reads the same data.
+    WhileServing,
+}
+
 /// Logs and records a finding, so that the next start repairs the member. `has_whole_log` tells if the log
 /// could rebuild the store.
 ///
@@ -178,6 +187,7 @@ impl Checks {
 pub fn record(
     config: &Config,
     damage: &Damage,
+    found: Found,
     has_whole_log: impl FnOnce() -> bool,
 ) -> Result<()> {
     tracing::error!(%damage, "found damage: this member stops serving");
@@ -192,10 +202,11 @@ pub fn record(
         )));
     }
     if !can_be_repaired(config) {
+        let may_start = found == Found::WhileServing && damage.is_of_read;
+        let ways = remedies::ways_out(config, true, has_whole_log(), may_start);
         return Err(Error::Unrepairable(format!(
             "{damage}; no other member has a copy, and nothing was removed. If the disk has had a \
-             passing fault, start the member again. {}",
-            remedies::ways_out(config, true, has_whole_log())
+             passing fault, start the member again. {ways}"
         )));
     }
     let marker = Marker {

@@ -52,8 +52,9 @@ pub fn restore_flags(config: &Config, is_alone: bool) -> String {
 }
 
 /// Returns the ways out if no member has a healthy store, the one that loses least first. `is_alone` means
-/// that the cluster has no other member.
-pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool) -> String {
+/// that the cluster has no other member. `may_start` means that the member may be able to start
+/// with its damage.
+pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool, may_start: bool) -> String {
     let mut ways = Vec::new();
     if has_whole_log {
         let marker = if is_alone {
@@ -65,6 +66,15 @@ pub fn ways_out(config: &Config, is_alone: bool, has_whole_log: bool) -> String 
             "The log is complete, so you lose nothing if you move {}{marker} away and start the member",
             config.member_dir().join("store").display()
         ));
+    }
+    if may_start {
+        // Neither command reads the damaged record.
+        ways.push(
+            "If this error names a key and the member starts again, you need no restore: overwrite that \
+             key with `kvctl put KEY VALUE` and run `kvctl compaction now`, before any client reads it. \
+             This loses that value and the history of all keys. Skip the put if the key has changed since \
+             the damaged revision".to_owned(),
+        );
     }
     ways.push(format!(
         "To lose only the changes since the last backup, move the data directory away, and restore the \

@@ -43,6 +43,7 @@ async fn the_error_names_the_key_and_its_ways_out_work() -> Result<()> {
         log.replace('\\', "").contains("of key \"b\"") && log.contains("The log is complete"),
         "{log}"
     );
+    ensure!(!log.contains("kvctl put"), "it cannot start: {log}");
     let file = cluster.folder().join("salvaged").display().to_string();
     let list = run(&printed::command(&log, "kvutl snapshot save")?.replace("FILE", &file))?;
     ensure!(
@@ -183,6 +184,48 @@ async fn a_salvage_does_without_any_file() -> Result<()> {
         assert_eq!(losses.len(), loss.iter().len(), "{file}: {losses:?}");
         ensure!(loss.is_none_or(|it| losses[0].contains(it)), "{losses:?}");
         assert_eq!(output.matches("value-").count(), KEYS, "{file}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_value_can_be_overwritten_and_compacted_as_the_error_says() -> Result<()> {
+    let mut cluster = filled(1, &[]).await?;
+    printed::at(&cluster.members[0], "kvctl put a precious")?;
+    pad(&cluster, 5).await?;
+    cluster.members[0].terminate(SOON).await?;
+    damage::flip(&store_dir(&cluster.members[0]), b"precious")?;
+    cluster.restart(0).await?;
+    printed::at(&cluster.members[0], "! kvctl get a")?;
+    cluster.members[0].wait_exit(SOON).await?;
+    let log = cluster.members[0].log();
+
+    cluster.restart(0).await?;
+    let member = &mut cluster.members[0];
+    printed::at(
+        member,
+        &printed::command(&log, "kvctl put")?.replace("KEY", "a"),
+    )?;
+    printed::at(member, printed::command(&log, "kvctl compaction")?)?;
+    member.terminate(SOON).await?;
+    member.add_arguments(&["--scrub-interval=1s"]);
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    until_logged(member, "the scrub found no damage").await?;
+    assert_eq!(printed::at(member, "kvctl get a")?, "a\nVALUE\n");
+    read_all(member).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_says_that_a_running_member_uses_its_directory() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let data_dir = cluster.members[0].data_dir();
+    for flag in ["", "--wal-dir=missing"] {
+        let output = run(&format!("! kvutl check {} {flag} 2>&1", data_dir.display()))?;
+        ensure!(
+            output.contains("is in use") && !output.contains("DAMAGED"),
+            "{output}"
+        );
     }
     Ok(())
 }

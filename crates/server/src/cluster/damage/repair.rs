@@ -278,7 +278,8 @@ impl<'a> Repair<'a> {
             let remedy = if lacks_room {
                 "free some space on its disk, or enlarge it".to_owned()
             } else {
-                let ways = remedies::ways_out(&self.fetcher.config, false, self.has_whole_log);
+                let ways =
+                    remedies::ways_out(&self.fetcher.config, false, self.has_whole_log, false);
                 format!(
                     "start a healthy member, and this one goes on by itself. If there is none, stop this one. {ways}"
                 )
