@@ -22,6 +22,23 @@ const perSecond = (value) => `${count(value >= 10 ? Math.round(value) : value)}/
 const whole = (value) => count(Math.round(value));
 const percent = (value) => `${(value * 100).toFixed(value < 0.1 ? 1 : 0)} %`;
 
+/** For each format, the title of the value axis and the smallest step between its ticks. */
+const AXES = new Map([
+  [milliseconds, { title: 'duration', stepMin: 0.0001 }],
+  [perSecond, { title: 'per second', stepMin: 0.1 }],
+  [whole, { title: 'count', stepMin: 1 }],
+  [percent, { title: 'of one core', stepMin: 0.01 }],
+  [size, { title: 'size', stepMin: 1 }],
+]);
+
+/** Returns the top of a value axis that covers `highest` in two steps of a round size. */
+function axisTop(highest, format) {
+  const step = Math.max(highest / 2, AXES.get(format).stepMin);
+  if (format === size) return 2 * 2 ** Math.ceil(Math.log2(step));
+  const power = 10 ** Math.floor(Math.log10(step));
+  return 2 * power * ([1, 2, 3, 5].find((factor) => factor * power >= step) ?? 10);
+}
+
 /** The charts by the name of their series. The headline is the sum with `isSummed`, and else the highest. */
 const CHARTS = {
   requests: { label: 'Requests', format: perSecond, isSummed: true },
@@ -89,7 +106,8 @@ function legendEntry({ name, failure }, place) {
 function chart(name, members, axis) {
   const { label, format, isSummed } = CHARTS[name];
   const series = members.map(({ history }) => history[name] ?? []);
-  const top = Math.max(0, ...series.flat());
+  const highest = Math.max(0, ...series.flat());
+  const top = axisTop(highest, format);
   const latest = members.map(({ failure }, place) => (failure ? null : series[place].at(-1) ?? null));
   const known = latest.filter((value) => value !== null);
   const headline = known.length ? format(isSummed ? known.reduce((a, b) => a + b) : Math.max(...known)) : '–';
@@ -97,8 +115,10 @@ function chart(name, members, axis) {
   const lines = members.map(({ times }, place) => line(place, path(times, series[place], top, axis)));
   const attributes = { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', class: 'plot', role: 'img' };
   const ticks = [1, 0.5, 0].map((part) => h('time', {}, clock(axis.end - part * axis.span)));
+  const valueTicks = [1, 0.5, 0].map((part) => h('span', {}, format(part * top)));
+  const grid = svg('path', { class: 'gridline', d: `M0 0H${WIDTH}M0 ${HEIGHT / 2}H${WIDTH}`, 'vector-effect': 'non-scaling-stroke' });
   const cursor = svg('path', { class: 'cursor', 'vector-effect': 'non-scaling-stroke' });
-  const plot = svg('svg', { ...attributes, 'aria-label': `${label}: at most ${format(top)}, now ${each}` }, lines, cursor);
+  const plot = svg('svg', { ...attributes, 'aria-label': `${label}: at most ${format(highest)}, now ${each}` }, grid, lines, cursor);
   const readout = h('div', { class: 'readout' });
   const point = ({ clientX }) => {
     const { left, width } = plot.getBoundingClientRect();
@@ -117,9 +137,15 @@ function chart(name, members, axis) {
     // A refresh replaces the chart under a resting pointer, which then enters the new one.
     { class: 'chart panel', onpointerenter: point, onpointermove: point, onpointerleave: leave },
     h('div', { class: 'chart-head' }, h('h2', {}, label), h('span', { class: 'chart-value' }, headline)),
-    h('div', { class: 'axis' }, h('span', {}, top > 0 ? `0 to ${format(top)}` : 'none'), members.length > 1 ? (isSummed ? 'sum' : 'highest') : null),
-    plot,
-    h('div', { class: 'axis' }, ticks),
+    h('div', { class: 'axis' }, h('span', {}, AXES.get(format).title), members.length > 1 ? (isSummed ? 'sum' : 'highest') : null),
+    h(
+      'div',
+      { class: 'axes' },
+      h('div', { class: 'axis value-axis' }, valueTicks),
+      plot,
+      h('div', { class: 'axis time-axis' }, ticks),
+      h('div', { class: 'axis time-title' }, 'local time'),
+    ),
     readout,
   );
 }
@@ -143,7 +169,7 @@ function path(times, values, top, { end, span }) {
   const steps = values.map((value, i) => {
     if (value === null || times[i] < end - span) return '';
     const x = (WIDTH * (1 - (end - times[i]) / span)).toFixed(1);
-    const y = (HEIGHT - 2 - (value / (top || 1)) * (HEIGHT - 8)).toFixed(1);
+    const y = (HEIGHT * (1 - value / top)).toFixed(1);
     return (values[i - 1] ?? null) === null || times[i - 1] < end - span ? `M${x} ${y}h0.1` : `L${x} ${y}`;
   });
   return steps.join('');

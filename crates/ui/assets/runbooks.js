@@ -1,20 +1,20 @@
-// The runbooks of the manual. It reads the part of Markdown that they use.
+// The runbooks and the pages of the manual that they link to. It reads the part of Markdown that they use.
 
 import { h, table } from './dom.js';
 
 export const title = 'Runbooks';
 
 /** The pages that the member serves. */
-const PAGES = ['runbooks', 'incidents'];
+export const PAGES = ['runbooks', 'incidents', 'autopilot', 'backup', 'cluster', 'damage', 'kubernetes', 'migration', 'operations', 'production', 'sharing', 'tls'];
 /** A block of code, a heading, a table, or a paragraph or item with the lines that continue it. */
 const BLOCK = /^ *```[^]*?```|^#.*|(?:^\|.*\n)+|^.+(?:\n(?! *(?:```|- |\d+\. )).+)*/gm;
-const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\[[^\]]+\]\([^)]+\))/;
+const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\*\w[^*`]*\*|\[[^\]]+\]\([^)]+\))/;
 
-/** Links to a target such as `docs/runbooks.md#leader`. Names it if the member does not serve its page. */
+/** Links to a target such as `docs/runbooks.md#leader`. Returns only the label if the member does not serve that page. */
 export function manualLink(label, target, current = PAGES[0]) {
   const [file, section = ''] = target.split('#');
   const page = file ? file.replace(/^docs\/|\.md$/g, '') : current;
-  if (!PAGES.includes(page)) return [label, h('span', { class: 'muted' }, ` (${target})`)];
+  if (!PAGES.includes(page)) return label;
   return h('a', { href: `#/runbooks?${new URLSearchParams({ page, section })}` }, label);
 }
 
@@ -32,6 +32,7 @@ async function fill(article, page, section, signal) {
   if (!response.ok) throw new Error(`HTTP status ${response.status}`);
   article.append(...(await response.text()).match(BLOCK).map((text) => block(text, page)));
   const heading = [...article.children].find((child) => child.dataset.section === section);
+  if (!heading) scrollTo(0, 0);
   heading?.focus();
   heading?.scrollIntoView();
 }
@@ -48,7 +49,7 @@ function block(text, page) {
   if (text.startsWith('|')) {
     const [heads, , ...rows] = lines.map((line) => line.split(/(?<!\\)\|/).slice(1, -1));
     const { element, body, label } = table(heads.join(), heads.map((head) => ({ label: head })));
-    body.append(...rows.map((cells) => label(h('tr', {}, cells.map((cell) => h('td', {}, h('span', {}, inline(cell, page))))))));
+    body.append(...rows.map((cells) => label(h('tr', {}, cells.map((cell) => h('td', {}, h('span', {}, inline(cell.replaceAll('\\|', '|'), page))))))));
     return element;
   }
   const [mark, start] = /^ *(?:-|(\d+)\.) /.exec(text) ?? [];
@@ -60,7 +61,8 @@ function inline(text, page) {
   return text.split(INLINE).map((part, i) => {
     if (i % 2 === 0) return part;
     if (part.startsWith('`')) return h('code', {}, part.slice(1, -1));
-    if (part.startsWith('*')) return h('strong', {}, inline(part.slice(2, -2), page));
+    if (part.startsWith('**')) return h('strong', {}, inline(part.slice(2, -2), page));
+    if (part.startsWith('*')) return h('em', {}, part.slice(1, -1));
     const [label, target] = part.slice(1, -1).split('](');
     return manualLink(inline(label, page), target, page);
   });

@@ -66,8 +66,19 @@ pub const ASSETS: &[Asset] = &[
     asset!("watch.js", JS),
 ];
 
-/// The pages of the manual that the web UI shows, because an incident may leave no other way to them.
+/// The runbooks and the pages of the manual that they link to. The web UI shows them, because an incident may
+/// leave no other way to them. `runbooks.js` has the same list.
 pub(crate) const RUNBOOKS: &[Asset] = &[
     asset!("runbooks.md", TEXT, "../../../docs/runbooks.md"),
     asset!("incidents.md", TEXT, "../../../docs/incidents.md"),
+    asset!("autopilot.md", TEXT, "../../../docs/autopilot.md"),
+    asset!("backup.md", TEXT, "../../../docs/backup.md"),
+    asset!("cluster.md", TEXT, "../../../docs/cluster.md"),
+    asset!("damage.md", TEXT, "../../../docs/damage.md"),
+    asset!("kubernetes.md", TEXT, "../../../docs/kubernetes.md"),
+    asset!("migration.md", TEXT, "../../../docs/migration.md"),
+    asset!("operations.md", TEXT, "../../../docs/operations.md"),
+    asset!("production.md", TEXT, "../../../docs/production.md"),
+    asset!("sharing.md", TEXT, "../../../docs/sharing.md"),
+    asset!("tls.md", TEXT, "../../../docs/tls.md"),
 ];

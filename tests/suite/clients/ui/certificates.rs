@@ -62,6 +62,13 @@ async fn charts_and_runbooks(browser: &Browser) -> Result<()> {
         )
         .await?;
     browser.screenshot("hover")?;
+    browser
+        .until(
+            r"[...document.querySelectorAll('.chart')].every((chart) =>
+                new Set(chart.querySelector('.value-axis').innerText.match(/^\d.*/gm)).size === 3)",
+        )
+        .await?;
+    look(browser, "charts")?;
     browser.click("nav a", "Runbooks")?;
     browser.until_shown("etcdMembersDown").await?;
     look(browser, "runbooks")?;
@@ -69,5 +76,20 @@ async fn charts_and_runbooks(browser: &Browser) -> Result<()> {
     browser
         .until("document.activeElement.dataset.section === 'the-store-is-full'")
         .await?;
+    browser.click("nav a", "Runbooks")?;
+    browser.until_shown("etcdMembersDown").await?;
+    browser
+        .until("!document.body.innerText.includes('.md')")
+        .await?;
+    browser.click(".manual a", "look up an error")?;
+    browser
+        .until("document.activeElement.dataset.section === 'errors'")
+        .await?;
+    let missing = browser.run(
+        "const { PAGES } = await import(new URL('runbooks.js', location));
+         const responses = await Promise.all(PAGES.map((page) => fetch(`${page}.md`)));
+         return responses.filter(({ ok }) => !ok).map(({ url }) => url);",
+    )?;
+    assert_eq!(missing, serde_json::json!([]));
     Ok(())
 }
