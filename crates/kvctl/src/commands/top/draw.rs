@@ -1,4 +1,9 @@
 //! Draws an overview of the cluster, for a terminal or as text.
+//!
+//! From 120 columns on, the calls are beside the busiest prefixes, clients and users. A narrower terminal
+//! gets all tables below each other, and loses columns of figures before it loses names.
+
+use std::iter::once;
 
 use kvd_health::LoadRow;
 use ratatui::buffer::Buffer;
@@ -10,39 +15,100 @@ use ratatui::widgets::{Row, Table, Widget};
 use super::super::daily::{counted, size};
 use super::cluster::{MemberRow, Overview};
 
-/// Size of the text without a terminal.
+/// Width of the text without a terminal, and the least width for tables side by side.
 const WIDTH: u16 = 120;
 const ROWS_MAX: usize = 10;
+/// Lines of a table besides its rows: the header and a blank line.
+const TABLE_MARGIN: usize = 2;
+/// Width up to which a name displaces figures. An IPv6 address fits.
+const NAME_WIDTH_MAX: usize = 40;
+/// The columns of figures in a load table, with their widths.
+const FIGURES: [(&str, u16); 6] = [
+    ("READS/S", 8),
+    ("WRITES/S", 9),
+    ("EVENTS/S", 9),
+    ("BYTES/S", 10),
+    ("MS", 6),
+    ("ERRORS/S", 8),
+];
+/// The columns that a narrow terminal may hide, the least important first.
+const OPTIONAL_FIGURES: [&str; 4] = ["BYTES/S", "EVENTS/S", "MS", "ERRORS/S"];
 
 /// Draws into `area`.
 pub(super) fn draw(overview: &Overview, area: Rect, buffer: &mut Buffer) {
-    let tables = [
+    let [head, members, rest] = Layout::vertical([
         Constraint::Length(2),
         fit_rows(overview.members.len()),
-        fit_rows(overview.load.prefixes.len().clamp(1, ROWS_MAX)),
-        fit_rows(overview.load.addresses.len().clamp(1, ROWS_MAX)),
-        fit_rows(overview.load.users.len().clamp(1, ROWS_MAX)),
-    ];
-    let [head, members, prefixes, addresses, users] = Layout::vertical(tables).areas(area);
+        Constraint::Fill(1),
+    ])
+    .areas(area);
     summary(overview).render(head, buffer);
-    of_members(&overview.members).render(members, buffer);
-    let sides = Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]);
-    // The calls are as many as the other tables together.
-    let [calls, prefixes] = sides.areas(prefixes);
-    let calls = Rect {
-        height: area.bottom().saturating_sub(calls.y),
-        ..calls
+    of_members(&overview.members, area.width).render(members, buffer);
+    let loads = [
+        ("PREFIX", &overview.load.prefixes),
+        ("CLIENT", &overview.load.addresses),
+        ("USER", &overview.load.users),
+    ];
+    let [prefixes, addresses, users] = loads.map(|(_, rows)| rows.len().clamp(1, ROWS_MAX));
+    let (calls, load_areas, hidden) = if area.width >= WIDTH {
+        let [calls, right] =
+            Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(rest);
+        (calls, stack([prefixes, addresses, users], right), &[][..])
+    } else {
+        let [load_areas @ .., calls] =
+            stack([prefixes, addresses, users, overview.calls.len()], rest);
+        let rows = loads
+            .iter()
+            .flat_map(|(_, rows)| rows.iter().take(ROWS_MAX));
+        (calls, load_areas, hidden_figures(rows, area.width))
     };
     of_calls(&overview.calls).render(calls, buffer);
-    of_loads("PREFIX", &overview.load.prefixes).render(prefixes, buffer);
-    let [_, addresses] = sides.areas(addresses);
-    of_loads("CLIENT", &overview.load.addresses).render(addresses, buffer);
-    let [_, users] = sides.areas(users);
-    of_loads("USER", &overview.load.users).render(users, buffer);
+    for ((kind, rows), mut area) in loads.into_iter().zip(load_areas) {
+        if usize::from(area.height) > TABLE_MARGIN {
+            // Keeps the blank line below a table that was shortened.
+            area.height -= 1;
+        }
+        of_loads(kind, rows, hidden).render(area, buffer);
+    }
+}
+
+/// Places tables with these numbers of rows below each other. Shortens the longest until all fit.
+fn stack<const N: usize>(mut rows: [usize; N], area: Rect) -> [Rect; N] {
+    let room = usize::from(area.height).saturating_sub(N * TABLE_MARGIN);
+    while rows.iter().sum::<usize>() > room
+        && let Some(longest) = rows.iter_mut().max()
+    {
+        *longest -= 1;
+    }
+    Layout::vertical(rows.map(fit_rows)).areas(area)
 }
 
 fn fit_rows(count: usize) -> Constraint {
-    Constraint::Length(u16::try_from(count + 2).unwrap_or(u16::MAX))
+    length(count + TABLE_MARGIN)
+}
+
+fn length(cells: usize) -> Constraint {
+    Constraint::Length(u16::try_from(cells).unwrap_or(u16::MAX))
+}
+
+/// Returns the columns to hide so that the names of `rows` fit into a table of this `width`.
+fn hidden_figures<'r>(
+    rows: impl Iterator<Item = &'r LoadRow>,
+    width: u16,
+) -> &'static [&'static str] {
+    let name_width = rows
+        .map(|row| Line::raw(&row.name).width())
+        .fold("PREFIX".len(), usize::max)
+        .min(NAME_WIDTH_MAX);
+    for count in 0..OPTIONAL_FIGURES.len() {
+        let hidden = &OPTIONAL_FIGURES[..count];
+        let shown = FIGURES.iter().filter(|(title, _)| !hidden.contains(title));
+        let figures_width: u16 = shown.map(|(_, width)| width + 1).sum();
+        if name_width + usize::from(figures_width) <= usize::from(width) {
+            return hidden;
+        }
+    }
+    &OPTIONAL_FIGURES
 }
 
 /// Returns the overview as lines of text.
@@ -52,10 +118,14 @@ pub(super) fn text(overview: &Overview) -> String {
         &overview.load.addresses,
         &overview.load.users,
     ]
-    .map(|rows| rows.len().clamp(1, ROWS_MAX) + 2);
+    .map(|rows| rows.len().clamp(1, ROWS_MAX) + TABLE_MARGIN);
     let right: usize = loads.iter().sum();
     let height = 2 + overview.members.len() + 2 + right.max(overview.calls.len() + 2);
-    let area = Rect::new(0, 0, WIDTH, u16::try_from(height).unwrap_or(u16::MAX));
+    render(overview, WIDTH, u16::try_from(height).unwrap_or(u16::MAX))
+}
+
+fn render(overview: &Overview, width: u16, height: u16) -> String {
+    let area = Rect::new(0, 0, width, height);
     let mut buffer = Buffer::empty(area);
     draw(overview, area, &mut buffer);
     let lines = (0..area.height).map(|y| {
@@ -80,11 +150,11 @@ fn summary(overview: &Overview) -> Line<'_> {
     ))
 }
 
-fn head<const N: usize>(names: [&'static str; N]) -> Row<'static> {
+fn head(names: impl IntoIterator<Item = &'static str>) -> Row<'static> {
     Row::new(names).style(Style::new().add_modifier(Modifier::BOLD))
 }
 
-fn of_members(members: &[MemberRow]) -> Table<'_> {
+fn of_members(members: &[MemberRow], width: u16) -> Table<'_> {
     let rows = members.iter().map(|member| {
         let bad = Style::new().fg(Color::Red);
         if member.role == "unknown" {
@@ -117,10 +187,14 @@ fn of_members(members: &[MemberRow]) -> Table<'_> {
         ])
         .style(style)
     });
-    let widths = [16, 10, 22, 8, 9, 9]
-        .map(Constraint::Length)
-        .into_iter()
-        .chain([Constraint::Fill(1)]);
+    let widths = if width >= WIDTH {
+        [16, 10, 22, 8, 9, 9]
+    } else {
+        // Leaves room for the problem.
+        let name_width = members.iter().map(|it| Line::raw(&it.name).width()).max();
+        [name_width.unwrap_or(0).clamp(6, 16), 9, 22, 7, 7, 8]
+    };
+    let widths = widths.map(length).into_iter().chain([Constraint::Fill(1)]);
     Table::new(rows, widths).header(head([
         "MEMBER", "ROLE", "STORE", "LAG", "CALLS/S", "EVENTS/S", "",
     ]))
@@ -134,28 +208,33 @@ fn of_calls(calls: &[(String, f64)]) -> Table<'_> {
     Table::new(rows, widths).header(head(["CALL", "/S"]))
 }
 
-fn of_loads<'r>(kind: &'static str, loads: &'r [LoadRow]) -> Table<'r> {
+fn of_loads<'r>(kind: &'static str, loads: &'r [LoadRow], hidden: &[&str]) -> Table<'r> {
     let rows = loads.iter().take(ROWS_MAX).map(|load| {
         let name = match &load.name[..] {
             "" => "-".to_owned(),
             name => name.to_owned(),
         };
         let bytes = size(load.bytes as u64);
-        Row::new([
-            name,
+        let figures = [
             rate(load.reads),
             rate(load.writes),
             rate(load.events),
             bytes,
             load.latency_ms.map_or_else(|| "-".to_owned(), rate),
             rate(load.errors),
-        ])
+        ];
+        let shown = figures
+            .into_iter()
+            .zip(FIGURES)
+            .filter(|(_, (title, _))| !hidden.contains(title));
+        Row::new(once(name).chain(shown.map(|(figure, _)| figure)))
     });
-    let numbers = [8, 9, 9, 10, 6, 8].map(Constraint::Length);
-    let widths = [Constraint::Fill(1)].into_iter().chain(numbers);
-    Table::new(rows, widths).header(head([
-        kind, "READS/S", "WRITES/S", "EVENTS/S", "BYTES/S", "MS", "ERRORS/S",
-    ]))
+    let shown = FIGURES
+        .into_iter()
+        .filter(|(title, _)| !hidden.contains(title));
+    let widths = shown.clone().map(|(_, width)| Constraint::Length(width));
+    Table::new(rows, once(Constraint::Fill(1)).chain(widths))
+        .header(head(once(kind).chain(shown.map(|(title, _)| title))))
 }
 
 /// Returns a number for a column: one digit after the point below ten.
@@ -174,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_is_drawn_as_text() {
+    fn the_overview_shows_names_as_text_and_in_narrow_terminals() {
         let load = |name: &str, reads| LoadRow {
             name: name.to_owned(),
             reads,
@@ -211,5 +290,24 @@ mod tests {
             },
         };
         assert_eq!(text(&overview), include_str!("picture.txt"));
+
+        let address = "2001:db8:1111:2222:3333:4444:5555:6666";
+        let busy = Overview {
+            calls: vec![("Range".to_owned(), 12.0); 20],
+            load: Load {
+                prefixes: vec![load("/registry/pods/", 12.0); 20],
+                users: vec![load("alice", 12.0); 20],
+                addresses: vec![load(address, 1.5); 20],
+            },
+            ..overview
+        };
+        for width in 60..WIDTH {
+            let screen = render(&busy, width, 24);
+            for text in ["/registry/pods/", address, "alice", "Range", "WRITES/S"] {
+                assert!(screen.contains(text), "{text} is missing:\n{screen}");
+            }
+        }
+        assert!(render(&busy, 80, 24).contains("connection"));
+        assert_eq!(render(&busy, 0, 0), "\n");
     }
 }
