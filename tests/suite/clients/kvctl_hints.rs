@@ -118,5 +118,35 @@ async fn shells_get_commands_flags_and_what_the_server_has() -> Result<()> {
     let members = suggested(&["member", "remove", ""])?;
     let id = format!("{:x}", cluster.members[0].status().await?.leader);
     ensure!(members.contains(&id), "{members:?}");
+    ensure!(!suggested(&["profile", "remove", ""])?.contains(&id));
+    ensure!(
+        kvctl(&url, &["user", "add", "ann", "--no-password"])?
+            .status
+            .success()
+    );
+    ensure!(kvctl(&url, &["role", "add", "admin"])?.status.success());
+    assert_eq!(suggested(&["user", "get", "a"])?, ["ann"]);
+    assert_eq!(suggested(&["role", "get", "a"])?, ["admin"]);
+    Ok(())
+}
+
+#[test]
+fn snapshot_restore_points_to_kvutl() -> Result<()> {
+    for line in [
+        "snapshot restore",
+        "snapshot restore db --data-dir=new",
+        "snapshot restore --help",
+        "--data-dir new snapshot restore db",
+        "snapshot --data-dir=new restore db",
+    ] {
+        let output = Command::new(binary("kvctl")?)
+            .args(line.split(' '))
+            .output()?;
+        assert_eq!(output.status.code(), Some(1), "{line}");
+        ensure!(
+            error_text(&output).contains("kvutl snapshot restore FILE"),
+            "{line}: {output:?}"
+        );
+    }
     Ok(())
 }

@@ -123,6 +123,39 @@ async fn import_reads_the_json_of_etcdctl() -> Result<()> {
 }
 
 #[tokio::test]
+async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let export = json!([
+        { "key": "Zm9v", "flags": 0, "value": "YmFy" },
+        { "key": "app/", "flags": 0, "value": "" },
+        { "key": "app/binary", "flags": u64::MAX, "value": "/wA=" },
+        { "key": "app/null", "flags": 0, "value": null },
+    ]);
+    let (_, text) = kvctl(member, &["import"], &format!("{export:#}"))?;
+    assert_eq!(
+        text,
+        "1 key had Consul flags, which kvd does not store: app/binary\n\
+         4 written, 0 replaced, 0 already there\n"
+    );
+    assert_eq!(
+        member.kvctl(&["get", "", "--prefix"])?.stdout,
+        b"Zm9v\nbar\napp/\n\napp/binary\n\xff\0\napp/null\n\n"
+    );
+    let decoded = r#"{"key":"b","flags":0,"value":"plain text"}"#;
+    let (code, text) = kvctl(member, &["import"], decoded)?;
+    ensure!(
+        code == Some(3) && text.contains("--encoding=text"),
+        "{text}"
+    );
+    assert_eq!(
+        kvctl(member, &["import", "--encoding=text"], decoded)?.0,
+        Some(0)
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn import_refuses_what_is_ambiguous_before_it_writes() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let member = &cluster.members[0];

@@ -1,5 +1,7 @@
 //! Words that people know from other tools, with the command or flag of kvctl.
 
+use std::ffi::OsString;
+
 /// The words of redis-cli, consul, kubectl, the shell and etcdctl's API 2, by command.
 const COMMANDS: [(&str, &[&str]); 14] = [
     (
@@ -72,6 +74,15 @@ fn find(table: &[(&'static str, &[&str])], word: &str) -> Option<&'static str> {
 pub(super) fn command(word: &str) -> Option<String> {
     let ours = find(&COMMANDS, word)?;
     Some(format!("\nDid you mean this?\n\t{ours}\n\n"))
+}
+
+/// Returns a pointer to kvutl if a refused command line asks for `snapshot restore`, which etcdctl had up to
+/// 3.5. Its flags are unknown here, and may stand anywhere.
+pub(super) fn moved_to_kvutl(words: &[OsString]) -> Option<String> {
+    let mut rest = words.iter().skip_while(|word| *word != "snapshot");
+    rest.any(|word| word == "restore").then(|| {
+        "\nSnapshots are restored offline, with kvutl:\n\tkvutl snapshot restore FILE --data-dir=DIR\n\n".to_owned()
+    })
 }
 
 /// Returns what to type instead of an unknown flag.

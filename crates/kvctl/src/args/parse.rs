@@ -183,14 +183,15 @@ fn failure(err: &clap::Error, root: &clap::Command, words: &[OsString]) -> Failu
         let word = context(err, ContextKind::InvalidSubcommand).unwrap_or_default();
         let similar = help::similar(path[path.len() - 1], &word);
         let habit = habits::command(&word).filter(|_| path.len() == 1 && similar.is_empty());
-        let similar = habit.unwrap_or(similar);
+        let similar = habits::moved_to_kvutl(words).or(habit).unwrap_or(similar);
         let details = format!("{similar}Run '{parents} --help' for usage.\n");
         return Failure::error(format!("{text} for \"{parents}\"")).with_details(details);
     }
     let hint = context(err, ContextKind::InvalidArg)
         .filter(|_| err.kind() == ErrorKind::UnknownArgument)
         .and_then(|flag| {
-            habits::flag(&flag)
+            habits::moved_to_kvutl(words)
+                .or_else(|| habits::flag(&flag))
                 .or_else(|| help::similar_flag(&path, &flag))
                 .or_else(|| help::as_value(&path, &flag))
         });

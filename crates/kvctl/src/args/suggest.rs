@@ -1,5 +1,5 @@
-//! Suggestions for shells: commands, flags, files, the values of flags, and keys, members and leases
-//! that the server names.
+//! Suggestions for shells: commands, flags, files, the values of flags, and keys, members, leases,
+//! users and roles that the server names.
 //!
 //! The scripts of `kvctl completion` call kvctl with `KVCTL_COMPLETE` in the environment.
 
@@ -22,6 +22,8 @@ pub(crate) struct Sources {
     pub(crate) keys: Source,
     pub(crate) members: Source,
     pub(crate) leases: Source,
+    pub(crate) users: Source,
+    pub(crate) roles: Source,
 }
 
 /// The arguments whose values are few, by their IDs.
@@ -48,25 +50,30 @@ const FILES: [&str; 6] = [
     "dest_key",
     "dest_cacert",
 ];
-/// The commands whose words are keys, members, leases, files or shells.
-const WORDS: [(&str, Word); 27] = [
+/// The kind of argument that each command takes, by the command's full name.
+const WORDS: [(&str, Word); 32] = [
     ("get", Word::Key),
     ("put", Word::Key),
     ("del", Word::Key),
     ("watch", Word::Key),
-    ("remove", Word::Member),
-    ("replace", Word::Member),
-    ("promote", Word::Member),
-    ("update", Word::Member),
+    ("member remove", Word::Member),
+    ("member replace", Word::Member),
+    ("member promote", Word::Member),
+    ("member update", Word::Member),
     ("move-leader", Word::Member),
-    ("revoke", Word::Lease),
-    ("timetolive", Word::Lease),
-    ("keep-alive", Word::Lease),
-    ("save", Word::File),
+    ("lease revoke", Word::Lease),
+    ("lease timetolive", Word::Lease),
+    ("lease keep-alive", Word::Lease),
+    ("snapshot save", Word::File),
     ("completion", Word::Shell),
     ("lock", Word::Key),
     ("elect", Word::Key),
-    ("make-mirror", Word::Nothing),
+    ("snapshot status", Word::File),
+    ("user get", Word::User),
+    ("user delete", Word::User),
+    ("user passwd", Word::User),
+    ("role get", Word::Role),
+    ("role delete", Word::Role),
     ("history", Word::Key),
     ("edit", Word::Key),
     ("diff", Word::Key),
@@ -84,6 +91,8 @@ enum Word {
     Key,
     Member,
     Lease,
+    User,
+    Role,
     File,
     Shell,
     Nothing,
@@ -91,13 +100,13 @@ enum Word {
 
 /// Returns the command line with suggestions for all values. `typed` has the words up to the cursor.
 pub(crate) fn suggesting(sources: Sources, typed: &[OsString]) -> Command {
-    with_words(command(), sources, typed)
+    with_words(command(), "", sources, typed)
 }
 
-fn with_words(command: Command, sources: Sources, typed: &[OsString]) -> Command {
+fn with_words(command: Command, full_name: &str, sources: Sources, typed: &[OsString]) -> Command {
     let word = WORDS
         .iter()
-        .find(|(name, _)| *name == command.get_name())
+        .find(|(name, _)| *name == full_name)
         .map_or(Word::Nothing, |(_, word)| *word);
     command
         .mut_args(|arg| {
@@ -107,7 +116,10 @@ fn with_words(command: Command, sources: Sources, typed: &[OsString]) -> Command
                 of_flag(arg)
             }
         })
-        .mut_subcommands(|below| with_words(below, sources, typed))
+        .mut_subcommands(|below| {
+            let name = format!("{full_name} {}", below.get_name());
+            with_words(below, name.trim_start(), sources, typed)
+        })
 }
 
 fn of_flag(arg: Arg) -> Arg {
@@ -127,6 +139,8 @@ fn of_word(arg: Arg, word: Word, sources: Sources, typed: &[OsString]) -> Arg {
         Word::Key => arg.add(asking(sources.keys, typed.to_vec())),
         Word::Member => arg.add(asking(sources.members, typed.to_vec())),
         Word::Lease => arg.add(asking(sources.leases, typed.to_vec())),
+        Word::User => arg.add(asking(sources.users, typed.to_vec())),
+        Word::Role => arg.add(asking(sources.roles, typed.to_vec())),
         Word::File => arg.value_hint(ValueHint::AnyPath),
         Word::Shell => arg.add(few(&["bash", "zsh", "fish", "powershell"])),
         Word::Nothing => arg,

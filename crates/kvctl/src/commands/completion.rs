@@ -22,6 +22,8 @@ const SOURCES: Sources = Sources {
     keys,
     members: |globals, _| ask(globals, members),
     leases: |globals, _| ask(globals, leases),
+    users,
+    roles,
 };
 
 pub(crate) fn completion(words: &[OsString], to: &mut Streams<'_>) -> Outcome {
@@ -80,6 +82,27 @@ fn keys(globals: &Globals, begun: &str) -> Names {
         }
         Ok(names.into_iter().collect())
     })
+}
+
+fn users(globals: &Globals, begun: &str) -> Names {
+    ask(globals, |client| async move {
+        Ok(matching(client.user_list().await?.users, begun))
+    })
+}
+
+fn roles(globals: &Globals, begun: &str) -> Names {
+    ask(globals, |client| async move {
+        Ok(matching(client.role_list().await?.roles, begun))
+    })
+}
+
+/// Returns the names that begin with `begun` and would not be read as flags.
+fn matching(names: Vec<String>, begun: &str) -> Names {
+    names
+        .into_iter()
+        .filter(|name| name.starts_with(begun) && !name.starts_with('-'))
+        .map(|name| (name, String::new()))
+        .collect()
 }
 
 async fn members(client: Client) -> Result<Names> {

@@ -1,4 +1,4 @@
-//! import: writes what `export` or etcdctl has printed.
+//! import: writes what `export`, etcdctl or Consul has printed.
 //!
 //! Keys that are there with the same value are skipped, so an interrupted import can run again. Keys
 //! with another value are replaced only if the user agrees.
@@ -42,6 +42,8 @@ struct Tally {
     expired: Vec<Vec<u8>>,
     /// Keys that had a lease, in the input or in the store, and were written without one.
     unleased: Vec<Vec<u8>>,
+    /// Keys that had flags in Consul.
+    flagged: Vec<Vec<u8>>,
 }
 
 impl Tally {
@@ -70,6 +72,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         others,
         expired,
         mut unleased,
+        flagged,
     } = write_new(client, input).await?;
     notify_of_keys(
         to,
@@ -81,6 +84,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
         &std::mem::take(&mut unleased),
         "had a lease without \"ttl\", and will not expire",
     )?;
+    notify_of_keys(to, &flagged, "had Consul flags, which kvd does not store")?;
     let replaced = others.len();
     if !others.is_empty() {
         let keys = counted(others.len() as u64, "key");
@@ -152,6 +156,9 @@ async fn write_new(client: &Client, mut input: Records) -> Result<Tally, Failure
             .expired
             .extend(expired.into_iter().map(|pair| pair.key));
         for pair in &batch {
+            if pair.has_dropped_flags {
+                tally.flagged.push(pair.key.clone());
+            }
             if pair.lease != 0 && leases.insert(pair.lease) {
                 prepare_lease(client, pair).await?;
             }

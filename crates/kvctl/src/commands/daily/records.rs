@@ -5,6 +5,7 @@
 //! | `{"key": …, "value": …}` | `kvctl export` | text |
 //! | `{"header": …, "kvs": […]}` | `etcdctl get -w json` | base64 |
 //! | `{"key": …, "mod_revision": …}` | the same through `jq '.kvs[]'` | base64 |
+//! | `{"key": …, "flags": 0, "value": …}` | `consul kv export` | text keys, base64 values |
 //! | an array of these | `jq .kvs` | |
 
 use std::io::{self, BufRead, Cursor, Read};
@@ -35,6 +36,8 @@ pub(crate) struct Record {
     pub(crate) ttl: Option<i64>,
     /// True if the input names a lease in the form of `export`, but without a time to live.
     pub(crate) has_dropped_lease: bool,
+    /// True if Consul stored flags with the key. kvd has no place for them.
+    pub(crate) has_dropped_flags: bool,
     ambiguity: Option<Ambiguity>,
 }
 
@@ -62,6 +65,7 @@ struct Object {
     value: Option<Text>,
     lease: Option<Value>,
     ttl: Option<i64>,
+    flags: Option<Value>,
     #[serde(alias = "createRevision")]
     create_revision: Option<IgnoredAny>,
     #[serde(alias = "modRevision")]
@@ -199,10 +203,14 @@ impl Object {
         is_etcdctl: bool,
     ) -> Result<Record, String> {
         let key = self.key.ok_or(
-            "missing field `key`: import reads the output of `kvctl export` and `etcdctl get -w json`",
+            "missing field `key`: import reads the output of `kvctl export`, `etcdctl get -w json` and \
+             `consul kv export`",
         )?;
-        let is_base64 = named.map_or(is_etcdctl, |named| named == Encoding::Base64);
+        let consul_flags = self.flags.as_ref().and_then(Value::as_f64);
+        let is_consul = consul_flags.is_some() && !is_etcdctl;
+        let is_base64 = named.map_or(is_etcdctl || is_consul, |named| named == Encoding::Base64);
         let ambiguity = match (&key, &self.value) {
+            _ if is_consul => None,
             (_, None) if is_base64 || is_etcdctl => Some(Ambiguity::KeysOnly),
             (_, None) => return Err("missing field `value`".to_owned()),
             (Text::Plain(key), Some(Text::Plain(value))) if !is_base64 && self.ttl.is_none() => {
@@ -222,13 +230,14 @@ impl Object {
         let value = self.value.map(|value| value.decode(is_base64));
         Ok(Record {
             line,
-            key: key.decode(is_base64)?,
+            key: key.decode(is_base64 && !is_consul)?,
             value: value.transpose()?.unwrap_or_default(),
             has_dropped_lease: lease == Some(0)
                 && (self.lease.as_ref()).is_some_and(|id| id.is_string() && id != "0"),
             lease: lease
                 .ok_or_else(|| format!("lease {} is no ID", self.lease.unwrap_or_default()))?,
             ttl: self.ttl,
+            has_dropped_flags: consul_flags.is_some_and(|flags| flags != 0.0),
             ambiguity,
         })
     }
